@@ -54,7 +54,7 @@ def launch(
     place = resolved.listen or f"{ray.util.get_node_ip_address()}:0"
     with serve(resolved, listen=place, progress=progress, wait_s=resolved.start_s) as served:
         function = ray.put(train)
-        tasks = [work.remote(served.invitation, function) for _ in range(resolved.places)]
+        tasks = [work.remote(served.invitation, [function]) for _ in range(resolved.places)]
         watcher = _Watcher(ray, tasks, served)
         try:
             return served.wait()
@@ -64,11 +64,15 @@ def launch(
             watcher.close()
 
 
-def _work(invitation: str, train: Callable[[Any], Any]) -> None:
-    """Be a worker of the run, in a process of Ray's."""
+def _work(invitation: str, reference: list[Any]) -> None:
+    """Run one worker in a Ray task.
+
+    The reference to the train function comes in a list so that Ray does not load it before the task starts. Names such
+    as `clip_grad_norm_` are bound on loading, which must happen after the worker has patched them.
+    """
     spec, link, folder, log = joining.enter(invitation)
     with contextlib.closing(log):
-        child.work(spec, lambda: train, log, Interrupts(), folder, link)
+        child.work(spec, lambda: _ray().get(reference[0]), log, Interrupts(), folder, link)
 
 
 class _Watcher:

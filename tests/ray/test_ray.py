@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
@@ -60,6 +61,7 @@ def train(worker: paceline.Worker) -> None:
     for _ in range(worker.args["epochs"]):
         for features, targets in loader:
             mse(model, features, targets).backward()
+            clip_grad_norm_(model.parameters(), 0.1)  # imported by name, it must still clip the averaged gradient
             optimizer.step()
             optimizer.zero_grad()
         if os.path.exists(worker.args.get("until", "")):
