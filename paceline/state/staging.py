@@ -57,12 +57,12 @@ class Fetched:
         for device in dict.fromkeys(tensor.device for tensor, _, _ in parts):
             mine = [(part, room) for part, room in rooms if part[0].device == device]
             if not is_streamed(device):
-                _copy(mine)
+                _copy(mine, non_blocking=False)  # MPS honours non_blocking, and no event would wait for the copy
                 continue
             stream = _side(device)
             stream.wait_stream(current_stream(device))
             with stream:
-                _copy(mine)
+                _copy(mine, non_blocking=True)
             event = Event(device, blocking=True)
             event.record(stream)
             self._events.append(event)
@@ -81,13 +81,13 @@ class Fetched:
 
 
 @torch.no_grad()
-def _copy(pairs: Sequence[tuple[Part, Tensor]]) -> None:
+def _copy(pairs: Sequence[tuple[Part, Tensor]], non_blocking: bool) -> None:
     sources, rooms = [], []
     for (tensor, start, stop), room in pairs:
         is_whole = stop - start == tensor.numel() and tensor.layout is torch.strided
         sources.append(tensor.detach() if is_whole else flat(tensor)[start:stop])
         rooms.append(room.view(tensor.shape) if is_whole else room)
-    torch._foreach_copy_(rooms, sources, non_blocking=True)
+    torch._foreach_copy_(rooms, sources, non_blocking=non_blocking)
 
 
 @functools.cache

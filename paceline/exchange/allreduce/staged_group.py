@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from paceline.exchange.allreduce.group import Group
-from paceline.state.staging import Fetched
+from paceline.state.staging import Fetched, is_streamed
 
 
 class StagedGroup:
@@ -44,7 +44,7 @@ class StagedGroup:
         self._leave()
         self._inner.finish()
         for values, room in self._summed:
-            values.copy_(room.view(values.shape), non_blocking=True)
+            values.copy_(room.view(values.shape), non_blocking=is_streamed(values.device))
         self._summed.clear()
 
     def broadcast(self, values: Tensor, source: int) -> None:
