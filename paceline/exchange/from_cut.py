@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.state.fused import align_state
 from paceline.state.moments import State, is_per_element
 from paceline.state.replica import Replica
 from paceline.state.saved import Saved
@@ -30,6 +31,7 @@ def take_in(saved: Saved, replica: Replica, optimizers: Sequence[torch.optim.Opt
             states[tensor.part][parameter] = _shaped(state, parameter)
     for optimizer, found in zip(optimizers, states, strict=True):
         optimizer.state = found
+        align_state(optimizer)
 
 
 def _shaped(state: State, parameter: Tensor) -> State:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import weakref
 from collections import OrderedDict
-from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -16,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.errors import OptimizerError
 from paceline.exchange.core import Contribution
+from paceline.state.fused import align_state, safe_kernels
 from paceline.state.replica import Replica
 from paceline.watch.records import NOTICE, notice
 
@@ -57,35 +56,11 @@ def step(optimizer: torch.optim.Optimizer) -> None:
     optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
     _stepping.add(id(optimizer))
     try:
-        with _fused(optimizer):
+        with safe_kernels(optimizer):
             optimizer.step()
     finally:
         _stepping.discard(id(optimizer))
         optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks = hooks
-
-
-@contextlib.contextmanager
-def _fused(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Meanwhile Adam is one pass over CPU memory, where the script leaves open how it computes: several times as fast,
-    to the last bit or two the same."""
-    groups = optimizer.param_groups
-    if type(optimizer) not in (torch.optim.Adam, torch.optim.AdamW) or not all(
-        group["fused"] is None
-        and group["foreach"] is None
-        and not group["differentiable"]
-        and isinstance(group["lr"], float)
-        and all(p.device.type == "cpu" and p.dtype in (torch.float32, torch.float64) for p in group["params"])
-        for group in groups
-    ):
-        yield
-        return
-    for group in groups:
-        group["fused"] = True
-    try:
-        yield
-    finally:
-        for group in groups:
-            group["fused"] = None
 
 
 def refuse_others(model: nn.Module) -> None:
@@ -131,6 +106,7 @@ class Moments:
         groups = self._optimizer.param_groups  # which schedules, and what stands in the loop, have too
         self._optimizer.load_state_dict(self._optimizer.state_dict() | {"state": state["state"]})
         self._optimizer.param_groups = groups
+        align_state(self._optimizer)
 
 
 register_optimizer_step_pre_hook(_look)  # once: another thread may be at a step of its own

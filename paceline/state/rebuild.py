@@ -13,6 +13,7 @@ from torch.nn import Parameter
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer
 
 from paceline.errors import OptimizerError
+from paceline.state.fused import fuses_wrongly
 from paceline.state.spec import OptimizerSpec
 
 # Not the group's own parameters, nor what has a meaning only in the worker's process or on its device.
@@ -36,6 +37,9 @@ def build(spec: OptimizerSpec, groups: Sequence[Sequence[Parameter]], fuse: bool
     if fuse and all(group.get(key) is None for group in settings for key in _HOW) and _can_fuse(cls, groups):
         for group in settings:
             group["fused"] = True
+    for group, parameters in zip(settings, groups, strict=True):
+        if group.get("fused") and fuses_wrongly(cls, parameters):  # the script may have meant it for a GPU
+            group["fused"] = False
     known = inspect.signature(cls).parameters
     defaults = {key: value for key, value in settings[0].items() if key in known}
     try:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from paceline.state import staging
 from paceline.state.describe import describe
+from paceline.state.fused import align_state
 from paceline.state.layout import lay_out
 from paceline.state.staged_replica import StagedReplica, replica_of
 from paceline.state.staging import Fetched, pinned_copy
@@ -156,3 +157,21 @@ def test_a_model_on_the_cpu_has_the_plain_replica(device: torch.device) -> None:
     spec = describe(model, [torch.optim.SGD(model.parameters(), lr=0.1)])
     assert type(replica_of(model, lay_out(spec, 1), spec)) is not StagedReplica
     assert not staging.is_streamed(torch.device("cpu"))
+
+
+def test_a_copy_from_a_device_without_streams_blocks(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(staging, "STREAMED", set())
+    source = torch.arange(4.0).to(device)
+    books.waits.clear()
+    fetched = fetch(source)
+    assert books.waits
+    assert fetched.wait().tolist() == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_restored_step_count_is_where_the_kernel_needs_it(device: torch.device, fused: bool) -> None:
+    parameter = nn.Parameter(torch.zeros(3).to(device))
+    optimizer = torch.optim.AdamW([parameter], fused=fused)
+    optimizer.state[parameter]["step"] = torch.tensor(5.0)
+    align_state(optimizer)
+    assert optimizer.state[parameter]["step"].is_cpu is not fused

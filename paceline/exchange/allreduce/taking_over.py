@@ -12,6 +12,7 @@ from torch import Tensor
 
 from paceline.exchange.allreduce.group import Group
 from paceline.exchange.allreduce.said import memory_of
+from paceline.state.fused import align_state
 from paceline.state.moments import is_per_element, pack, unpack
 from paceline.state.replica import Replica
 from paceline.state.spec import Entry
@@ -76,6 +77,7 @@ def _load(optimizer: torch.optim.Optimizer, entries: tuple[Entry, ...], payload:
             before = optimizer.state.get(parameter) or {}
             fresh[parameter] = {key: _placed(key, value, parameter, before.get(key)) for key, value in state.items()}
     optimizer.state = fresh
+    align_state(optimizer)
 
 
 def _placed(key: str, value: Any, parameter: Tensor, before: Any) -> Any:
