@@ -18,6 +18,9 @@ from paceline.state.fused import align_state, safe_kernels
 from paceline.state.replica import Replica
 from paceline.watch.records import NOTICE, notice
 
+_clip_with_norm = utils.clip_grads_with_norm_
+"""PyTorch's function, bound before a worker patches it."""
+
 _stepping: set[int] = set()
 """The optimizers, by identity, that step for an exchange now."""
 
@@ -43,7 +46,7 @@ def clip_and_step(optimizer: torch.optim.Optimizer, replica: Replica, contributi
     parameters = [parameter for _, parameter in tensors if parameter.grad is not None]
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     if contribution.max_norm is not None:
-        utils.clip_grads_with_norm_(parameters, contribution.max_norm, utils.get_total_norm(gradients))
+        _clip_with_norm(parameters, contribution.max_norm, utils.get_total_norm(gradients))
     if contribution.max_value is not None:
         for gradient in gradients:
             gradient.clamp_(-contribution.max_value, contribution.max_value)

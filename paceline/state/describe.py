@@ -29,6 +29,26 @@ ELEMENTWISE = {
     optim.ASGD,
 }
 
+# Each tensor's update depends only on its own state and its param group. Older PyTorch releases lack these two.
+PER_TENSOR = ELEMENTWISE | {getattr(optim, name) for name in ("Adafactor", "Muon") if hasattr(optim, name)}
+
+
+def is_standard(optimizer: optim.Optimizer) -> bool:
+    """Return True for an unmodified `torch.optim` class that its param groups and `state` describe completely."""
+    cls = type(optimizer)
+    step = vars(optimizer).get("step")
+    if getattr(step, "_wrapped_by_lr_sched", False):  # a scheduler's wrapper only records the call
+        return cls in PER_TENSOR and getattr(step, "__wrapped__", None) is cls.step
+    return cls in PER_TENSOR and step is None
+
+
+def can_rebuild(optimizer: optim.Optimizer) -> bool:
+    """Return True if servers may build their own copy of the optimizer from its class and param groups.
+
+    This holds for standard optimizers, and for those that opt in with the attribute `rebuild_on_servers = True`.
+    """
+    return is_standard(optimizer) or getattr(optimizer, "rebuild_on_servers", False) is True
+
 
 def describe(model: nn.Module, optimizers: Sequence[optim.Optimizer], here: bool = False) -> ModelSpec:
     """The spec of `model` as `optimizers` train it, each a part of it, on servers or (`here`) in the workers.

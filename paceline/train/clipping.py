@@ -31,10 +31,12 @@ _workers: WeakValueDictionary[int, Clips] = WeakValueDictionary()
 """Of each parameter that is trained with others, by identity, the worker."""
 
 _plain_norm, _plain_value = utils.clip_grad_norm_, utils.clip_grad_value_
+_plain_with_norm = utils.clip_grads_with_norm_
 
 
 def install() -> None:
     """Take the place of PyTorch's functions, for scripts that are imported from now on."""
+    utils.clip_grads_with_norm_ = clip_grads_with_norm_
     for module in (utils, utils.clip_grad):
         module.clip_grad_norm_ = clip_grad_norm_  # type: ignore[attr-defined]
         module.clip_grad_value_ = clip_grad_value_  # type: ignore[attr-defined]
@@ -62,6 +64,24 @@ def clip_grad_norm_(
     if error_if_nonfinite:
         _measure(given, norm_type, True)
     return worker.clip_grad_norm_(given, max_norm, norm_type)
+
+
+@functools.wraps(_plain_with_norm)
+def clip_grads_with_norm_(
+    parameters: Tensor | Iterable[Tensor], max_norm: float, total_norm: Tensor, foreach: bool | None = None
+) -> None:
+    given = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    worker = _worker_of(given)
+    if worker is None:
+        _plain_with_norm(given, max_norm, total_norm, foreach)
+    elif max_norm != math.inf:
+        norm = worker.clip_grad_norm_(given, max_norm)
+        if abs(float(norm) - float(total_norm)) > max(1e-4, 2 * torch.finfo(norm.dtype).eps) * float(norm):
+            raise ModelError(
+                f"clip_grads_with_norm_() got total_norm = {float(total_norm):g}, but the L2 norm is {float(norm):g}",
+                "pass get_total_norm() of the same gradients, or call clip_grad_norm_()",
+            )
+        norm.data = total_norm.detach()  # the step writes the norm of the average there
 
 
 @functools.wraps(_plain_value)
@@ -115,7 +135,8 @@ def _covered(windows: Sequence[Window], parameters: Any) -> list[Window]:
     found = []
     for window in windows:
         ours = {id(p) for p in window.parameters.values() if p.requires_grad}
-        if ours and ours <= given:
+        with_gradient = {id(p) for p in window.parameters.values() if p.grad is not None}
+        if ours & given and ours & with_gradient <= given:
             found.append(window)
         elif ours & given or len(windows) == 1:
             raise ModelError(

@@ -6,7 +6,7 @@ import sys
 
 from paceline.train import clipping, saving
 
-OURS = (clipping.clip_grad_norm_, clipping.clip_grad_value_, saving.save)
+OURS = (clipping.clip_grad_norm_, clipping.clip_grads_with_norm_, clipping.clip_grad_value_, saving.save)
 
 
 def take_over_names() -> None:
