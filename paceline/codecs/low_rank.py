@@ -13,6 +13,9 @@ from paceline.codecs.core import Codec, Form, register
 from paceline.errors import JobError
 from paceline.via import WHOLE_TENSORS
 
+NOISE = 1e-4
+"""The size of the random part of a warm start, relative to the largest element of each column."""
+
 
 @register
 @dataclass(frozen=True)
@@ -42,9 +45,7 @@ class PowerSGD(Codec):
     ) -> tuple[list[Tensor], Any]:
         rest = add(values, error, left).view(form.rows, -1)
         matrix = rest.float()
-        if own is None:
-            own = torch.randn(matrix.shape[1], self._columns(form), generator=torch.Generator().manual_seed(0))
-        p = torch.linalg.qr(matrix @ own).Q
+        p = torch.linalg.qr(matrix @ _warm_start(own, matrix.shape[1], self._columns(form))).Q
         q = matrix.T @ p
         rest -= p @ q.T
         return [p, q], q
@@ -52,3 +53,15 @@ class PowerSGD(Codec):
     def decode(self, payload: Tensor, form: Form) -> Tensor:
         factors = payload.view(torch.float32).view(-1, self._columns(form))
         return (factors[: form.rows] @ factors[form.rows :].T).view(-1)
+
+
+def _warm_start(previous: Tensor | None, rows: int, rank: int) -> Tensor:
+    """Return the starting point of the power iteration: the previous right factor, rescaled and slightly perturbed.
+
+    Power iteration never finds a direction that is exactly orthogonal to its start, as all are after a zero gradient.
+    Rescaling keeps the product with a very small or very large gradient within the range of float32.
+    """
+    noise = torch.randn(rows, rank, generator=torch.Generator().manual_seed(0))
+    if previous is None or not previous.numel():
+        return noise
+    return (previous / previous.abs().amax(dim=0)).nan_to_num_(0.0).add_(noise, alpha=NOISE)

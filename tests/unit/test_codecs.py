@@ -215,6 +215,20 @@ def test_powersgd_sends_as_few_bytes_as_published(rank: int, times: int) -> None
     assert 4 * sum(map(prod, shapes)) / bytes_of(shapes, PowerSGD(rank)) == pytest.approx(times, rel=0.01)
 
 
+@pytest.mark.parametrize("scale", [1e-25, 1.0, 1e20])
+@pytest.mark.parametrize("first_rank", [0, 1, 4])
+def test_powersgd_finds_directions_that_earlier_gradients_lacked(first_rank: int, scale: float) -> None:
+    first, later = torch.zeros(2, 32, 32)
+    first[:8, :8] = random(8, first_rank) @ random(first_rank, 8, seed=1)
+    later[16:, 16:] = random(16, 3, seed=2) @ random(3, 16, seed=3)
+    _, kept = sent(PowerSGD(4), first * scale)
+    total = torch.zeros(32, 32)
+    for _ in range(5):
+        arrived, kept = sent(PowerSGD(4), later * scale, kept)
+        total += arrived / scale
+    torch.testing.assert_close(total, 5 * later, atol=1e-2, rtol=0)
+
+
 def test_top_k_sends_as_few_bytes_as_published() -> None:
     """Lin et al. 2018, table 3."""
     shapes = resnet_50()
