@@ -87,6 +87,8 @@ class Int8(Quantized):
         return list(self.quantize(values, error, left)), None
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
+        if (values := kernels.dequantize(payload, form.numel, self.size, self.bits)) is not None:
+            return values
         return self.scaled(payload, payload[-form.numel :].view(torch.int8).float())
 
 
@@ -108,6 +110,8 @@ class Int4(Quantized):
         return [scales, ((pairs & 0x0F) | ((pairs >> 4) & 0xF0)).to(torch.uint8)], None
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
+        if (values := kernels.dequantize(payload, form.numel, self.size, self.bits)) is not None:
+            return values
         pairs = payload[-math.ceil(form.numel / 2) :].view(torch.int8)
         steps = torch.stack([pairs << 4 >> 4, pairs >> 4], dim=1).view(-1)[: form.numel]
         return self.scaled(payload, steps.float())

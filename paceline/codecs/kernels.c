@@ -42,6 +42,25 @@ void quantize(const float *values, const float *error, float *left, int64_t n, i
     }
 }
 
+// Expand n numbers of 8 or 4 bits, and multiply each `size` of them by one scale.
+void dequantize(const int8_t *restrict steps, const float *restrict scales, float *restrict values, int64_t n,
+                int64_t size, int64_t bits) {
+    for (int64_t at = 0; at < n; at += size) {
+        int64_t count = n - at < size ? n - at : size;
+        const int8_t *in = steps + at * bits / 8;
+        float *out = values + at, scale = *scales++;
+        if (bits == 8) {
+            for (int64_t i = 0; i < count; i++) out[i] = in[i] * scale;
+            continue;
+        }
+        for (int64_t i = 0; i < count / 2; i++) {
+            out[2 * i] = (((in[i] & 15) ^ 8) - 8) * scale;
+            out[2 * i + 1] = (in[i] >> 4) * scale;
+        }
+        if (count % 2) out[count - 1] = (((in[count / 2] & 15) ^ 8) - 8) * scale;
+    }
+}
+
 // A magnitude, and behind it the place: of equal ones, the first is greatest.
 static inline int64_t key(float value, int64_t place) {
     return (int64_t)magnitude(value) << 16 | (BLOCK - 1 - place);

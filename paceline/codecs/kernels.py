@@ -70,6 +70,18 @@ def quantize(
     return True
 
 
+def dequantize(payload: Tensor, numel: int, size: int, bits: int) -> Tensor | None:
+    """Decode a payload of one scale for each `size` elements, followed by `numel` numbers of 8 or 4 `bits`. Return
+    None if there is no kernel for it."""
+    scale_bytes = 4 * -(-numel // size)
+    is_whole = payload.nbytes == scale_bytes + (numel * bits + 7) // 8
+    if not (is_whole and payload.is_cpu and payload.is_contiguous()) or (compiled := library()) is None:
+        return None
+    values = torch.empty(numel, dtype=torch.float32, device="cpu")
+    compiled.dequantize(*_at(payload[scale_bytes:], payload, values), *map(ctypes.c_int64, (numel, size, bits)))
+    return values
+
+
 def top(
     values: Tensor, error: Tensor | None, left: Tensor, kept: int, kept_last: int, found: Tensor, places: Tensor
 ) -> bool:
