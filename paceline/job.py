@@ -136,6 +136,9 @@ class Job:
     """Where run folders are made."""
     args: dict[str, Any] = field(default_factory=dict)
     """The script's own settings, as `worker.args`."""
+    autotune: bool = False
+    """Measure step time and bandwidth in the first steps, and choose the interval, compression and overlap from them.
+    `preset = "auto"` sets it."""
 
     def __post_init__(self) -> None:
         if isinstance(self.workers, str) and ":" in self.workers:
@@ -151,6 +154,7 @@ class Job:
         if self.merge != "mean" and self.via != "servers":
             what = f'merge = "{self.merge}" with via = "{self.via}": only servers see each contribution by itself'
             raise JobError(what, 'leave merge out, or set via = "servers"')
+        self._check_autotune()
         self._check_cadence()
         self.paths.check(self)
         self._check_codecs()
@@ -204,6 +208,19 @@ class Job:
         for key, default in (("lanes", 1), ("host", "127.0.0.1"), ("port", 0)):
             if getattr(self, key) != default and not self.over_tcp:
                 raise JobError(f"{key} = {getattr(self, key)!r} without TCP", f'{key} is for link = "tcp"')
+
+    def _check_autotune(self) -> None:
+        if not self.autotune:
+            return
+        given = {key: getattr(self, key) for key in presets.PLAIN if key != "autotune"} | {"when": label(self.when)}
+        clashes = {key: value for key, value in given.items() if value != presets.PLAIN[key]}
+        clashes |= {"overlap": self.overlap} if self.overlap == "full" else {}
+        if clashes:
+            settings = ", ".join(f"{key} = {value!r}" for key, value in clashes.items())
+            raise JobError(
+                f'preset = "auto" chooses how workers synchronise, and cannot be combined with {settings}',
+                f"remove {', '.join(clashes)}, or remove the preset and set every, codec and delay yourself",
+            )
 
     def _check_codecs(self) -> None:
         if (self.codec, self.codec_down) != ("none", "none"):

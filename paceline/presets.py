@@ -9,7 +9,7 @@ from paceline.errors import JobError, nearest
 
 PLAIN: dict[str, Any] = {
     "when": "bsp", "via": "servers", "every": 1, "outer": "", "parts": 1, "delay": 0, "mix": 1.0, "codec": "none",
-    "codec_down": "none", "merge": "mean",
+    "codec_down": "none", "merge": "mean", "autotune": False,
 }  # fmt: skip
 """What an algorithm is made of; a preset that does not name one of these has it so."""
 
@@ -25,6 +25,12 @@ class Preset:
 
 
 PRESETS = {
+    "auto": Preset(
+        "-",
+        "Measures step time and bandwidth. Stays synchronous if the link allows, and otherwise takes local steps with "
+        "a compressed exchange that overlaps compute.",
+        {"autotune": True},
+    ),
     "sync-sgd": Preset(
         "Chen 2016, arXiv 1604.00981",
         "Every step exchanges gradients, and all wait for all: what the others are measured by.",

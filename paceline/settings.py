@@ -19,7 +19,7 @@ from paceline.policies import REGISTRY, Policy
 
 GROUPS = {
     "How workers keep pace": ("when", "workers", "most_workers", "servers", "via", "assignment", "accumulate"),
-    "Local steps": ("every", "outer", "parts", "delay", "mix"),
+    "Local steps": ("autotune", "every", "outer", "parts", "delay", "mix"),
     "When something goes wrong": ("on_loss", "on_nan", "save_every", "keep", "replicas", "lease_s", "start_s"),
     "Where others reach it": ("listen", "host", "port", "tls"),
     "How bytes move": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),

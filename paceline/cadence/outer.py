@@ -34,6 +34,11 @@ def settings_after(exchanges: int) -> dict[str, float]:
     return {"lr": 1 - momentum / 3, "momentum": momentum}
 
 
+def overlapped_settings(exchanges: int, every: int) -> dict[str, float]:
+    """The same for `preset = "auto"`, whose updates reach the workers several steps late."""
+    return settings_after(exchanges if every >= LONG else 0)
+
+
 @dataclass(frozen=True)
 class Outer:
     """The optimizer `name` of `torch.optim`, with these settings.

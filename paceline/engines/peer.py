@@ -32,6 +32,8 @@ class Peer:
         self.sent = 0
         self.told_slots = 0
         self.held: dict[int, int] = {}
+        self.uses_codec = False
+        """With `preset = "auto"`: whether this worker has switched to the chosen codec."""
         self._pulse = pulse
 
     def seen_s(self) -> float:

@@ -104,6 +104,9 @@ def reopen(folder: Path, job: Job) -> Cut:
     readable(to_table(job))
     cut = cuts.resumable(folder)
     before = Run(folder).job
+    if cut.manifest.plan is not None and not job.autotune:
+        what = 'The checkpoint holds the optimizer state of the local steps that preset = "auto" chose'
+        raise JobError(what, 'resume with preset = "auto", or start a new run from the exported weights')
     _check_outer(before, job)
     lives.resume(folder, cut.manifest.number, (cut.folder / cuts.MANIFEST).stat().st_mtime)
     cuts.tidy(folder, cut)

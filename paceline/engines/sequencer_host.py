@@ -61,6 +61,7 @@ class SequencerHost:
             on_loss=job.when_lost,
             piece_bytes=job.piece_bytes,
             complete=job.exchange.complete,
+            autotune=job.autotune,
             logs=logs,
             door=door,
             cuts=Cuts(*job.saves, in_step=job.when.in_step),

@@ -20,7 +20,7 @@ from paceline.engines.incoming import Incoming
 from paceline.engines.peer import Peer
 from paceline.engines.script import SCRIPT_MODULE
 from paceline.engines.sequencer_host import SequencerHost
-from paceline.engines.shard_host import ShardHost
+from paceline.engines.shard_host import FromWorker, ShardHost
 from paceline.errors import FrameError, NoPlace, PacelineError, ServerLost, by_name
 from paceline.job import Job
 from paceline.members.door import CLOSED, Door
@@ -36,6 +36,8 @@ from paceline.wire import Link
 RECORDS_S = 4.0
 """How long the last records of workers on other hosts are waited for."""
 
+FOR_SERVER = m.Write | m.Read | m.Share | FromWorker
+"""Messages of workers that are not for the coordinator."""
 
 OF_THE_PEER = (ArithmeticError, LookupError, RuntimeError, TypeError, ValueError)
 """What it raises to take a message whose numbers cannot be."""
@@ -174,7 +176,9 @@ class Server:
                 self._greet(link, message)
             case _ if peer is None:
                 raise FrameError(f"{type(message).__name__} came before Hello")
-            case m.Write() | m.Read() | m.Share() | m.Push() | m.Init() | m.Edit() | m.EditState() | m.Pull():
+            case m.Probe():
+                link.send(message)
+            case _ if isinstance(message, FOR_SERVER):
                 try:
                     self._serve(link, peer, message, payload)
                 except OF_THE_PEER as error:  # which did not mean that: it loses its link, and nobody else anything
@@ -192,7 +196,7 @@ class Server:
                 link.send(m.Found(*cuts.part(self._cut, file, start)))
             case m.Share(path, nbytes):
                 link.send(m.Shared(peer.share(path, nbytes, self.job.shards)))
-            case m.Push() | m.Init() | m.Edit() | m.EditState() | m.Pull() if self._shard is not None:
+            case _ if isinstance(message, FromWorker) and self._shard is not None:
                 self._shard.take(link, message, payload)
 
     def _hello(self) -> m.Hello:

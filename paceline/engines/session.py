@@ -21,6 +21,7 @@ from paceline.engines.child import share_cores
 from paceline.engines.interpreter import LAUNCHED
 from paceline.engines.spec import ProcessSpec
 from paceline.errors import PacelineError, TrainError
+from paceline.exchange.autotuned import Autotuned
 from paceline.exchange.local_steps import LocalSteps
 from paceline.members.logs import Logs
 from paceline.members.roster import LIVES
@@ -90,6 +91,8 @@ class Session:
         self._exchange = exchange.worker_side(job, self._client, self._meter)
         if job.steps_alone:
             self._exchange = LocalSteps(job, self._client, self._meter, self._exchange)
+        elif job.autotune:
+            self._exchange = Autotuned(job, self._client, self._meter, self._exchange)
         cut = cuts.load(Path(spec.cut)) if spec.cut else None
         self._own = own = Own(rank, self._client, log, folder, any(job.saves), cut)
         self.worker = kind(rank, job, self._client, self._exchange, log, self._meter, own)

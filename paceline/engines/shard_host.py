@@ -37,7 +37,7 @@ from paceline.wire import Link, Pool
 MOST_STATES, STATE_BYTES = 16, 1 << 20
 """An edited piece may come with so many times its size, and so many bytes more, of the optimizer's state."""
 
-FromWorker = m.Push | m.Init | m.Edit | m.EditState | m.Pull
+FromWorker = m.Push | m.Init | m.Edit | m.EditState | m.Pull | m.UseCodec
 
 Sending = list[tuple[Peer, int]]
 """To whom values go, and under which number of what was sent to each."""
@@ -70,6 +70,8 @@ class ShardHost:
         cut: Cut | None = None,
     ) -> None:
         self._index = index
+        self._job = job
+        self._spec = setup.spec
         self._loop = loop
         self._links = links
         self._tell = tell
@@ -155,6 +157,20 @@ class ShardHost:
                 link.send(m.Edited(True))
             case m.Pull():
                 self._rows.ask(link, message, payload)
+            case m.UseCodec() if self._job.autotune:
+                self._use_codec(peer, message)
+                link.send(m.UseCodec(message.codec, {}))
+
+    def _use_codec(self, peer: Peer, message: m.UseCodec) -> None:
+        """Compress a worker's traffic from now on. The coordinator gives all workers the same codec."""
+        store, peer.uses_codec = self._store, True
+        if self._differences is None:
+            coded = Coded(parse(message.codec), self._spec)
+            store.staged.decode = coded.decode
+            self._differences = Differences(coded, store.memory.flats, store.versions)
+        for piece in store.pieces if self._updating is None else ():
+            if piece.index in message.hashes:
+                self._loop.away(self._differences.recognise, piece, message.hashes[piece.index], peer.held)
 
     def _shared(self, peer: Peer, push: m.Push) -> memoryview:
         """The bytes of a push in the worker's segment."""
@@ -309,4 +325,5 @@ class ShardHost:
 
     def _send(self, sending: Sending, versions: Mapping[int, int], pieces: Sequence[Piece]) -> None:
         for peer, number in sending:
-            peer.send_values(self._index, self._slots, self._store, versions, number, pieces, self._differences)
+            differences = self._differences if peer.uses_codec or not self._job.autotune else None
+            peer.send_values(self._index, self._slots, self._store, versions, number, pieces, differences)

@@ -11,13 +11,13 @@ WIDE = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 """What is summed over many exchanges needs more digits than what a step computes with."""
 
 
-def anchor_of(model: nn.Module) -> nn.Module:
+def anchor_of(model: nn.Module, widen: bool = True) -> nn.Module:
     """Parameters and persistent buffers of `model`, in CPU memory of their own; what is one tensor there is one here.
-    Half-precision parameters that are trained are wider."""
+    With `widen`, trained half-precision parameters become float32."""
     anchor, made = nn.Module(), dict[int, nn.Parameter]()
     for name, parameter in model.named_parameters(remove_duplicate=False):
         if id(parameter) not in made:
-            wide = WIDE.get(parameter.dtype, parameter.dtype) if parameter.requires_grad else parameter.dtype
+            wide = WIDE.get(parameter.dtype, parameter.dtype) if widen and parameter.requires_grad else parameter.dtype
             copy = _copy(parameter, wide)
             made[id(parameter)] = nn.Parameter(copy, requires_grad=parameter.requires_grad)
         place, attribute = _place(anchor, name)

@@ -32,7 +32,7 @@ from paceline.state.describe import check_step, describe
 from paceline.state.layout import lay_out
 from paceline.state.replica import Replica
 from paceline.state.saved import Saving
-from paceline.state.spec import FROZEN, TensorSpec
+from paceline.state.spec import FROZEN, ModelSpec, TensorSpec
 from paceline.watch.meter import Meter
 from paceline.watch.records import NOTICE, notice
 
@@ -105,15 +105,21 @@ class LocalSteps(Exchange):
         refuse_embeddings(model, f"every = {self._job.every!r}", fix)
         for optimizer in optimizers:
             check_step(optimizer)
-        self.spec = spec = describe(model, optimizers, here=True)
-        self._replica = Replica(model, lay_out(spec, 1, self._job.piece_bytes), spec)
-        self._optimizers = optimizers
-        self.steps, self._met, self._since = ([0] * len(optimizers) for _ in range(3))
-        self._model = OwnModel(model, self._replica)
-        outers = self._divide(dict(self._model.anchor.named_parameters()))
+        outers = self._set_up(model, optimizers, describe(model, optimizers, here=True))
         go = self._inner.join(self._model.anchor, outers, data, lambda: 0.0)
         self._take_all()
         return go
+
+    def _set_up(
+        self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], spec: ModelSpec, widen: bool = True
+    ) -> list[torch.optim.Optimizer]:
+        """Build the anchor and the fragments, and return the outer optimizers. `widen`: see `anchor_of`."""
+        self.spec = spec
+        self._replica = Replica(model, lay_out(spec, 1, self._job.piece_bytes), spec)
+        self._optimizers = optimizers
+        self.steps, self._met, self._since = ([0] * len(optimizers) for _ in range(3))
+        self._model = OwnModel(model, self._replica, widen)
+        return self._divide(dict(self._model.anchor.named_parameters()))
 
     def _divide(self, anchors: dict[str, nn.Parameter]) -> list[torch.optim.Optimizer]:
         """The layers of each optimizer in fragments, and the outer optimizers over them."""
@@ -165,10 +171,14 @@ class LocalSteps(Exchange):
                 self._model.step(fragment.names)
         elif contribution.grants:
             self._client.tell(m.GiveBack(contribution.grants, skip=True))
-        step = self.steps[part] + 1
         go = m.Go(self.steps[part], self.version, discarded="" if bad is None else "not finite")
+        return self._synchronise(contribution, mine) or go
+
+    def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> m.Go | None:
+        """After a step, merge and send those of the optimizer's fragments that are due."""
+        go, step = None, self.steps[contribution.part] + 1
         self._look_up(contribution)
-        for fragment in mine:
+        for fragment in fragments:
             fragment.steps += 1
             is_next = self._steps_to(fragment, step) == 0
             if fragment.until is not None and (is_next or step >= fragment.until):
@@ -207,10 +217,8 @@ class LocalSteps(Exchange):
 
     def _exchange(self, fragment: Fragment, delay: int = 0) -> m.Go | None:
         """Send how far a fragment has come since the last time, and, without `delay`, wait for what follows."""
-        for other in self._fragments:  # one at a time is on its way, also where `every` has just changed
-            self._land(other)
-        if not self._job.outer:
-            fragment.outer.param_groups[0].update(settings_after(self._before))
+        self._land_all()  # one at a time is on its way, also where `every` has just changed
+        fragment.outer.param_groups[0].update(self._outer_settings())
         gradients = self._model.give(fragment.names, goes_on=delay > 0)
         grants, self._grants = self._grants, ()
         self._inner.offer(Contribution(fragment.part, fragment.weight, grants, gradients))
@@ -219,6 +227,14 @@ class LocalSteps(Exchange):
             return self._take_in(fragment)
         fragment.until = self.steps[fragment.of] + 1 + delay
         return None
+
+    def _outer_settings(self) -> dict[str, Any]:
+        """The outer optimizer's hyperparameters for the next exchange, unless the job has fixed them."""
+        return {} if self._job.outer else settings_after(self._before)
+
+    def _land_all(self) -> None:
+        for fragment in self._fragments:
+            self._land(fragment)
 
     def _land(self, fragment: Fragment) -> m.Go | None:
         """Wait until the anchor has the new values of a fragment that was sent."""
@@ -275,8 +291,7 @@ class LocalSteps(Exchange):
         """The model is lent to what all have in common: this worker goes on from its own."""
         self._hand_over()
         self._model.hand_over_buffers()
-        for fragment in self._fragments:
-            self._land(fragment)
+        self._land_all()
         with self._model.on_top():
             self._inner.refresh()
         with self._model.lent():
@@ -313,8 +328,7 @@ class LocalSteps(Exchange):
     def state_dict(self) -> dict[str, Any]:
         """Where the fragments are; and what of the model is this worker's own."""
         self._hand_over()
-        for fragment in self._fragments:
-            self._land(fragment)
+        self._land_all()
         return {
             "rounds": list(self._inner.steps),
             "met": [self._met, self._since],

@@ -17,8 +17,8 @@ from paceline.state.spec import FROZEN
 class OwnModel:
     """`ahead` are the parameters, by name, that hold more than the anchor has: this worker has stepped."""
 
-    def __init__(self, model: nn.Module, replica: Replica) -> None:
-        self.anchor = anchor_of(model)
+    def __init__(self, model: nn.Module, replica: Replica, widen: bool = True) -> None:
+        self.anchor = anchor_of(model, widen)
         self.ahead: set[str] = set()
         self._anchors = dict(self.anchor.named_parameters())
         self._kept = {buffer.name: self.anchor.get_buffer(buffer.name) for buffer in replica.spec.buffers}

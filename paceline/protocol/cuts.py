@@ -30,6 +30,8 @@ class Manifest(Struct, frozen=True):
     data: Position
     order: m.Order | None
     parts: tuple[m.Part, ...] = ()
+    plan: m.SyncPlan | None = None
+    """Set if `preset = "auto"` has switched to local steps."""
 
 
 @dataclass(slots=True)
@@ -93,10 +95,17 @@ class Cuts:
         edits = {self.taken.get(worker) for worker in workers} if self.is_due and self.saving is None else set()
         return len(edits) == 1 and None not in edits
 
-    def save(self, versions: tuple[int, ...], data: Position, order: m.Order | None, newest: int) -> m.SaveCut:
+    def save(
+        self,
+        versions: tuple[int, ...],
+        data: Position,
+        order: m.Order | None,
+        newest: int,
+        plan: m.SyncPlan | None = None,
+    ) -> m.SaveCut:
         """All that take part write their parts now: what they are told."""
         assert self.spec is not None
-        self.saving = Manifest(self.number, versions, self.spec, data, order)
+        self.saving = Manifest(self.number, versions, self.spec, data, order, plan=plan)
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.taken}
         self.is_due, self.number = False, self.number + 1

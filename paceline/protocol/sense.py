@@ -19,6 +19,10 @@ def check(message: m.Message, versions: Sequence[int]) -> None:
 
 def _problem(message: m.Message, versions: Sequence[int]) -> str:
     match message:
+        case m.Register(link=m.LinkSpeed(rate, seconds)) if not (0 < rate < math.inf and 0 <= seconds < math.inf):
+            return f"a link of {rate} bytes/s and {seconds} s"
+        case m.Timing(steps, busy, blocked) if not (steps > 0 and 0 < busy < math.inf and 0 <= blocked < math.inf):
+            return f"{steps} steps in {busy} + {blocked} s"
         case m.Register():
             return _of_register(message)
         case m.Take(epoch) | m.Leave(epoch) | m.Order(epoch) if epoch < 0:

@@ -18,6 +18,7 @@ from paceline.members.roster import Member, name
 from paceline.policies.core import Policy
 from paceline.protocol import messages as m
 from paceline.protocol import sense
+from paceline.protocol.autotune import Autotuner
 from paceline.protocol.cuts import Cuts, Manifest
 from paceline.protocol.outs import End as End
 from paceline.protocol.outs import Later as Later
@@ -76,6 +77,7 @@ class Sequencer:
     pattern: dict[int, m.Register] = field(default_factory=dict)
     # Who gives the initial values.
     provider: int = -1
+    autotune: bool = False
 
     def __post_init__(self) -> None:
         self.roster = people.Roster(self.lease_s)
@@ -282,6 +284,8 @@ class Sequencer:
         layout = None if self.complete in AMONG_WORKERS else lay_out(first.spec, self.servers, self.piece_bytes)
         self.training = begin(self.registered, self.policy, self.assignment == "fixed", self.complete, layout)
         self.training.cuts = self.cuts
+        if self.autotune and layout is not None:
+            self.training.tuner = Autotuner(first.spec, self.servers, self.resumed.plan if self.resumed else None)
         self.cuts.spec, self.cuts.shards = first.spec, 0 if layout is None else self.servers
         if self.resumed is not None:
             check_resumed(self.resumed, first)
@@ -317,7 +321,7 @@ class Sequencer:
         for rank in ranks:
             register, incarnation = self.registered[rank], self.roster.newest["worker", rank]
             member = m.Member(rank, incarnation, register.address, register.host, register.gpu)
-            self.training.join(member, register.data.batch)
+            self.training.join(member, register.data.batch, register.link)
         return self.training.end_turn()
 
     # The end ----------------------------------------------------------------------------------------------------------

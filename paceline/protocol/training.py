@@ -17,6 +17,7 @@ from paceline.policies.core import Key
 from paceline.protocol import messages as m
 from paceline.protocol import turns
 from paceline.protocol.alike import Alike
+from paceline.protocol.autotune import Autotuner
 from paceline.protocol.changes import LATER, Changes
 from paceline.protocol.cuts import Cuts, Manifest
 from paceline.protocol.epochs import Epochs
@@ -66,6 +67,7 @@ class Training:
     """What workers have announced while a cut was being written that the next update waits for."""
     resumed: Manifest | None = None
     """The cut from which the run goes on, until the first workers are here."""
+    tuner: Autotuner | None = None
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -80,10 +82,12 @@ class Training:
 
     # Who takes part ---------------------------------------------------------------------------------------------------
 
-    def join(self, member: m.Member, batch: int) -> None:
+    def join(self, member: m.Member, batch: int, link: m.LinkSpeed | None = None) -> None:
         """A worker is to take part, with batches of this size: from the end of this turn on, or later."""
         self.newcomers[member.rank] = self.workers[member.rank] = member
         self.batches[member.rank] = batch
+        if self.tuner is not None and link is not None:
+            self.tuner.links[member.rank] = link
 
     def end_turn(self, part: int = 0) -> list[Out]:
         """All has been heard that came at once, which was about this part."""
@@ -100,6 +104,8 @@ class Training:
                 self.epochs.resume(self.resumed.data, self.resumed.order)
                 self.resumed = None
             self.cuts.joined()
+            if self.tuner is not None:
+                out += self.tuner.join(newcomers, self.workers)
             if self.cuts.is_due:
                 out += everybody(newcomers, m.CutDue(self.cuts.number))
             versions = self.versions
@@ -119,6 +125,8 @@ class Training:
         """A worker trains no longer: what will be in no update is dropped, and what it held goes back."""
         self.changes.left(rank)
         self.cuts.left(rank)
+        if self.tuner is not None:
+            self.tuner.leave(rank)
         self.standing.discard(rank)
         self.held = [said for said in self.held if said[0] != rank]
         if (member := self.workers.pop(rank, None)) is None:
@@ -164,6 +172,8 @@ class Training:
                 return self._announced((rank, incarnation, message.part, message.step), message)
             case m.Awaited(part, version):
                 return self._follow(self.rounds[part], self.rounds[part].stand(rank, version)) + self.end_turn(part)
+            case m.Timing() if self.tuner is not None:
+                return self.tuner.report(rank, message, self.workers, sum(self.versions))
             case m.Fetch():
                 out, now = self._send_now(rank)
                 return [*out, To(("worker", rank), now)]
@@ -230,7 +240,8 @@ class Training:
         if is_ready and self.meeting.is_still:
             ledger = self.epochs.ledger
             _, order = self.epochs.orders.get(ledger.epoch, (0, None))
-            save = self.cuts.save(self.versions, books.position(ledger), order, self.newest)
+            plan = self.tuner.plan if self.tuner and self.tuner.plan and self.tuner.plan.is_local else None
+            save = self.cuts.save(self.versions, books.position(ledger), order, self.newest, plan)
             out.append(Record("cut", {"cut": save.cut, "versions": self.versions}))
             out += self.meeting.order(save) + everybody(self.workers, save)
         if (manifest := self.cuts.whole()) is not None:
@@ -318,6 +329,8 @@ class Training:
         out: list[Out] = [Record("update", fields)]
         for key, said in sorted(announced.items(), key=lambda item: -item[1].step):  # the furthest leads
             out += [] if key in made.deferred else self._settle_changes(key[0], said)
+        if self.tuner is not None and {key[0] for key in announced} == self.workers.keys():
+            out += self.tuner.revise(self.workers, sum(self.versions))
         together = rounds.together if len(self.rounds) == 1 else 1  # else some may wait in another part: `_let_first`
         out += self.meeting.update(rounds.part, made, self._gos(rounds.part, made.then), together)
         self.newest = rounds.part

@@ -71,6 +71,11 @@ class Arrived:
         part = self.layout.pieces[values.piece].part
         self._here.setdefault((part, values.version), {})[values.piece] = values
 
+    def has_next(self, part: int) -> bool:
+        """Whether all pieces of a part's next version have arrived."""
+        here = self._here.get((part, self.versions[part] + 1), {})
+        return bool(here) and all(piece.index in here for piece in self.layout.of_part(part))
+
     def take(self) -> list[m.Values]:
         """The missing pieces that have come: they go into the model now."""
         found = []

@@ -14,6 +14,7 @@ from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer
 
 from paceline.errors import OptimizerError
 from paceline.state.fused import fuses_wrongly
+from paceline.state.outer_step import OUTER, outer_step
 from paceline.state.spec import OptimizerSpec
 
 # Not the group's own parameters, nor what has a meaning only in the worker's process or on its device.
@@ -82,6 +83,9 @@ def step(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]], lr_scale: fl
 
     Raises OptimizerError when the step fails, or there are more or fewer groups than the optimizer has.
     """
+    if groups and OUTER in groups[0]:
+        outer_step(optimizer, groups[0]["lr"], groups[0]["momentum"])
+        return
     if len(groups) != len(optimizer.param_groups):
         raise OptimizerError(
             f"the optimizer has {len(groups)} param groups now, and had {len(optimizer.param_groups)} at prepare()",

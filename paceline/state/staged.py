@@ -55,7 +55,7 @@ class Staged:
     """What is staged, by key."""
 
     def __init__(self, decode: Decode) -> None:
-        self._decode = decode
+        self.decode = decode
         self._pieces: dict[Key, dict[int, Packed]] = {}
         self._lent: dict[Key, set[int]] = {}
         self._rows: dict[Key, dict[int, Rows]] = {}
@@ -74,7 +74,7 @@ class Staged:
         if piece.kind == "frozen" or not (ascending and known) or (piece.kind == "buffer" and positions != everything):
             of = f"{piece.kind} piece {piece.index}, which has {len(everything)} slices"
             raise FrameError(f"a push of slices {list(positions)} of {of}")
-        decode = self._decode if coded else as_they_are
+        decode = self.decode if coded else as_they_are
         packed = Packed(positions, decode(payload, piece, positions))
         self._pieces.setdefault(key, {})[piece.index] = packed
         if lent:

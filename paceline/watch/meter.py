@@ -24,6 +24,10 @@ class Meter:
     def now(self, doing: str, step: int) -> None:
         self.doing, self.step = doing, step
 
+    def seconds(self, *kinds: str) -> float:
+        """The time spent so far on these keys of `totals`, including the current step."""
+        return sum(self.totals[kind] + self._spent[kind] for kind in kinds)
+
     def ready(self) -> None:
         """Computing begins here."""
         self.doing = "computing"

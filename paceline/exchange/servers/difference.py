@@ -3,6 +3,7 @@ last bit."""
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -68,6 +69,12 @@ class Differences:
             parts = [saved.held(tensors[part.tensor].name, part.start, part.stop) for part in piece.slices]
             self._copies[piece.index] = Copy(torch.cat(parts), self._versions[piece.part], next(self._numbers))
 
+    def recognise(self, piece: Piece, digest: str, held: dict[int, int]) -> None:
+        """Note in a worker's `held` that it has the reference copy of a piece, if its `digest` shows that."""
+        copy = self._publish(piece, self._versions[piece.part])
+        if _digest(copy.values) == digest:
+            held[piece.index] = copy.number
+
     def towards(self, piece: Piece, version: int, held: dict[int, int]) -> tuple[bool, list[Bytes]]:
         """What a worker is sent that has the copies `held`, and will have this one: whether it is a difference, and the
         bytes."""
@@ -112,5 +119,14 @@ class Held:
             step = self._coded.decode(payload, piece, range(len(piece.slices)))
             self._copies[piece.index] = self._copies[piece.index] + step
 
+    def start_from(self, piece: Piece, values: Sequence[Bytes]) -> str:
+        """Take the weights that the model holds as the reference copy of a piece, and return their digest."""
+        self.take(piece, False, memoryview(bytearray().join(values)))
+        return _digest(self._copies[piece.index])
+
     def bytes_of(self, piece: Piece) -> memoryview:
         return as_bytes(self._copies[piece.index])
+
+
+def _digest(values: Tensor) -> str:
+    return hashlib.sha256(as_bytes(values)).hexdigest()

@@ -65,6 +65,8 @@ class Pusher:
         self._client = client
         self._steps = steps
         self._early = early
+        self.is_paused = False
+        """While set, no gradient is sent before the step."""
         self._stepped = len(steps) - 1
         self._places: dict[int, Place] = {}
         self._regrets: Counter[Place] = Counter()
@@ -100,7 +102,7 @@ class Pusher:
         """A backward pass has brought a gradient, of which these pieces hold some."""
         for piece in pieces:
             place = piece.part, self._stepped
-            if self._regrets[place] >= PATIENCE:
+            if self.is_paused or self._regrets[place] >= PATIENCE:
                 continue
             count = self._ready[piece.index] = self._ready.get(piece.index, 0) + 1
             if count == len(piece.slices) and piece.index not in self._left:

@@ -36,6 +36,10 @@ class Values:
         client.route(m.Values, self._take, arrived.forget, self._allocate)
         client.route(m.Slot, self._take_slot, self._forget_slots)
 
+    def redirect(self, home: Callable[[Piece], memoryview | None], held: Held | None) -> None:
+        """Receive into another model from now on."""
+        self._home, self._held, self._rooms = home, held, {}
+
     def wait(self) -> list[tuple[m.Values, memoryview]]:
         """Wait for some of the missing pieces: the message and bytes of each that is here. They may be overwritten once
         `Sharing.took` has their number, or other values are asked for."""

@@ -3,7 +3,7 @@ new values back."""
 
 from __future__ import annotations
 
-import time
+import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,7 +15,9 @@ from torch import Tensor, nn
 
 from paceline import wire
 from paceline.client.client import Client
+from paceline.client.probe import measure_link
 from paceline.codecs import parse
+from paceline.codecs.core import BLOCK
 from paceline.exchange.core import Contribution, Exchange, check_finite
 from paceline.exchange.servers.coded import Coded
 from paceline.exchange.servers.difference import Held
@@ -32,7 +34,7 @@ from paceline.exchange.servers.worth import worth
 from paceline.job import Job
 from paceline.nn.embedding import find_embeddings
 from paceline.protocol import messages as m
-from paceline.protocol.contributor import Do, blocking
+from paceline.protocol.contributor import Do, Lapsed, blocking
 from paceline.protocol.with_shards import Arrived, Digest, Meanwhile, Receive, Upload, WithShards
 from paceline.protocol.with_shards import Edits as FindEdits
 from paceline.state.describe import describe, hyperparameters, part_around
@@ -58,7 +60,7 @@ class Servers(Exchange):
         self._meter = meter
         self._sharing: Sharing | None = None
         self._is_ready = False
-        self._received_s = 0.0
+        self._delta_codec = "none"
 
     @property
     def version(self) -> int:
@@ -82,7 +84,7 @@ class Servers(Exchange):
             msgspec.structs.replace(module.spec, name=name, part=part_around(model, module, spec))
             for name, module in embeddings.items()
         )
-        block = max(parse(codec).block for codec in (job.codec, job.codec_down))
+        block = BLOCK if job.autotune else max(parse(codec).block for codec in (job.codec, job.codec_down))
         self.spec = spec = msgspec.structs.replace(spec, tables=tables, block=block)
         layout = lay_out(spec, job.shards, job.piece_bytes)
         self._optimizers = optimizers
@@ -91,15 +93,16 @@ class Servers(Exchange):
         self._replica = replica = replica_of(model, layout, spec, remember=not alone)
         self._arrived = arrived = Arrived(layout, len(optimizers))
         held = None if job.codec_down == "none" else Held(Coded(parse(job.codec_down), spec))
-        values = Values(client, self._arrived, replica.memory, held)
-        self._sharing, shared = client.persist(lambda: share(job, layout, client))
+        self._values = values = Values(client, self._arrived, replica.memory, held)
+        self._sharing, self._shared = client.persist(lambda: share(job, layout, client))
         early = job.overlap != "none" and job.accumulate == 1 and can_leave_early(replica.device)
         coded = None if job.codec == "none" else Coded(parse(job.codec), spec)
         if parse(job.codec).rough and client.rank == 0 and not all(isinstance(o, torch.optim.SGD) for o in optimizers):
             notice(ROUGH)
         push: type[Pusher] = StagedPusher if isinstance(replica, StagedReplica) else Pusher
-        self._pusher = push(replica, client, self.steps, self._sharing, shared, early, coded)
-        self._talks = WithShards(client.place, m.Register(spec, data, host=wire.host()), self._arrived)
+        self._pusher = push(replica, client, self.steps, self._sharing, self._shared, early, coded)
+        link = client.persist(lambda: measure_link(job, client)) if job.autotune or job.codec == "auto" else None
+        self._talks = WithShards(client.place, m.Register(spec, data, host=wire.host(), link=link), self._arrived)
         self._puller = Puller(replica, client, self._talks, values, self._sharing, self._meter)
         self._state = OptimizerState(optimizers, replica, client)
         self._edits = Edits(replica, self._state, client)
@@ -108,16 +111,17 @@ class Servers(Exchange):
         self._is_ready = True
         go = client.hold(self._talks.join(), self._do)
         if job.codec == "auto":
-            self._choose(sum(piece.nbytes for piece in layout.pieces))
+            self._choose(sum(piece.nbytes for piece in layout.pieces if piece.kind == "param"), link)
         if job.overlap == "full":
             self._puller.hook(model)
         return go
 
-    def _choose(self, nbytes: int) -> None:
-        """With codec "auto": as the first values came, of so many bytes, so will gradients go."""
-        pays, why = worth(nbytes, self._received_s)
-        if self._sharing is not None:
-            pays, why = False, "worker and servers share memory"
+    def _choose(self, nbytes: int, link: m.LinkSpeed | None) -> None:
+        """With codec "auto", compress gradients of this size only if the link is slow enough."""
+        if link is not None:
+            pays, why = worth(nbytes, nbytes / link.bytes_per_s)
+        else:
+            pays, why = False, f"worker and servers share {'a host' if self._sharing is None else 'memory'}"
         if not pays:
             self._pusher.send_plain()
         if self._client.rank == 0:
@@ -132,6 +136,7 @@ class Servers(Exchange):
             self._pusher.forget(part)
         self._tables.forget_asked()
         self._state.forget()
+        self._announce_codec({})
         return self._client.hold(self._talks.come_back(), self._do)
 
     def take_last(self, versions: Sequence[int]) -> None:
@@ -143,9 +148,7 @@ class Servers(Exchange):
             case Upload():
                 upload(self._client, self._replica)
             case Receive(pieces):
-                began_s = time.perf_counter()
                 self._puller.receive(pieces)
-                self._received_s = time.perf_counter() - began_s
             case Digest():
                 return self._replica.digest()
             case FindEdits():
@@ -154,6 +157,42 @@ class Servers(Exchange):
                 self._meter.sent()
                 self._replica.check_identity()
         return None
+
+    # Switching to local steps (`preset = "auto"`) ---------------------------------------------------------------------
+
+    def allow_early_push(self, is_allowed: bool) -> None:
+        """Set whether gradients may be sent while the backward pass still runs."""
+        self._pusher.is_paused = not is_allowed
+
+    def exchange_deltas(self, anchor: nn.Module, outers: Sequence[torch.optim.Optimizer], codec: str) -> None:
+        """Replace the script's model by `anchor`, which holds the same weights, and its optimizers by `outers`. Both
+        directions are compressed with `codec` from now on. No exchange may be in flight."""
+        client, layout = self._client, self._replica.layout
+        coded = None if codec == "none" else Coded(parse(codec), self.spec)
+        held = None if coded is None else Held(coded)
+        self._replica = replica = replica_of(anchor, layout, self.spec, remember=held is not None)
+        replica.keep([piece for piece in layout.pieces if piece.kind != "frozen"])
+        self._optimizers, self._delta_codec = outers, codec
+        self._values.redirect(replica.memory, held)
+        self._pusher = Pusher(replica, client, self.steps, self._sharing, self._shared, False, coded)
+        self._puller = Puller(replica, client, self._talks, self._values, self._sharing, self._meter)
+        self._state = OptimizerState(outers, replica, client)
+        self._edits = Edits(replica, self._state, client)
+        if held is not None:
+            hashes = {p.index: held.start_from(p, replica.values(p)) for p in layout.pieces if held.covers(p)}
+            with contextlib.suppress(Lapsed):  # rejoining announces it again
+                self._announce_codec(hashes)
+
+    def _announce_codec(self, hashes: dict[int, str]) -> None:
+        servers = range(self._job.shards if self._delta_codec != "none" else 0)
+        for server in servers:
+            self._client.tell_server(server, m.UseCodec(self._delta_codec, hashes))
+        for _ in servers:
+            self._client.wait_for(m.UseCodec)
+
+    def has_arrived(self, part: int) -> bool:
+        """Whether the weights that answer the last `offer` are here, so that `collect` will not wait for them."""
+        return self._arrived.has_next(part)
 
     # A step -----------------------------------------------------------------------------------------------------------
 
@@ -231,7 +270,8 @@ class Servers(Exchange):
         return None, 0.0
 
     def own(self) -> dict[str, Any]:
-        return {"codec": self._pusher} if self._is_ready and self._job.codec != "none" else {}
+        is_coded = self._job.codec != "none" or self._delta_codec != "none"
+        return {"codec": self._pusher} if self._is_ready and is_coded else {}
 
     def state(self, part: int) -> defaultdict[Tensor, Any]:
         return self._state.look(part)

@@ -9,7 +9,7 @@ CODING_S_PER_BYTE = 1.2e-9
 """About what a core takes to make 8 bits of each number, and another to read them."""
 
 LEAST_BYTES = 100_000
-"""Fewer tell of the time of a message, not of the rate."""
+"""Below this size, latency matters more than bandwidth."""
 
 
 def worth(nbytes: int, seconds: float) -> tuple[bool, str]:

@@ -6,6 +6,7 @@ as raw bytes behind a message, never in it. Each module has what is said between
 import msgspec
 
 from paceline.protocol.messages.answers import *
+from paceline.protocol.messages.autotune import *
 from paceline.protocol.messages.core import *
 from paceline.protocol.messages.links import *
 from paceline.protocol.messages.pieces import *
@@ -19,7 +20,7 @@ MESSAGES = (
     | Staged | Reduce | Reduced | Update | Hurry | Drop | Send | Adopt | SendState | Forget | Keep | Kept | Close
     | Lapsed | Interrupted | Begun | Group | Fill | Parted | Welcome | Write | Written | CaughtUp | Taken | Suspend
     | Read | Found | CutDue | SaveCut | CutSaved | Awaited | Average
-    | Halt | Halted | Copied
+    | Halt | Halted | Copied | Probe | Timing | SyncPlan | UseCodec
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

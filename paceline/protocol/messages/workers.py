@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from paceline.protocol.messages.autotune import LinkSpeed
 from paceline.protocol.messages.core import Message
 from paceline.state.spec import ModelSpec
 
@@ -36,6 +37,7 @@ class Register(Message, frozen=True):
     address: str = ""
     host: str = ""
     gpu: Gpu | None = None
+    link: LinkSpeed | None = None
 
 
 class Digest(Message, frozen=True):

@@ -1,0 +1,143 @@
+"""A worker's side of `preset = "auto"`: start synchronously, and switch to local steps if the coordinator says so."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from paceline.cadence.outer import overlapped_settings
+from paceline.client.client import Client
+from paceline.exchange.core import Contribution, Exchange
+from paceline.exchange.local_steps import Fragment, LocalSteps
+from paceline.exchange.servers.worker import Servers
+from paceline.job import Job
+from paceline.protocol import messages as m
+from paceline.state.outer_step import OUTER
+from paceline.watch.meter import Meter
+
+
+class TunerClient:
+    """Reports this worker's timings to the coordinator, and holds the newest `plan` that came back."""
+
+    def __init__(self, client: Client, meter: Meter) -> None:
+        self.plan = m.SyncPlan()
+        self._has_plan = False
+        self._client = client
+        self._meter = meter
+        self._reported = m.Timing(0, 0.0, 0.0)
+        client.route(m.SyncPlan, self._receive, lambda: None)
+
+    def _receive(self, _: int, plan: m.SyncPlan, __: memoryview) -> None:
+        self.plan, self._has_plan = plan, True
+
+    def report(self, run_steps: int) -> None:
+        """Send the times since the last report. The first call of a run waits for a plan."""
+        meter, last = self._meter, self._reported
+        steps = int(meter.totals["steps"]) + 1
+        now = self._reported = m.Timing(steps, meter.seconds("compute_s"), meter.seconds("send_s", "wait_s"))
+        if not self.plan.is_final:
+            spent = max(now.compute_s - last.compute_s, 1e-9), max(now.blocked_s - last.blocked_s, 0.0)
+            self._client.tell(m.Timing(max(1, steps - last.steps), *spent, run_steps))
+        if not self._has_plan:
+            self._client.wait(lambda: self._has_plan)
+
+
+class Autotuned:
+    """An `Exchange` that forwards to `servers` first, and to `OverlappedSteps` over them after the switch."""
+
+    def __init__(self, job: Job, client: Client, meter: Meter, servers: Servers) -> None:
+        self._tuner = TunerClient(client, meter)
+        self._servers = servers
+        self._local = OverlappedSteps(job, client, meter, servers, self._tuner)
+        self._active: Exchange = servers
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._active, name)
+        return functools.partial(self._forward, name) if callable(found) else found
+
+    def _forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Look the method up at each call, because callers keep bound methods across the switch."""
+        return getattr(self._active, method)(*args, **kwargs)
+
+    def join(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[torch.optim.Optimizer],
+        data: m.DataSpec,
+        foresee: Callable[[], float],
+    ) -> m.Go:
+        self._model, self._optimizers = model, optimizers
+        go = self._servers.join(model, optimizers, data, foresee)
+        self._follow_plan()
+        return go
+
+    def contribute(self, contribution: Contribution) -> m.Go:
+        if self._active is self._servers:
+            self._tuner.report(contribution.of)
+            self._follow_plan()
+        go = self._active.contribute(contribution)
+        if self._follow_plan():
+            self._servers.steps[contribution.part] += 1  # the worker counts this step on the new exchange only
+        return go
+
+    def _follow_plan(self) -> bool:
+        """Return True if this call switched to local steps."""
+        if self._active is self._local:
+            return False
+        plan = self._tuner.plan
+        if not plan.is_local:
+            # A gradient that left during backward would be mistaken for the first model delta after a switch.
+            self._servers.allow_early_push(plan.is_final)
+            return False
+        self._local.take_over(self._model, self._optimizers)
+        self._active = self._local
+        return True
+
+
+class OverlappedSteps(LocalSteps):
+    """Local steps at the coordinator's interval. New weights are merged as soon as they have arrived, so a worker only
+    waits if they are still missing when its next exchange is due."""
+
+    def __init__(self, job: Job, client: Client, meter: Meter, servers: Servers, tuner: TunerClient) -> None:
+        super().__init__(job, client, meter, servers)
+        self._servers = servers
+        self._tuner = tuner
+        self._is_scaled = True
+
+    def take_over(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        """Move the optimizer state from the servers into the script's optimizers, and exchange deltas from now on."""
+        servers, plan = self._servers, self._tuner.plan
+        is_late = servers.version > plan.since
+        states = [optimizer.state if is_late else servers.state(part) for part, optimizer in enumerate(optimizers)]
+        servers.settle()
+        for optimizer, state in zip(optimizers, states, strict=True):
+            optimizer.state = defaultdict(dict, {p: kept for p, kept in state.items() if OUTER not in kept})
+        outers = self._set_up(model, optimizers, servers.spec, widen=False)
+        self.steps[:] = servers.steps
+        self._intervals = [plan.every] * len(outers)
+        servers.exchange_deltas(self._model.anchor, outers, plan.codec)
+
+    def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> m.Go | None:
+        go = None
+        for fragment in fragments:
+            fragment.steps += 1
+            is_due = fragment.steps >= self._intervals[fragment.part]
+            is_here = not fragment.is_sent or self._servers.has_arrived(fragment.part)
+            if fragment.until is not None and (is_due or is_here):
+                go = self._take_in(fragment)
+            if is_due:
+                self._land_all()  # now all workers know the same plan
+                self._intervals[fragment.part] = every = self._tuner.plan.every
+                if fragment.part == 0:
+                    self._tuner.report(contribution.of)
+                self._exchange(fragment, every)
+        return go
+
+    def _outer_settings(self) -> dict[str, Any]:
+        plan = self._tuner.plan
+        return overlapped_settings((self.version - plan.since) // len(self._fragments), plan.every) | {OUTER: True}
