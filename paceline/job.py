@@ -136,6 +136,8 @@ class Job:
     """Where run folders are made."""
     args: dict[str, Any] = field(default_factory=dict)
     """The script's own settings, as `worker.args`."""
+    batch_size: int = 0
+    """Overrides the batch size of each worker's prepared DataLoader; 0 keeps the script's."""
     autotune: bool = False
     """Measure step time and bandwidth in the first steps, and choose the interval, compression and overlap from them.
     `preset = "auto"` sets it."""
@@ -147,7 +149,15 @@ class Job:
         for f in dataclasses.fields(self):
             checked = _value(Job, f.name, f.name, getattr(self, f.name), strict=False)
             object.__setattr__(self, f.name, checked)
-        at_least = {"workers": 1, "accumulate": 1, "piece_bytes": 1, "threads": 0, "lanes": 1, "keep": 1}
+        at_least = {
+            "workers": 1,
+            "accumulate": 1,
+            "piece_bytes": 1,
+            "threads": 0,
+            "lanes": 1,
+            "keep": 1,
+            "batch_size": 0,
+        }
         for key, low in at_least.items():
             if (value := getattr(self, key)) < low:
                 raise JobError(f"{key} = {value}", f"{key} must be {low} or more")

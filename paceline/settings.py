@@ -23,7 +23,7 @@ GROUPS = {
     "When something goes wrong": ("on_loss", "on_nan", "save_every", "keep", "replicas", "lease_s", "start_s"),
     "Where others reach it": ("listen", "host", "port", "tls"),
     "How bytes move": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),
-    "This run": ("args", "name", "runs", "seed", "threads", "slow", "script"),
+    "This run": ("args", "batch_size", "name", "runs", "seed", "threads", "slow", "script"),
 }
 """Settings that are in none follow as a group of their own."""
 

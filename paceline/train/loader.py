@@ -47,6 +47,8 @@ class Passes:
         self.source = source
         self.epoch = -1
         self.prefetchers: list[Callable[[Any], None]] = []
+        self.observers: list[Callable[[Any], None]] = []
+        """Called with each training batch before the loop receives it."""
         self.is_measuring = False
         """Whether the last pass was over the whole data."""
         self._client = client
@@ -63,6 +65,11 @@ class Passes:
         self._looks = 0
         self._rest = -1, 0
         """Where an epoch ended with gradients that were in no step: how many steps there were, and batches in it."""
+
+    @property
+    def is_iterating(self) -> bool:
+        """Whether a training pass is under way."""
+        return self._present is not None
 
     @runs_script
     def whole(self) -> Iterator[Any]:
@@ -191,6 +198,8 @@ class Passes:
             if self._client.place.holds(grant):
                 self._drawn.last = self._look_ahead and ahead is NOTHING
                 self._drawn.add(size_of(batch, examples), grant)
+                for observe in self.observers:
+                    observe(batch)
                 if ahead is not NOTHING:
                     for prefetch in self.prefetchers:
                         prefetch(ahead)

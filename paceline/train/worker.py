@@ -25,9 +25,11 @@ from paceline.state.spec import FROZEN
 from paceline.state.weights_file import save_weights
 from paceline.train import clipping, found, paced, saving, wrapped
 from paceline.train.averages import Averages
+from paceline.train.batch_size import batch_size_of, resized
+from paceline.train.data_checks import LoaderCheck, PaddingCheck
 from paceline.train.device import own_device
 from paceline.train.drawn import Drawn
-from paceline.train.given import Given
+from paceline.train.duplicate_data import InputFingerprint
 from paceline.train.loader import Passes, prepared
 from paceline.train.optimizer import PreparedOptimizer, PreparedScheduler
 from paceline.train.own import Own
@@ -68,7 +70,9 @@ class Worker:
         self._model: nn.Module | None = None
         self._loader: Passes | None = None
         self._tables: list[Tables] = []
-        self._given: Given | None = None
+        self._fingerprint: InputFingerprint | None = None
+        self._loader_check = LoaderCheck()
+        self._padding_check = PaddingCheck(is_active=job.places > 1 or job.accumulate > 1)
         self._averages: Averages | None = None
         self._windows: list[Window] = []
         self._schedules: list[Schedules] = []
@@ -137,8 +141,10 @@ class Worker:
                 "give prepare() what the loop goes through: model, optimizer, steps = worker.prepare(model, optimizer, "
                 "range(1000), shard=False)",
             )
+        loader = resized(loaders[0] if loaders else None, self.job.batch_size)
         if loaders:
-            source = find_source(loaders[0], shard, self.rank, self.job.workers, self.job.seed, self._client)
+            self._log.write("loader", batch_size=batch_size_of(loader))
+            source = find_source(loader, shard, self.rank, self.job.workers, self.job.seed, self._client)
             if isinstance(source, Stream | Endless) and self.job.places > self.job.workers:
                 raise DataError(
                     f"{type(loaders[0]).__name__} without a length, for workers that come and go",
@@ -170,14 +176,17 @@ class Worker:
                 self._end_pass,
                 self._own,
             )
+            self._loader.observers += [self._loader_check.on_batch, self._padding_check.on_batch]
+            self._loader_check.is_active = shard and self.job.places > 1 and not self._own.is_behind
             ready[id(loaders[0])] = prepared(self._loader)
             with contextlib.suppress(TypeError):  # no len()
-                whole, share = (-(-size // self.job.accumulate) for size in (source.size(), len(source)))
+                before = len(loaders[0]) if self.job.batch_size else source.size()
+                whole, share = (-(-size // self.job.accumulate) for size in (before, len(source)))
                 self._rounds = share
                 if not self._own.is_behind:
                     self._schedules = [Schedules(optimizer, whole, share) for optimizer in optimizers]
         if self.job.places > 1 and (source is None or not source.spec.examples):
-            self._given = Given(models)
+            self._fingerprint = InputFingerprint(models, self._padding_check.on_batch)
         result: list[Any] = []
         for thing in things:
             if isinstance(thing, LRScheduler):
@@ -290,6 +299,7 @@ class Worker:
         amount = float(amount)
         if not 0 <= amount < float("inf"):
             raise DataError(f"weight({amount})", "give the number of examples or tokens, 0 or more")
+        self._padding_check.is_active = False
         self._drawn.say(amount)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
@@ -373,7 +383,7 @@ class Worker:
                 return None
             gradients, weight = window.close()
         rows = self._tables[part].take() if weight > 0 else ()
-        given = self._given.take() if self._given is not None else ""
+        given = self._fingerprint.take() if self._fingerprint is not None else ""
         grants = tuple(self._drawn.grants)
         epoch = self._loader.epoch if self._loader is not None else 0
         at, of = max(self._exchange.steps[part], epoch * self._rounds), self._epochs * self._rounds
@@ -400,6 +410,9 @@ class Worker:
             cpu_s=self._client.cpu_s(),
             part=part,
         )
+        self._padding_check.on_step()
+        if weight and self._loader is not None:
+            self._loader_check.on_step(self._loader.is_iterating)
         self._step += 1
         self._exchange.steps[part] += 1
 
@@ -459,11 +472,12 @@ class Worker:
         it is the last one, or the run ends with its failure."""
         if failed is None and not (early or self.stopped):
             self._own.check()
+            self._loader_check.on_finish()
         if failed is None and self._model is not None:
             self._give_rest()
         self._meter.now("finished", self._step)
-        if self._given is not None:
-            self._given.close()
+        if self._fingerprint is not None:
+            self._fingerprint.close()
         self._own.finish()
         last = m.Finished(early) if failed is None else m.Failed(type(failed).__name__, failed.what, failed.fix)
         return self._client.hold(self._client.place.finish(last)).save
