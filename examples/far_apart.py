@@ -1,7 +1,12 @@
-"""Three machines far apart train one small GPT: by local steps, and by an all-reduce after every step.
+"""Train a small GPT on three machines with slow links in two ways, and on one machine as the baseline.
 
-Each is behind 50 Mbit/s, one of them behind 25; one leaves in the middle of the run, and comes back. Both runs see the
-same examples. From the repository: python -m examples.far_apart. Hosts behind slow interfaces take root and iproute2.
+"all-reduce" averages gradients after every step. "far apart" changes three things at once: it takes local steps,
+compresses to int8, and switches the policy from `bsp` to a quorum of two, which does not wait for a straggler.
+
+Two links have 50 Mbit/s and one has 25. One of the three workers is killed halfway through and rejoins. All runs see
+the same examples. The emulated machines share this host's CPU, so fewer than four cores favour the baseline.
+
+Run `python -m examples.far_apart` from the repository. Emulating the links needs root and iproute2.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from examples.bytes_lm import GPT, data, loss_of
+from examples.bytes_lm import GPT, NOTHING, data, loss_of
 from paceline import job
 from paceline.engines.compare import compare_methods
 
@@ -48,6 +53,7 @@ def train(worker: paceline.Worker) -> None:
         for step, (bytes_BT, next_BT) in enumerate(loader):
             if worker.rank == 1 and step == len(loader) // 2:
                 leave_once(Path(args["away"]))
+            worker.weight(int((next_BT != NOTHING).sum()))
             loss = loss_of(model, bytes_BT, next_BT)
             loss.backward()
             optimizer.step()
@@ -68,4 +74,4 @@ if __name__ == "__main__":
             label: job.job(args={"away": f"{marks}/{label}"}, threads=1, **NETWORK, **settings)
             for label, settings in METHODS.items()
         }
-        compare_methods(methods, train=train).show()
+        compare_methods(methods, train=train, baseline=True).show()

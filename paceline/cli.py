@@ -36,7 +36,7 @@ app = App(
 OWN_FLAGS = {
     "train": ["--set", "--resume", "--json", "--help", "-h"],
     "serve": ["--set", "--resume", "--json", "--help", "-h"],
-    "compare": ["--set", "--json", "--when", "--preset", "--grid", "--seeds", "--target", "--help", "-h"],
+    "compare": ["--set", "--json", "--when", "--preset", "--grid", "--baseline", "--seeds", "--target", "--help", "-h"],
 }
 
 Sets = Annotated[list[str] | None, Parameter(name="--set", negative=(), help="A setting, as path=value; repeatable.")]
@@ -123,6 +123,7 @@ def compare(
     grid: Annotated[
         list[str] | None, Parameter(negative=(), help="A setting and its values, as every=1,16; repeatable.")
     ] = None,
+    baseline: Annotated[bool, Parameter(negative=(), help="Add one worker alone, at the same global batch.")] = False,
     seeds: Annotated[int, Parameter(help="Run each method under so many seeds.")] = 1,
     goal: Annotated[float | None, Parameter(name="--target", help="The loss to time; default: one all reach.")] = None,
     set_: Sets = None,
@@ -138,13 +139,15 @@ def compare(
         axes[key] = [*axes.get(key, []), *values]
     try:
         methods = grids.methods(
-            axes, lambda point: _job(target, [*(set_ or []), *(f"{key}={value}" for key, value in point.items())])
+            axes,
+            lambda point: _job(target, [*(set_ or []), *(f"{key}={value}" for key, value in point.items())]),
+            baseline,
         )
     except JobError as error:
         divided = [repr(value) for text in grid or [] if "," in text for value in grids.axes([text]).popitem()[1]]
         is_part = any(value in error.what for value in divided)
         raise JobError(error.what, f"{error.fix}; {grids.FIX}" if is_part else error.fix) from None
-    result = compare_methods(methods, seeds, goal)
+    result = compare_methods(methods, seeds, goal, baseline=baseline)
     if json_:
         print(result.to_json())
     else:
@@ -334,7 +337,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         flag, equals, value = word.partition("=")
         if not flag.startswith("--") or flag in own:
             out.append(word)
-            if flag in own and flag not in ("--json", "--help") and not equals:
+            if flag in own and flag not in ("--json", "--help", "--baseline") and not equals:
                 out.extend([value] if (value := next(rest, "")) else [])
             continue
         path = flag[2:].replace("-", "_")

@@ -14,6 +14,7 @@ from rich.console import Console
 
 from paceline import job as jobs
 from paceline.engines import environment
+from paceline.engines.baseline import LABEL, baseline_job
 from paceline.engines.grid import methods
 from paceline.engines.local import launch
 from paceline.engines.run import make_folder
@@ -22,7 +23,7 @@ from paceline.errors import Interrupted, JobError, PacelineError
 from paceline.job import Job
 from paceline.watch import panels
 from paceline.watch.aloud import read_aloud
-from paceline.watch.compare import Comparison
+from paceline.watch.compare import Baseline, Comparison
 from paceline.watch.compare import compare as compare_folders
 from paceline.watch.records import optional
 from paceline.watch.tables import in_seconds
@@ -54,19 +55,35 @@ def compare(
     job: Job | None = None,
     /,
     *,
-    grid: Mapping[str, Sequence[Any]],
+    grid: Mapping[str, Sequence[Any]] | None = None,
+    baseline: bool = False,
     seeds: int = 1,
     target: float | None = None,
     progress: bool = True,
     **settings: Any,
 ) -> Compared:
-    """Train by every combination of the values in `grid`, as in `grid={"when": ["bsp", "ssp:3"], "every": [1, 16]}`,
-    each under so many `seeds`; `target` is the loss to time. All else is as for `launch`. Raises JobError, ScriptError
-    or AddressError before any run."""
-    found = methods(grid, lambda point: jobs.job(job, **settings | point))
+    """Train once for every combination of the values in `grid`, and compare time, loss and traffic.
+
+    Args:
+        train: The train function, or its path, as for `launch`.
+        job: The settings that all methods share.
+        grid: The values of each setting to vary, as in `{"when": ["bsp", "ssp:3"], "every": [1, 16]}`.
+        baseline: Also train on one worker alone, at the global batch size of the first method.
+        seeds: The number of runs of each method.
+        target: The loss to time. By default it is the lowest loss that all runs reach.
+        progress: Show the progress of each run.
+        **settings: Fields of `Job` that override `job`.
+
+    Returns:
+        The results; `show()` prints them.
+
+    Raises:
+        JobError, ScriptError, AddressError: A method cannot run. All methods are checked before the first run.
+    """
+    found = methods(grid or {}, lambda point: jobs.job(job, **settings | point), baseline)
     if isinstance(train, str):
         found = {label: dataclasses.replace(made, script=train) for label, made in found.items()}
-    return compare_methods(found, seeds, target, progress, None if isinstance(train, str) else train)
+    return compare_methods(found, seeds, target, progress, None if isinstance(train, str) else train, baseline)
 
 
 def compare_methods(
@@ -75,9 +92,11 @@ def compare_methods(
     target: float | None = None,
     progress: bool = True,
     train: Callable[[Any], Any] | None = None,
+    baseline: bool = False,
 ) -> Compared:
     """Run the job of each method, with its own script or with `train`; the runs' folders lie in one folder, with
     `compare.json` and `compare.png` beside them. A run that fails is said to have; one that is interrupted is the last.
+    `baseline` adds one worker alone at the first method's global batch size.
     Raises JobError, ScriptError or AddressError before any run."""
     if (place := environment.find(os.environ)) is not None:
         what = f"a comparison is several runs, and {place.launcher} has started {place.world} processes for one"
@@ -88,12 +107,19 @@ def compare_methods(
         verify(parse(script))
     console = Console(stderr=True, quiet=not progress)
     first = next(iter(methods.values()))
+    if baseline:
+        if LABEL in methods:
+            raise JobError(f"a method is called {LABEL!r}, as the baseline is", "give that method another name")
+        methods = {**methods, LABEL: first}
+    is_same_batch = True
     outer = make_folder(dataclasses.replace(first, name=first.name or f"compare-{_stamp()}"))
     for part in ("events", "log"):
         (outer / part).rmdir()
     exit_code, began_s = 0, time.monotonic()
     runs = list(_runs(methods, seeds, outer))
-    for number, (_, name, job) in enumerate(runs):
+    for number, (label, name, job) in enumerate(runs):
+        if baseline and label == LABEL:
+            job, is_same_batch = baseline_job(job, reference=outer / runs[0][2].name)
         left_s = (time.monotonic() - began_s) / number * (len(runs) - number) if number else 0.0
         left = f", about {in_seconds(left_s)} left" if number else ""
         console.rule(f"{number + 1} of {len(runs)}: {name}{_slow(job)}{left}", align="left")
@@ -112,7 +138,8 @@ def compare_methods(
             exit_code = exit_code or error.exit_code
     folders = {label: [outer / job.name for of, _, job in runs if of == label] for label in methods}
     begun = {label: [folder for folder in found if folder.exists()] for label, found in folders.items()}
-    comparison = compare_folders({label: found for label, found in begun.items() if found}, target)
+    alone = Baseline(LABEL, is_same_batch) if baseline and begun[LABEL] else None
+    comparison = compare_folders({label: found for label, found in begun.items() if found}, target, alone)
     picture = outer / "compare.png"
     with optional(outer):
         (outer / "compare.json").write_text(comparison.to_json(), "utf-8")

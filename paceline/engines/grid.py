@@ -33,21 +33,23 @@ def axes(texts: Iterable[str]) -> dict[str, list[str]]:
     return found
 
 
-def methods(grid: Mapping[str, Sequence[Any]], make: Callable[[dict[str, Any]], Job]) -> dict[str, Job]:
+def methods(
+    grid: Mapping[str, Sequence[Any]], make: Callable[[dict[str, Any]], Job], baseline: bool = False
+) -> dict[str, Job]:
     """The job of each combination, as `make` makes it of its settings, by what it is called. Raises JobError for one
-    that cannot be, and for fewer than two."""
+    that cannot be, and for fewer than two unless a `baseline` is the second."""
     found: dict[str, Job] = {}
     for values in itertools.product(*grid.values()):
         point = dict(zip(grid, values, strict=True))
-        label = ", ".join(_label(key, value) for key, value in point.items())
+        label = ", ".join(_label(key, value) for key, value in point.items()) or "distributed"
         if label in found:
             raise JobError(f"compare got {label!r} twice", "give each method once")
         try:
             found[label] = make(point)
         except JobError as error:
             raise JobError(f"{label}: {error.what}", error.fix) from None
-    if len(found) < 2:
-        fix = "give two or more, as in --when bsp --when ssp:3, or --grid every=1,16"
+    if len(found) + baseline < 2:
+        fix = "give two or more, as in --when bsp --when ssp:3, or --grid every=1,16; or add --baseline"
         raise JobError(f"compare got {len(found) if grid else 0} methods", fix)
     return found
 

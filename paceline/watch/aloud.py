@@ -1,17 +1,70 @@
-"""A comparison in one sentence."""
+"""State the conclusion of a comparison in words."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from operator import attrgetter
 
-from paceline.watch.compare import Comparison, Row
+from paceline.watch.compare import Baseline, Comparison, Row
 from paceline.watch.tables import in_bytes, in_seconds, times
 
 TIE = 0.05
 """Two figures that differ by less than this share are called equal."""
 
+NO_GAIN = "More workers did not help here."
+
 
 def read_aloud(comparison: Comparison) -> str:
+    """Return the conclusion: how the single-worker baseline did, if there is one, and then how the methods rank."""
+    if (baseline := comparison.baseline) is None:
+        return _ranking(comparison)
+    alone = next(row for row in comparison.rows if row.label == baseline.label)
+    others = [row for row in comparison.rows if row is not alone]
+    ranking = _ranking(Comparison(comparison.target, others))
+    if alone.status != "ok":
+        return f"{ranking} The baseline of one worker alone failed."
+    sentences = [_verdict(comparison.target, alone, others), *_caveats(baseline, alone, others[0])]
+    if len(others) > 1 or others[0].ended or others[0].not_finite:
+        sentences.append(f"Without the baseline: {ranking}")
+    return " ".join(sentences)
+
+
+def _verdict(target: float | None, alone: Row, others: list[Row]) -> str:
+    """Compare the baseline with the fastest method: by time to the target, or by total time if no run reached it."""
+    done = [row for row in others if row.status == "ok"]
+    if not done:
+        return "Only one worker alone finished."
+    is_timed = any(row.to_target_s is not None for row in (alone, *done))
+    key, did = ("to_target_s", f"reached a loss of {target:.3g}") if is_timed else ("seconds", "finished")
+    lead = "One worker alone" if is_timed else "No run reached a target loss. By training time, one worker alone"
+    alone_s = getattr(alone, key)
+    best = min((row for row in done if getattr(row, key) is not None), key=attrgetter(key), default=None)
+    if best is None:
+        return f"{lead} wins: it {did} in {in_seconds(alone_s)}, and no distributed method did."
+    best_s = getattr(best, key)
+    if alone_s is None:
+        ended = f"the one worker ended after {in_seconds(alone.seconds)} without reaching it"
+        return f"{lead} misses the target: {best.label} {did} in {in_seconds(best_s)}, and {ended}."
+    if ties(alone, best, key):
+        return f"{lead} ties with {best.label}: both {did} in about {in_seconds(alone_s)}. {NO_GAIN}"
+    fast_s, slow_s = sorted((alone_s, best_s))
+    margin = f"{did} in {in_seconds(fast_s)}, {slow_s / max(fast_s, 1e-9):.2f} times as fast as"
+    if alone_s < best_s:
+        return f"{lead} wins: it {margin} {best.label} ({in_seconds(slow_s)}). {NO_GAIN}"
+    return f"{lead} loses: {best.label} {margin} one worker ({in_seconds(slow_s)})."
+
+
+def _caveats(baseline: Baseline, alone: Row, first: Row) -> Iterator[str]:
+    if not baseline.is_same_batch:
+        yield "The baseline kept the script's own batch size, so its global batch may be smaller."
+    elif first.status == "ok" and not ties(alone, first, "examples"):
+        yield f"The baseline trained on {alone.examples:.0f} examples, and {first.label} on {first.examples:.0f}."
+    if alone.not_finite:
+        yield f"The baseline logged a loss that was not finite {times(alone.not_finite)}."
+
+
+def _ranking(comparison: Comparison) -> str:
     """One sentence that reads the result: who was first, by how much, what it paid, and what went wrong."""
     rows = [row for row in comparison.rows if row.status == "ok"]
     timed = sorted((row for row in rows if row.to_target_s is not None), key=_to_target_s)

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from paceline.watch.curves import Curve, curve, time_to
+from paceline.watch.curves import WINDOW, Curve, curve, time_to
 from paceline.watch.records import to_json
 from paceline.watch.summary import load_summary, shares
 from paceline.watch.tables import in_bytes, in_seconds, show_table, table
@@ -44,6 +44,8 @@ class Row(Struct):
     sent_bytes: int | None = None
     ranges: dict[str, tuple[float, float]] = {}
     ended: list[str] = []
+    window: float = WINDOW
+    """The number of logged values over which the loss is smoothed."""
 
     def range_of(self, key: str) -> tuple[float, float]:
         """The least and the greatest of a number over the seeds; infinite where it is none."""
@@ -61,12 +63,20 @@ FAR = 0.75
 """A run that has learnt less than such a part of what others have sets no target for them."""
 
 
+class Baseline(Struct):
+    """Names the row of one worker alone, and says whether it ran at the global batch size of the first row."""
+
+    label: str
+    is_same_batch: bool = True
+
+
 class Comparison(Struct):
     """All methods, and the loss whose time is compared: the one given, or else the lowest that every run has reached
     but those that have learnt far less."""
 
     target: float | None
     rows: list[Row]
+    baseline: Baseline | None = None
 
     def to_json(self) -> str:
         return to_json(self)
@@ -120,17 +130,35 @@ def _spread(row: Row, key: str, show: object) -> str:
     return f"{show(value)} ±{(greatest - least) / 2:.2g}" if math.isfinite(greatest) else f"{show(value)} or never"
 
 
-def compare(runs: Mapping[str, Sequence[Path]], target: float | None = None) -> Comparison:
+def compare(
+    runs: Mapping[str, Sequence[Path]], target: float | None = None, baseline: Baseline | None = None
+) -> Comparison:
     """Read the run folders of each method, one for each seed; `target` is the loss to time."""
     curves = {folder: curve(folder) for folders in runs.values() for folder in folders}
+    windows: dict[str, float] = {}
+    if baseline is not None:
+        alone, first = runs[baseline.label], next(iter(runs.values()))
+        windows[baseline.label] = window = _matching_window(curves[alone[0]], curves[first[0]])
+        curves |= {folder: curve(folder, window) for folder in alone}
     metrics = list(dict.fromkeys(name for found in curves.values() for name in found.metrics))
     metric = "accuracy" if "accuracy" in metrics else next(iter(metrics), None)
     rows = {label: [_row(label, folder, curves[folder], metric) for folder in runs[label]] for label in runs}
     done = [Path(row.folders[0]) for found in rows.values() for row in found if row.status == "ok"]
     target = _reached([curves[folder].loss for folder in done if curves[folder].loss]) if target is None else target
     for row in (row for found in rows.values() for row in found):
+        row.window = windows.get(row.label, WINDOW)
         row.to_target_s = None if target is None else time_to(curves[Path(row.folders[0])], target)
-    return Comparison(target, [_over_seeds(found) for found in rows.values()])
+    return Comparison(target, [_over_seeds(found) for found in rows.values()], baseline)
+
+
+def _matching_window(found: Curve, reference: Curve) -> float:
+    """Return the smoothing window that spans as many examples in `found` as the default does in `reference`.
+
+    One worker logs one loss for each global batch, where N workers log N. With equal windows its curve would lag.
+    """
+    if not all(each.logged and each.examples[-1] for each in (found, reference)):
+        return WINDOW
+    return max(1.0, WINDOW * (reference.examples[-1] / reference.logged) / (found.examples[-1] / found.logged))
 
 
 def _reached(losses: Sequence[Sequence[float]]) -> float | None:

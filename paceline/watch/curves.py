@@ -30,9 +30,11 @@ class Curve:
     not_finite: int = 0
     metrics: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
     sent: list[float] = field(default_factory=list)
+    logged: int = 0
+    """The number of finite losses that were logged."""
 
 
-def curve(folder: Path) -> Curve:
+def curve(folder: Path, window: float = WINDOW) -> Curve:
     """Merge the logged losses of all workers in the order of time. Values that are not finite are left out; of a long
     series, evenly spread ones are kept, and the last."""
     files = paths(folder)
@@ -48,8 +50,8 @@ def curve(folder: Path) -> Curve:
     mean = weight = 0.0
     applied = defaultdict[int, float](float, {0: 0.0})  # by part: what several optimizers step on counts once
     sent = Sent()
-    not_finite = 0
-    keep = 1 - 1 / WINDOW
+    not_finite = logged = 0
+    keep = 1 - 1 / window
     update = next(updates, None)
     for _, name, event in logs:
         if event["kind"] == "step":
@@ -63,13 +65,14 @@ def curve(folder: Path) -> Curve:
             if value is None:  # JSON has null for a value that is not finite
                 not_finite += key == "loss"
             elif key == "loss":
+                logged += 1
                 mean, weight = keep * mean + (1 - keep) * value, keep * weight + (1 - keep)
                 points.add((seconds, max(applied.values()), mean / weight, sent.total))
             else:
                 metrics[key].add((seconds, value))
     seconds_, examples, losses, sents = ([point[column] for point in points] for column in range(4))
     found = {name: list(values) for name, values in metrics.items()}
-    return Curve(seconds_, examples, losses, not_finite, found, sents)
+    return Curve(seconds_, examples, losses, not_finite, found, sents, logged)
 
 
 class Sent:

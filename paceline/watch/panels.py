@@ -60,7 +60,7 @@ def draw(comparison: Comparison, path: Path) -> None:
 def _method(place: int, row: Row) -> Method:
     label = row.label if row.status == "ok" else f"{row.label} (failed)"
     style = {"color": COLOURS[place % len(COLOURS)], "linestyle": DASHES[place // len(COLOURS) % 3]}
-    return Method(row, label, [curve(Path(folder)) for folder in row.folders], style)
+    return Method(row, label, [curve(Path(folder), row.window) for folder in row.folders], style)
 
 
 def _lines(axes: Any, method: Method, cost: str) -> None:

@@ -14,7 +14,7 @@ from paceline.engines import grid
 from paceline.errors import JobError
 from paceline.watch import panels
 from paceline.watch.aloud import read_aloud
-from paceline.watch.compare import Comparison, compare
+from paceline.watch.compare import Baseline, Comparison, compare
 from tests.unit.test_watch import log, run, step
 
 
@@ -103,3 +103,24 @@ def test_bytes_are_compared_where_there_was_a_network(tmp_path: Path) -> None:
     assert [row.sent_bytes for row in result.rows] == [4_000_020, 10_020]
     assert read_aloud(result).endswith(" and 4.0 MB sent, where coded sent 10.0 kB.")
     panels.draw(result, tmp_path / "compare.png")
+
+
+@pytest.mark.parametrize(
+    ("alone", "target", "expected"),
+    [
+        ({"pace_s": 1.0}, 0.6, "One worker alone wins: it reached a loss of 0.6 in 3.00 s, 2.00 times as fast as asp"),
+        ({"pace_s": 2.0}, 0.6, "One worker alone ties with asp"),
+        ({"pace_s": 3.0}, 0.6, "One worker alone loses: asp reached a loss of 0.6 in 6.00 s, 1.50 times as fast"),
+        ({"losses": (1.0, 1.0, 1.0)}, 0.6, "One worker alone misses the target"),
+        ({"losses": (0.1, 0.1, 0.1)}, 0.2, "and no distributed method did"),
+        ({"losses": (0.1,)}, 0.6, "The baseline trained on 6 examples, and bsp on 14"),
+        ({}, 0.01, "No run reached a target loss. By training time"),
+        ({"status": "failed"}, 0.6, "The baseline of one worker alone failed"),
+    ],
+)
+def test_the_baseline_is_compared_with_the_fastest_method(
+    tmp_path: Path, alone: dict[str, Any], target: float, expected: str
+) -> None:
+    settings = {"bsp": {"pace_s": 4.0}, "asp": {"pace_s": 2.0}, "alone": alone}
+    runs = {label: [run(tmp_path / label, **given)] for label, given in settings.items()}
+    assert expected in read_aloud(compare(runs, target, Baseline("alone")))
