@@ -28,6 +28,7 @@ from paceline.exchange.own_optimizer import Moments, clip_and_step
 from paceline.job import Job
 from paceline.nn.embedding import refuse_embeddings
 from paceline.protocol import messages as m
+from paceline.protocol.alike import ENOUGH
 from paceline.state.describe import check_step, describe
 from paceline.state.layout import lay_out
 from paceline.state.replica import Replica
@@ -83,6 +84,8 @@ class LocalSteps(Exchange):
         self._since: list[int] = []
         """How many steps the run had made then, which is the same for all too."""
         self._grants: tuple[int, ...] = ()
+        self._fingerprint = ""
+        """The last hash of model inputs, by which the coordinator detects duplicate data in the first exchanges."""
         self._fragments: list[Fragment] = []
         outer = job.outer or (DEFAULT if self._every.most >= LONG else "sgd:1.0")
         self._is_scaled = Outer.parse(outer) != Outer.parse("sgd:1.0")
@@ -156,6 +159,8 @@ class LocalSteps(Exchange):
 
     def contribute(self, contribution: Contribution) -> m.Go:
         part, replica = contribution.part, self._replica
+        if sum(self.steps) < ENOUGH:
+            self._fingerprint = contribution.given
         mine = [fragment for fragment in self._fragments if fragment.of == part]
         replica.check_identity()
         self._hand_over()
@@ -221,7 +226,8 @@ class LocalSteps(Exchange):
         fragment.outer.param_groups[0].update(self._outer_settings())
         gradients = self._model.give(fragment.names, goes_on=delay > 0)
         grants, self._grants = self._grants, ()
-        self._inner.offer(Contribution(fragment.part, fragment.weight, grants, gradients))
+        given = self._fingerprint if self._inner.steps[fragment.part] < ENOUGH else ""
+        self._inner.offer(Contribution(fragment.part, fragment.weight, grants, gradients, given=given))
         fragment.steps, fragment.weight, fragment.is_sent = 0, 0.0, True
         if not delay:
             return self._take_in(fragment)

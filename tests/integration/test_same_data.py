@@ -32,7 +32,7 @@ def notices(place: Path, part: Any, **settings: Any) -> list[str]:
     return [event["text"] for event in read(run.folder / "events" / "server-0.jsonl") if event["kind"] == "notice"]
 
 
-@pytest.mark.parametrize("settings", [{"when": "bsp"}, {"when": "asp"}, {"via": "shared"}], ids=str)
+@pytest.mark.parametrize("settings", [{"when": "bsp"}, {"when": "asp"}, {"via": "shared"}, {"every": 2}], ids=str)
 def test_it_is_said_whatever_dropout_makes_of_it(tmp_path: Path, settings: dict[str, Any]) -> None:
     (text,) = notices(tmp_path, lambda worker: DATA, **settings)
     assert "train on the same data" in text
