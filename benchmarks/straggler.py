@@ -68,7 +68,8 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
     repetitions = 3 if long else 1
     for _ in range(repetitions):
         for name, case in cases.items():
-            seen[name].append(rates(**{**case, "examples": case["examples"] // (1 if long else 3)}))
+            is_short = not long and "straggler" in case  # a short run would end before its first stall
+            seen[name].append(rates(**{**case, "examples": case["examples"] // (3 if is_short else 1)}))
 
     def row(name: str, top: str, bottom: str, what: int, target: float) -> dict[str, Any]:
         ratios = [a[what] / b[what] for a, b in zip(seen[top], seen[bottom], strict=True)]
@@ -82,6 +83,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
             "medians": {key: round(statistics.median(r[what] for r in seen[key]), 2) for key in (top, bottom)},
             "spread": [round(min(ratios), 3), round(max(ratios), 3)],
             "repetitions": repetitions,
+            "how": f"{WORKERS} workers and 2 servers; a sleep of {COMPUTE_S} s stands for computing",
         }
 
     yield row("quorum:3 with a 5x straggler / bsp without", "quorum:3, straggler", "bsp", 0, 0.9)
