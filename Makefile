@@ -29,12 +29,10 @@ lint: $(READY)
 	$(BIN)/lint-imports
 	$(BIN)/python -m docs.make --check
 
-## make bench: every timed claim against its peers, with its target; then docs/results.md. Takes about ten minutes
+## make bench: run all benchmarks, or ONLY="tls small", and refresh their rows in docs/speed.md
 bench: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench]'
-	mkdir -p runs
-	$(BIN)/python -m benchmarks all > runs/bench.jsonl || test $$? = 1
-	$(BIN)/python -m benchmarks.report runs/bench.jsonl
+	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1
 
 ## make docs: the tables of policies, codecs, presets and combinations in docs/, from their declarations
 docs: $(READY)

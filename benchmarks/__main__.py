@@ -1,5 +1,5 @@
 """List the benchmarks, run one (`--long` for more repetitions), or run `all`. Each prints a JSON line a claim; the exit
-code is 1 when a target is missed."""
+code is 1 when a target is missed. `--write` also puts the rows of each finished benchmark into docs/speed.md."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from benchmarks import report
 from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
@@ -56,7 +57,7 @@ def find(name: str) -> Callable[..., Iterator[dict[str, Any]]]:
 
 def main(argv: list[str]) -> int:
     long = "--long" in argv
-    names = [word for word in argv if word != "--long"]
+    names = [word for word in argv if word not in ("--long", "--write")]
     if not names:
         for name in BENCHMARKS:
             print(f"{name}: {' '.join((find(name).__doc__ or '').split())}")
@@ -67,10 +68,14 @@ def main(argv: list[str]) -> int:
         return 2
     passed = True
     for name in names:
+        rows = []
         try:
             for row in find(name)(long):
                 print(json.dumps(row), flush=True)
+                rows.append(row)
                 passed = passed and row["passed"] is not False
+            if rows and "--write" in argv:
+                report.write(name, rows, long)
         except (ImportError, Unavailable) as error:
             print(f"{name}: {error}", file=sys.stderr)
             passed = False

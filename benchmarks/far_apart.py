@@ -137,7 +137,7 @@ def ddp_steps(count: int) -> dict[str, list[float]]:
 
 
 def far_apart(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Time to the loss that DDP on Gloo reaches in N steps, two workers with 100 Mbit/s between them."""
+    """Time to the loss of N synchronous steps on two workers at 100 Mbit/s, against DDP's extrapolated time."""
     if lacking := namespaces.lacking():
         raise ImportError(lacking)
     steps, seeds = (2000, 3) if long else (200, 1)
@@ -148,12 +148,17 @@ def far_apart(long: bool = False) -> Iterator[dict[str, Any]]:
         far.append(_to(learnt(round(MORE * steps), seed, network=RATE, **FAR)[0], goals[-1]))
         near.append(_to(learnt(round(MORE * steps), seed, **FAR)[0], goals[-1]))
     how = (
-        f"seconds until the loss of held-out text is what DDP has after {steps} steps ({mean(goals):.3f}); a GPT of "
-        f"10 M parameters, {BATCH} x {SEQUENCE} bytes a worker and step; ours: {FAR}; DDP: {steps} times a step's time"
+        f"seconds until the held-out loss is that of paceline's all-reduce after {steps} steps ({mean(goals):.3f}); "
+        f"a GPT of 10 M parameters, {BATCH} x {SEQUENCE} bytes a worker and step; ours: {FAR}; "
+        f"DDP: {steps} × its step time"
     )
     for hook in HOOKS:
         yield _row(
-            f"DDP on Gloo, {hook} / ours", [steps * ddp_s[hook]] * seeds, far, 6.0 if hook == "plain" else 1.0, how
+            f"DDP on Gloo, {hook} (extrapolated) / ours",
+            [steps * ddp_s[hook]] * seeds,
+            far,
+            6.0 if hook == "plain" else 1.0,
+            how,
         )
     yield _row("ours / ours on an unlimited link", far, near, 1.15, how, higher_is_better=False)
     yield row(

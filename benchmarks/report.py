@@ -1,41 +1,31 @@
-"""`python -m benchmarks.report results.jsonl` writes docs/results.md and docs/results.svg from what
-`python -m benchmarks all` printed."""
+"""Write the rows of one benchmark into docs/speed.md, between `<!-- NAME -->` and `<!-- /NAME -->`.
+
+`python -m benchmarks NAME --write` measures and writes. `python -m benchmarks.report NAME rows.jsonl [--long]` writes
+output that was saved earlier; run it on the machine that measured, because it records that machine's hardware.
+"""
 
 from __future__ import annotations
 
+import argparse
 import datetime
 import json
 import os
 import platform
-import sys
 import textwrap
 from pathlib import Path
 from typing import Any
 
 import torch
 
-DOCS = Path(__file__).parent.parent / "docs"
-MET, MISSED = "#0072b2", "#d55e00"  # apart for colour-blind readers too
-HEAD = """# Results
+PAGE = Path(__file__).parent.parent / "docs" / "speed.md"
 
-Written by `python -m benchmarks.report` on {date} from what `make bench` printed. A target is set before measuring;
-what misses it stays in the table.
-
-{machine}
-
-"""
-PICTURE = """![Each measured ratio divided by its target](results.svg)
-
-Each measured ratio divided by its target: 1 is the target itself. Where the target is "at least", a bar to the right of
-the line has met it; where it is "at most", a bar to the left.
-
-"""
+Row = dict[str, Any]
 
 
-def read(path: Path) -> list[dict[str, Any]]:
-    """The rows, in order; of rows with one name the last counts, so that a claim can be measured again."""
-    rows: dict[str, dict[str, Any]] = {}
-    for number, line in enumerate(path.read_text().splitlines(), 1):
+def read(path: Path) -> list[Row]:
+    """Return the rows of a JSON lines file. A later row replaces an earlier one of the same name."""
+    rows: dict[str, Row] = {}
+    for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
         if line.strip():
             try:
                 one = json.loads(line)
@@ -45,122 +35,70 @@ def read(path: Path) -> list[dict[str, Any]]:
     return list(rows.values())
 
 
-def machine() -> dict[str, str]:
-    """What was measured on; a figure says little without it."""
+def write(name: str, rows: list[Row], long: bool = False, page: Path = PAGE) -> None:
+    """Replace the rows of benchmark `name`, and leave the rest of the page as it is."""
+    if not rows:
+        raise SystemExit(f"{name} has no rows, so {page.name} is unchanged")
+    before, opening, rest = page.read_text("utf-8").partition(f"<!-- {name} -->")
+    _, closing, after = rest.partition(f"<!-- /{name} -->")
+    if not closing:
+        raise SystemExit(f"{page.name} has no section for {name}: add the lines <!-- {name} --> and <!-- /{name} -->")
+    body = section(name, rows, long, f"{machine()}, {datetime.date.today().isoformat()}")
+    page.write_text(f"{before}{opening}\n{body}\n{closing}{after}", "utf-8")
+
+
+def machine() -> str:
+    """Describe this host's hardware and software."""
     cpu = platform.processor() or platform.machine()
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
         cpu = next(line.split(":", 1)[1].strip() for line in lines if line.startswith("model name"))
     except (OSError, StopIteration):
         pass
-    return {
-        "CPU": cpu,
-        "cores": str(len(os.sched_getaffinity(0))),
-        "memory": f"{os.sysconf('SC_PAGE_SIZE') * os.sysconf('SC_PHYS_PAGES') / 2**30:.0f} GiB",
-        "kernel": f"{platform.system()} {platform.release()}",
-        "Python": platform.python_version(),
-        "torch": torch.__version__,
-    }
+    memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
+    gpus = "".join(f", {torch.cuda.get_device_name(index)}" for index in range(torch.cuda.device_count()))
+    return (
+        f"{len(os.sched_getaffinity(0))} cores of {cpu}{gpus}, {memory_gib:.0f} GiB, {platform.system()}, "
+        f"Python {platform.python_version()}, torch {torch.__version__}"
+    )
 
 
-def target_of(row: dict[str, Any]) -> float | None:
-    """A target of nothing, or of 0, is none: the figure is there for comparison."""
-    return row.get("target") or None
-
-
-def at_least(row: dict[str, Any]) -> bool:
-    """Whether higher is better; rows that do not say it are judged by how their target was met."""
-    said = row.get("higher_is_better")
-    return bool(row["passed"] == (row["ratio"] >= row["target"]) if said is None else said)
-
-
-def aim(row: dict[str, Any]) -> str:
-    """`at least 0.9`, `at most 1.25`, or nothing."""
-    target = target_of(row)
-    return "" if target is None else f"{'at least' if at_least(row) else 'at most'} {target:g}"
-
-
-def page(rows: list[dict[str, Any]], about: dict[str, str], date: str, picture: bool) -> str:
-    """The results as Markdown."""
-    lines = [
-        "| Name | Ratio | Target | | Spread | How measured |",
-        "|---|--:|--:|---|--:|---|",
-    ]
+def section(name: str, rows: list[Row], long: bool, measured_on: str) -> str:
+    """Return the Markdown for one benchmark: its table, each distinct method once, its command and its hardware."""
+    methods = list(dict.fromkeys(filter(None, map(_method, rows))))
+    lines = ["| Measurement | Result | Target | Runs (range) | Medians |", "|---|--:|---|---|---|"]
     for row in rows:
-        verdict = "for comparison" if target_of(row) is None else "met" if row["passed"] else "**missed**"
-        low, high = row.get("spread") or (row["ratio"], row["ratio"])
-        cells = [row["name"], f"{row['ratio']:g}", aim(row), verdict, f"{low:g} to {high:g}", _how(row)]
+        note = f" [{methods.index(_method(row)) + 1}]" if len(methods) > 1 and _method(row) else ""
+        unit = f" {row['unit']}" if row.get("unit") else ""
+        medians = "; ".join(f"{case}: {value:g}{unit}" for case, value in (row.get("medians") or {}).items())
+        cells = [row["name"].removeprefix(f"{name}: ") + note, f"{row['ratio']:g}", _target(row), _runs(row), medians]
         lines.append("| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |")
-    head = HEAD.format(date=date, machine="\n".join(f"- {key}: {value}" for key, value in about.items()))
-    return head + (PICTURE if picture else "") + "\n".join(lines) + "\n"
+    notes = [f"Method{f' [{i}]' if len(methods) > 1 else ''}: {method}." for i, method in enumerate(methods, 1)]
+    notes.append(f"`python -m benchmarks {name}{' --long' if long else ''}` on {measured_on}.")
+    wrapper = textwrap.TextWrapper(120, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
+    return "\n".join([*lines, "", *map(wrapper.fill, notes)])
 
 
-def _how(row: dict[str, Any]) -> str:
-    unit = f" {row['unit']}" if row.get("unit") else ""
-    medians = ", ".join(f"{case} {value:g}{unit}" for case, value in (row.get("medians") or {}).items())
-    words = [row.get("how", "").strip().rstrip(".")]
-    words.append(f"Medians of {row['repetitions']}: {medians}" if medians and "repetitions" in row else medians)
-    return "".join(f"{sentence}. " for sentence in words if sentence).strip()
+def _method(row: Row) -> str:
+    return str(row.get("how", "")).strip().rstrip(".")
 
 
-def draw(rows: list[dict[str, Any]], path: Path) -> bool:
-    """The picture of ratio / target; False, and no picture, when no row has a target."""
-    drawn = [(row, row["ratio"] / target) for row in rows if (target := target_of(row)) and row["ratio"] > 0]
-    if not drawn:
-        path.unlink(missing_ok=True)
-        return False
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot, ticker
-
-    with pyplot.rc_context({"svg.hashsalt": "paceline", "svg.fonttype": "none", "font.size": 10}):
-        figure, axes = pyplot.subplots(figsize=(10, 1.2 + 0.5 * len(drawn)), layout="constrained")
-        far = max(1.25, *(max(over, 1 / over) for _, over in drawn))
-        for place, (row, over) in enumerate(drawn):
-            axes.barh(place, over - 1, left=1, height=0.6, color=MET if row["passed"] else MISSED)
-            words = f"{row['ratio']:g} ({aim(row)}: {'met' if row['passed'] else 'missed'})"
-            side: dict[str, Any] = {"ha": "left", "xytext": (5, 0)} if over >= 1 else {"ha": "right", "xytext": (-5, 0)}
-            axes.annotate(words, (over, place), textcoords="offset points", va="center", fontsize=9, **side)
-        axes.set_xscale("log")
-        room = far**2.2 if far > 2 else far**3.5  # the labels stand beside their bars
-        axes.set_xlim(1 / room, room)
-        axes.xaxis.set_major_locator(ticker.LogLocator(subs=(1,) if room > 100 else (1, 2, 5), numticks=12))
-        axes.xaxis.set_major_formatter(ticker.FuncFormatter(lambda value, _: f"{value:g}"))
-        axes.xaxis.set_minor_formatter(ticker.NullFormatter())
-        axes.axvline(1, color="black", linewidth=1)
-        axes.set_yticks(range(len(drawn)), [_wrapped(row["name"]) for row, _ in drawn])
-        axes.invert_yaxis()
-        axes.set_xlabel("measured ratio / target")
-        axes.spines[["top", "right", "left"]].set_visible(False)
-        axes.tick_params(axis="y", length=0)
-        figure.savefig(path, format="svg", metadata={"Date": None})
-        pyplot.close(figure)
-    return True
+def _target(row: Row) -> str:
+    if not (target := row.get("target")):
+        return ""
+    at_least = row.get("higher_is_better", row["passed"] == (row["ratio"] >= target))
+    return f"{'≥' if at_least else '≤'} {target:g}, {'met' if row['passed'] else '**missed**'}"
 
 
-def _wrapped(name: str, width: int = 44) -> str:
-    return "\n".join(textwrap.wrap(name, width))
-
-
-def write(rows: list[dict[str, Any]], folder: Path, date: str | None = None) -> None:
-    """results.md and results.svg into `folder`."""
-    picture = draw(rows, folder / "results.svg")
-    date = date or datetime.date.today().isoformat()
-    (folder / "results.md").write_text(page(rows, machine(), date, picture))
-
-
-def main(argv: list[str]) -> int:
-    if len(argv) != 1:
-        print("usage: python -m benchmarks.report results.jsonl", file=sys.stderr)
-        return 2
-    rows = read(Path(argv[0]))
-    if not rows:
-        print(f"{Path(argv[0]).name} has no rows", file=sys.stderr)
-        return 1
-    write(rows, DOCS)
-    return 0
+def _runs(row: Row) -> str:
+    low, high = row.get("spread") or (0, 0)
+    return f"{row.get('repetitions', '')}{f' ({low:g} to {high:g})' if low != high else ''}".strip()
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("name", help="the benchmark")
+    parser.add_argument("rows", type=Path, help="the JSON lines that it printed")
+    parser.add_argument("--long", action="store_true", help="it ran with --long")
+    arguments = parser.parse_args()
+    write(arguments.name, read(arguments.rows), arguments.long)

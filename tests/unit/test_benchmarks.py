@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -11,10 +12,9 @@ from typing import Any
 import pytest
 
 from benchmarks import report
+from benchmarks.__main__ import BENCHMARKS
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
-
-ABOUT = {"CPU": "a CPU", "cores": "2"}
 
 
 def claim(a: list[float], b: list[float], target: float | None, higher_is_better: bool = True) -> dict[str, Any]:
@@ -80,27 +80,27 @@ def test_the_page_says_what_was_met_missed_and_only_compared(tmp_path: Path) -> 
     results.write_text("\n".join(json.dumps(r) for r in [claim([9.0], [1.0], 2.0) | {"name": "missed"}, *rows]) + "\n")
     read = report.read(results)
     assert [r["name"] for r in read] == ["missed", "met | with a bar", "compared", "older", "older, compared"]
-    report.write(rows, tmp_path, "2030-01-02")
-    page = (tmp_path / "results.md").read_text()
-    how = "In turn. Medians of 1: ours 3 s, theirs 1 s."
-    assert f"| met \\| with a bar | 3 | at least 2 | met | 3 to 3 | {how} |" in page
-    assert f"| missed | 3 | at most 2 | **missed** | 3 to 3 | {how} |" in page
-    assert f"| compared | 3 |  | for comparison | 3 to 3 | {how} |" in page
-    assert "| older | 0.5 | at most 1 | met | 0.4 to 0.6 |" in page
-    assert "| older, compared | 0.5 |  | for comparison |" in page
-    assert "on 2030-01-02" in page
-    assert "- torch: " in page
-    assert str(tmp_path) not in page
-    picture = (tmp_path / "results.svg").read_text()
-    assert picture.lstrip().startswith("<?xml")
-    report.write(rows, tmp_path, "2030-01-02")
-    assert (tmp_path / "results.svg").read_text() == picture, "the same rows give the same picture"
+    page = report.section("one", rows, True, "a CPU")
+    assert "| met \\| with a bar | 3 | ≥ 2, met | 1 | ours: 3 s; theirs: 1 s |" in page
+    assert "| missed | 3 | ≤ 2, **missed** |" in page
+    assert "| compared | 3 |  |" in page
+    assert "| older | 0.5 | ≤ 1, met | (0.4 to 0.6) |" in page
+    assert "| older, compared | 0.5 |  |" in page
+    assert page.count("In turn.") == 1
+    assert "`python -m benchmarks one --long` on a CPU" in page
 
 
-def test_without_targets_there_is_no_picture(tmp_path: Path) -> None:
-    report.write([claim([3.0], [1.0], None)], tmp_path)
-    assert not (tmp_path / "results.svg").exists()
-    assert "results.svg" not in (tmp_path / "results.md").read_text()
+def test_each_benchmark_refreshes_only_its_own_rows(tmp_path: Path) -> None:
+    original, page = report.PAGE.read_text("utf-8"), tmp_path / "speed.md"
+    for name in BENCHMARKS:
+        page.write_text(original, "utf-8")
+        report.write(name, [claim([3.0], [1.0], None)], page=page)
+        old, new = (re.split(f"<!-- /?{name} -->", text) for text in (original, page.read_text("utf-8")))
+        assert (new[0], new[2]) == (old[0], old[2])
+        assert "| a / b | 3 |" in new[1]
+        assert old[1] not in new[1]
+    with pytest.raises(SystemExit, match="no section for unknown"):
+        report.write("unknown", [claim([3.0], [1.0], None)], page=page)
 
 
 def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:
