@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -13,6 +15,15 @@ from torch import Tensor, nn
 from paceline.errors import DataError, ModelError
 from paceline.protocol.contributor import Contributor
 from paceline.state.tensors import on_gradient
+from paceline.watch.records import NOTICE, notice
+
+UNCOUNTED = (
+    f"{NOTICE}half or more of the batches had no backward pass of their own before the next step, so they do not count "
+    "in its weight. If the loop merges batches or draws them for later steps, call worker.weight(examples) in each step"
+)
+
+UNCOUNTED_STEPS = 3
+"""The number of steps with uncounted batches before the warning."""
 
 
 class Tables(Protocol):
@@ -32,9 +43,11 @@ class Count:
 
     def __init__(self) -> None:
         self.value = 0
+        self.by_parameter: Counter[int] = Counter()
 
-    def add(self, _: Tensor) -> None:
+    def add(self, parameter: Tensor) -> None:
         self.value += 1
+        self.by_parameter[id(parameter)] += 1
 
 
 class Gradients:
@@ -53,10 +66,12 @@ class Gradients:
         """Whether there are any for the next step."""
         return self._find() is not None or self._tables.has_gradients
 
-    def have_come(self) -> bool:
-        """Whether any have since this was asked last."""
+    def new_passes(self) -> int:
+        """Return the number of backward passes that reached them since the last call."""
         before, self._seen = self._seen, self._arrivals.value + self._tables.arrivals
-        return self._seen != before
+        passes = max(self._arrivals.by_parameter.values(), default=self._seen - before)
+        self._arrivals.by_parameter.clear()
+        return passes
 
     def note(self) -> None:
         """Remember one of them, to see later whether they are still there."""
@@ -94,7 +109,7 @@ class Gradients:
     def forget(self) -> None:
         """What has come so far is of no use any more."""
         self._witness = self._clipped = None
-        self.have_come()
+        self.new_passes()
 
     def _find(self) -> tuple[Tensor, Tensor] | None:
         return next(((p, p.grad) for p in self._parameters if p.grad is not None), None)
@@ -114,6 +129,10 @@ class Batch:
     reached: set[int] = dataclasses.field(default_factory=set)
     stepped: set[int] = dataclasses.field(default_factory=set)
     lost: set[int] = dataclasses.field(default_factory=set)
+    count: int = 1
+    """How many of the loader's batches this stands for: several once merged, and 0 for data from elsewhere."""
+    is_computed: bool = False
+    """Whether it had a backward pass, even if those gradients were discarded."""
 
 
 class Drawn:
@@ -123,6 +142,8 @@ class Drawn:
     or the optimizer stepped. So a batch may be passed over, several may make one step, and one may make several, of one
     optimizer or of several: the first one takes its grant. Gradients that came without a backward pass are of all
     batches since the last step. A step without any gradient weighs nothing.
+
+    A loop may also draw several batches before it computes any. Then each backward pass accounts for one of them.
     """
 
     def __init__(self, place: Contributor | None = None) -> None:
@@ -141,7 +162,11 @@ class Drawn:
         self._has_contributed = False
         self._turn = 0
         self._usual = 1.0
-        self._batches = [Batch(self._turn, self._usual)]
+        self._batches = [Batch(self._turn, self._usual, count=0)]
+        self._passes_per_batch: dict[int, int] = {}
+        self._draws_first = False
+        self._is_weighted = False
+        self._uncounted_steps = self._uncounted_surplus = 0
         self._parts: Sequence[Gradients] = ()
 
     def watch(self, parts: Sequence[Gradients]) -> None:
@@ -180,7 +205,8 @@ class Drawn:
         """A batch is handed out."""
         self._look()
         if not self._is_open:
-            self._batches = [batch for batch in self._batches if batch.reached]
+            waiting = self._waiting() if self._draws_first else []
+            self._batches = [batch for batch in self._batches if batch.reached or batch in waiting]
         self._join_old()
         self._batches.append(Batch(self._turn, size, grant))
         self._is_open, self.is_measuring = True, False
@@ -193,7 +219,7 @@ class Drawn:
     def run_out(self) -> None:
         """The pass is over. What is worked on from now on comes from elsewhere: it is taken for the usual size."""
         self._look()
-        self._batches.append(Batch(self._turn, self._usual))
+        self._batches.append(Batch(self._turn, self._usual, count=0))
         self._is_open = False
 
     @property
@@ -201,6 +227,11 @@ class Drawn:
         """Whether any batch since `begin` is in a contribution, or will be in the next one."""
         self._look()
         return self._has_contributed or any(batch.reached and batch.turn == self._turn for batch in self._batches)
+
+    @property
+    def has_short_window(self) -> bool:
+        """Whether the loop draws its batches first, and holds some that it will compute once the loader has ended."""
+        return self.is_used and self._draws_first and bool(self._waiting())
 
     @property
     def has_rest(self) -> bool:
@@ -218,6 +249,7 @@ class Drawn:
 
     def say(self, amount: float) -> None:
         """The batch in hand weighs so much; amounts add up."""
+        self._is_weighted = True
         self._batches[-1].said = (self._batches[-1].said or 0.0) + amount
 
     def forget(self, part: int = 0) -> None:
@@ -248,8 +280,18 @@ class Drawn:
             if batch.grant is not None:
                 self.grants.append(batch.grant)
                 batch.grant = None
+        self._check_uncounted(used)
         self._step_past(part, used)
         return weight
+
+    def _check_uncounted(self, used: Sequence[Batch]) -> None:
+        """Warn if most batches seem to be skipped: autograd cannot tell skipped batches from concatenated ones."""
+        earlier = [batch for batch in self._batches[:-1] if batch not in used]
+        uncounted = sum(batch.count for batch in earlier if not (batch.reached or batch.stepped))
+        self._uncounted_steps += bool(uncounted)
+        self._uncounted_surplus += uncounted - sum(batch.count for batch in used if not batch.stepped)
+        if self._uncounted_steps >= UNCOUNTED_STEPS and self._uncounted_surplus >= 0 and not self._is_weighted:
+            notice(UNCOUNTED)
 
     def _step_past(self, part: int, used: Sequence[Batch]) -> None:
         """What no optimizer has use for is passed over, and forgotten once all have stepped."""
@@ -273,6 +315,7 @@ class Drawn:
                 joined.append(batch)
                 continue
             before.size += batch.size
+            before.count += batch.count
             if batch.said is not None:
                 before.said = (before.said or 0.0) + batch.said
         self._batches = joined
@@ -307,20 +350,46 @@ class Drawn:
     def _look(self) -> None:
         """Note where gradients have come to since the last batch or step, and whether earlier ones are still there:
         they may have been set to None since."""
+        waiting = self._waiting()
         for part, gradients in enumerate(self._parts):
             if gradients.were_reset():
                 for batch in self._batches:
                     batch.reached.discard(part)
-            if gradients.have_come():
-                self._batches[-1].reached.add(part)
+            if passes := gradients.new_passes():
+                self._attribute(part, passes, waiting)
             if any(part in batch.reached for batch in self._batches):
                 gradients.note()
                 if not gradients.are_there:
                     self.forget(part)
 
+    def _waiting(self) -> list[Batch]:
+        """Return the batches drawn since the last backward pass or step, newest first."""
+        fresh = itertools.takewhile(lambda batch: not (batch.is_computed or batch.stepped), reversed(self._batches))
+        return [batch for batch in fresh if batch.count]
+
+    def _attribute(self, part: int, passes: int, waiting: Sequence[Batch]) -> None:
+        """Assign backward passes to all waiting batches if there are enough of them, and otherwise to the newest."""
+        last, drawn = self._batches[-1], sum(batch.count for batch in waiting)
+        if drawn == 1 and last.count:
+            self._passes_per_batch[part] = passes
+        left = max(1, passes // self._passes_per_batch.get(part, 1))
+        reached = []
+        if last.count or left >= drawn:  # otherwise the loader was only read, and the data come from elsewhere
+            for batch in waiting:
+                if left > 0:
+                    batch.size *= min(1, left / batch.count)
+                    reached.append(batch)
+                    left -= batch.count
+        self._draws_first = self._draws_first or len(reached) > 1
+        if reached and not last.count:
+            reached[0].said, last.said = reached[0].said if last.said is None else last.said, None
+        for batch in reached or [last]:
+            batch.reached.add(part)
+            batch.is_computed = True
+
 
 def _state(batch: Batch) -> tuple[object, ...]:
-    return batch.turn, batch.reached, batch.stepped, batch.lost
+    return batch.turn, batch.reached, batch.stepped, batch.lost, batch.is_computed
 
 
 def _weight(batches: Sequence[Batch]) -> float:

@@ -99,6 +99,8 @@ class Passes:
                             "two passes over the prepared loader at a time, and all its batches are in the later one",
                             "go through one after the other, or prepare a loader that gives both batches",
                         )
+                if self._drawn.has_short_window:
+                    return  # the epoch stays open until this worker has stepped
                 self._stand()
             if was_read and not self._drawn.is_used and not self._drawn.stopped:
                 self._say_partial()

@@ -61,6 +61,11 @@ STEPS: dict[str, tuple[str, list[tuple[float, list[int], list[int]]]]] = {
     "left out, and zeroed at the next": ("5 b 3 z b s", [(3, [1], [0])]),
     "accumulated by hand": ("3 b 4 b s z 5 b s", [(7, [0, 1], []), (5, [2], [])]),
     "one of them left out": ("3 b 9 4 b s", [(7, [0, 2], [1])]),
+    "drawn first": ("3 4 5 b b b s z 2 1 b b s", [(12, [0, 1, 2], []), (3, [3, 4], [])]),
+    "drawn first, by tokens": ("3 4 w30 b w5 b s", [(35, [0, 1], [])]),
+    "drawn first, two passes each": ("3 4 b b b b s", [(7, [0, 1], [])]),
+    "drawn first, after a bad batch": ("9 3 4 b b s", [(7, [1, 2], [0])]),
+    "two passes each, and a bad batch": ("3 b b s z 9 4 b b s", [(3, [0], []), (4, [2], [1])]),
     "two backward passes on one": ("3 b b s", [(3, [0], [])]),
     "several steps on one": ("3 b s z b s z b s 4 b s", [(3, [0], []), (3, [], []), (3, [], []), (4, [1], [])]),
     "the next one drawn before the step": ("3 b 4 s z b s", [(3, [0], []), (4, [1], [])]),
@@ -89,6 +94,16 @@ def test_a_step_weighs_what_it_was_made_of(
         else:
             {"b": loop.backward, "z": loop.zero_grad}[word]()
     assert made == steps
+
+
+def test_merged_batches_warn(monkeypatch: pytest.MonkeyPatch) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr("paceline.train.drawn.notice", warnings.append)
+    Turns().play("3 3 w6 bg sg zg " * 3)
+    Turns().play("3 bg sg zg 9 3 bg sg zg " * 9)
+    assert not warnings
+    Turns().play("3 3 bg sg zg " * 3)
+    assert "worker.weight" in warnings[0]
 
 
 class Turns:
