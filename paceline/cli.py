@@ -180,7 +180,10 @@ def show(folder: str, /, *, json_: Json = False) -> int:
 
 @app.command
 def export(folder: str, out: str, /) -> int:
-    """Write the weights of a run, FOLDER, as OUT.safetensors: final ones, or else those of its newest cut."""
+    """Write the weights of a run, FOLDER, to OUT: the final ones, or else those of its newest checkpoint.
+
+    OUT is a safetensors file. For a Hugging Face model it may be a folder, which from_pretrained loads.
+    """
     from pathlib import Path
 
     from paceline.engines.export import export as write

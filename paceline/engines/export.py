@@ -11,11 +11,15 @@ import torch
 from torch import Tensor
 
 from paceline import cuts
+from paceline.engines.export_pretrained import find_pretrained, write_pretrained
 from paceline.errors import ModelError
 from paceline.state import plain
 from paceline.state.saved import Saved
 from paceline.state.tensor_file import save_tensors
 from paceline.state.weights_file import load_weights
+
+FILE_SUFFIXES = (".safetensors", ".st", ".pt", ".pth", ".bin")
+"""A Hugging Face model is exported as a folder for `from_pretrained`, unless the name ends in one of these."""
 
 
 def export(run: Path, out: Path) -> str:
@@ -27,6 +31,9 @@ def export(run: Path, out: Path) -> str:
     else:
         cut = cuts.resumable(run)
         weights, which = _weights(cut), f"those of update {sum(cut.manifest.versions)}"
+    if out.suffix not in FILE_SUFFIXES and (pretrained := find_pretrained(run)) is not None:
+        write_pretrained(pretrained, weights, out)
+        return f"{which}, for from_pretrained()"
     tensors: dict[str, Tensor] = {}
     for name, value in weights.items():
         if not isinstance(value, Tensor):
