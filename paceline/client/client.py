@@ -241,7 +241,7 @@ class Client:
             lanes[piece % len(lanes)].send(message, payload, piece if payload else None)
         self._note_sent()
 
-    def wait_for(self, *kinds: type[m.Message], others: bool = False) -> Any:
+    def wait_for(self, *kinds: type[m.Message], others: bool = False, timeout_s: float | None = None) -> Any:
         """The next message of one of these kinds from the sequencer. Where that may have to wait for `others`, the
         user can interrupt it: raises KeyboardInterrupt."""
         duties = [kind for kind in self.duties if kind not in kinds]
@@ -253,7 +253,7 @@ class Client:
             found: m.Message | None = self.place.heard((*duties, *kinds))
             return found
 
-        while type(found := self.wait(find)) in duties:
+        while type(found := self.wait(find, timeout_s, "the other workers")) in duties:
             self.duties[type(found)](found)
         return found
 

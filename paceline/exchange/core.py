@@ -53,6 +53,8 @@ class Exchange(Protocol):
     """The model and its optimizers, once this worker has joined."""
     steps: list[int]
     """How many steps each optimizer has made; the worker counts them."""
+    steps_locally: bool = False
+    """Whether each worker steps its own model between exchanges."""
     _offered: Contribution
 
     @property

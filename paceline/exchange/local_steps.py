@@ -67,6 +67,8 @@ class Fragment:
 class LocalSteps(Exchange):
     """The `Exchange` of a worker that steps alone, over an `inner` one."""
 
+    steps_locally = True
+
     def __init__(self, job: Job, client: Client, meter: Meter, inner: Exchange) -> None:
         self.steps: list[int] = []
         self._job = job
@@ -203,8 +205,8 @@ class LocalSteps(Exchange):
         if self._every.shares and not contribution.of:
             raise JobError(
                 f"every = {self._job.every!r}, and how many steps the script makes is not known",
-                "loop with `for epoch in worker.epochs(10)` over a loader that prepare() has given back, or say from "
-                'which steps on, as in "1, 8 from 500"',
+                "loop with `for epoch in worker.epochs(10)` over a loader that prepare() has given back, call "
+                'worker.expect_steps(1000), or say from which steps on, as in "1, 8 from 500"',
             )
         part = contribution.part
         if self.steps[part] == self._met[part]:

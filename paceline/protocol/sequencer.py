@@ -77,6 +77,8 @@ class Sequencer:
     pattern: dict[int, m.Register] = field(default_factory=dict)
     # Who gives the initial values.
     provider: int = -1
+    # The requests of the workers that wait in an all-gather.
+    gathers: dict[int, m.Gather] = field(default_factory=dict)
     autotune: bool = False
 
     def __post_init__(self) -> None:
@@ -181,6 +183,7 @@ class Sequencer:
         for action in people.step(self.roster, people.Tick(now_s, self._lone(), self.start_s)):
             if isinstance(action, people.Gone):
                 out += self._lapse(action, now_s)
+        out += self._complete_gather()  # a worker may have left before training began
         wait_s = self.door.wait_s
         if self.phase == "gathering" and now_s - self.began_s > wait_s:
             missing = ", ".join(str(rank) for rank in sorted(self.expected))
@@ -218,6 +221,11 @@ class Sequencer:
             case m.Saved() if rank == self.saver:
                 self.saver = None
                 return self._leave(rank, incarnation, "finished") + ([] if self.unkept else self._end())
+            case m.Gather() if self.phase == "running" and rank not in self.registered:
+                return [To(("worker", rank), m.Gathered({}))]
+            case m.Gather():
+                self.gathers[rank] = message
+                return self._complete_gather()
             case _ if rank not in self.registered.keys() | self.keepers:
                 return []  # it takes no part yet, or not any more
             case m.Digest(digest, generation):
@@ -232,6 +240,13 @@ class Sequencer:
             case _ if self.training is not None:
                 return self.training.hear(rank, incarnation, message)
         return []
+
+    def _complete_gather(self) -> list[Out]:
+        """Answer an all-gather once every worker that trains, or is still to start, has entered it."""
+        if not self.gathers.keys() >= self.expected | self.registered.keys():
+            return []
+        requests, self.gathers = self.gathers, {}
+        return [To(("worker", rank), m.Gathered(requests)) for rank in sorted(requests)]
 
     def _from_shard(self, index: int, message: m.Message) -> list[Out]:
         match message:
@@ -435,7 +450,8 @@ class Sequencer:
         """Take a worker out of training."""
         self.expected.discard(rank)
         self.registered.pop(rank, None)
-        return self.training.retire(rank, reason) if self.training is not None else []
+        self.gathers.pop(rank, None)
+        return [] if self.training is None else self.training.retire(rank, reason) + self._complete_gather()
 
     def _gone(self, gone: people.Gone, now_s: float) -> list[Out]:
         """A member was lost: it did not say that it had finished."""

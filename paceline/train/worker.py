@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.client.client import Client
 from paceline.client.folder import Folder
+from paceline.client.gather import all_gather
 from paceline.errors import DataError, JobError, ModelError, OptimizerError, PacelineError, Stopped
 from paceline.exchange.core import Contribution, Exchange, OfExchange
 from paceline.exchange.own_optimizer import refuse_others
@@ -21,6 +22,7 @@ from paceline.nn import Embedding
 from paceline.nn.embedding import find_embeddings
 from paceline.protocol import messages as m
 from paceline.protocol.contributor import blocking
+from paceline.state.pretrained import describe_pretrained
 from paceline.state.spec import FROZEN
 from paceline.state.weights_file import save_weights
 from paceline.train import clipping, found, paced, saving, wrapped
@@ -67,6 +69,10 @@ class Worker:
         self._meter = meter
         self._own = own
         self._drawn = Drawn(client.place)
+        self.record_weight: Callable[[float], None] = self._record_weight
+        """Receives the amounts given to `weight`. An integration that weights batches itself replaces it."""
+        self._expected_steps = 0
+        self._has_sized_loader = False
         self._model: nn.Module | None = None
         self._loader: Passes | None = None
         self._tables: list[Tables] = []
@@ -141,9 +147,10 @@ class Worker:
                 "give prepare() what the loop goes through: model, optimizer, steps = worker.prepare(model, optimizer, "
                 "range(1000), shard=False)",
             )
-        loader = resized(loaders[0] if loaders else None, self.job.batch_size)
+        if not loaders and not self._has_sized_loader:
+            resized(None, self.job.batch_size)  # raises if there is a batch size to apply
         if loaders:
-            self._log.write("loader", batch_size=batch_size_of(loader))
+            loader = self.apply_batch_size(loaders[0])
             source = find_source(loader, shard, self.rank, self.job.workers, self.job.seed, self._client)
             if isinstance(source, Stream | Endless) and self.job.places > self.job.workers:
                 raise DataError(
@@ -196,6 +203,16 @@ class Worker:
         self.on_prepared(go)
         return result[0] if len(result) == 1 else tuple(result)
 
+    def apply_batch_size(self, loader: Any) -> Any:
+        """Return the training loader with the job's `batch_size`, for integrations that shard it without `prepare`.
+
+        Raises:
+            DataError: The job sets a batch size, and the loader has none that can be changed.
+        """
+        loader, self._has_sized_loader = resized(loader, self.job.batch_size), True
+        self._log.write("loader", batch_size=batch_size_of(loader))
+        return loader
+
     def _join(
         self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], loader: Any, data: m.DataSpec
     ) -> m.Go:
@@ -218,6 +235,8 @@ class Worker:
             clipping.watch(model, self)
         if self.rank == 0:
             self._log.write("model", spec=self._exchange.spec, data=data)
+            if (pretrained := describe_pretrained(model)) is not None:
+                self._log.write("pretrained", model=pretrained)
         self._meter.ready()
         return go
 
@@ -240,6 +259,19 @@ class Worker:
         for epoch in epochs:
             if self._loader is None or not self._loader.skip():
                 yield epoch
+
+    def expect_steps(self, steps: int) -> None:
+        """State the length of the run, which `every="auto"` needs if the loop does not use `epochs`.
+
+        Args:
+            steps: The number of optimizer steps that each worker will make.
+
+        Raises:
+            JobError: `steps` is not positive.
+        """
+        if not steps >= 1:
+            raise JobError(f"expect_steps({steps})", "give each worker's number of optimizer steps, 1 or more")
+        self._expected_steps = int(steps)
 
     def keep(self, name: str, thing: Kept) -> Kept:
         """Have `thing` saved with the run, and as it was when the run goes on (`train --resume`); gives it back. It has
@@ -299,6 +331,9 @@ class Worker:
         amount = float(amount)
         if not 0 <= amount < float("inf"):
             raise DataError(f"weight({amount})", "give the number of examples or tokens, 0 or more")
+        self.record_weight(amount)
+
+    def _record_weight(self, amount: float) -> None:
         self._padding_check.is_active = False
         self._drawn.say(amount)
 
@@ -386,7 +421,8 @@ class Worker:
         given = self._fingerprint.take() if self._fingerprint is not None else ""
         grants = tuple(self._drawn.grants)
         epoch = self._loader.epoch if self._loader is not None else 0
-        at, of = max(self._exchange.steps[part], epoch * self._rounds), self._epochs * self._rounds
+        at = max(self._exchange.steps[part], epoch * self._rounds)
+        of = self._expected_steps or self._epochs * self._rounds
         return Contribution(part, weight, grants, gradients, rows, window.max_norm, window.max_value, given, at, of)
 
     def _end_step(self, part: int, weight: float, read: int, go: m.Go) -> None:
@@ -415,6 +451,39 @@ class Worker:
             self._loader_check.on_step(self._loader.is_iterating)
         self._step += 1
         self._exchange.steps[part] += 1
+
+    # Collectives ------------------------------------------------------------------------------------------------------
+
+    @property
+    def steps_locally(self) -> bool:
+        """Whether each worker currently steps its own model between exchanges."""
+        return self._exchange.steps_locally
+
+    def synchronize(self) -> None:
+        """Exchange pending local steps, and wait for the common weights. Every worker must call it at the same step."""
+        if self._model is not None:
+            self._give_rest()
+            self._exchange.wait()
+            if self.steps_locally:
+                self._exchange.refresh()
+
+    def all_gather(self, name: str, value: Any = None, timeout_s: float = 1800.0) -> dict[int, Any]:
+        """Exchange a small value with all workers. Every worker must call it at the same step, or before `prepare`.
+
+        Args:
+            name: Identifies the call. It must be the same on all workers.
+            value: A number, a string or None, or a list or dict of them.
+            timeout_s: How long to wait for the others.
+
+        Returns:
+            The value of each worker that is still in the run, by rank.
+
+        Raises:
+            ScriptError: Another worker is in a call with another name, or the value is not plain data.
+            TimedOut: A worker did not make the call in time.
+            WorkerLost: This worker has not called `prepare`, and the others are already training.
+        """
+        return all_gather(self._client, name, value, timeout_s)
 
     # Evaluating and logging -------------------------------------------------------------------------------------------
 

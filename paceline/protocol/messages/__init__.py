@@ -8,6 +8,7 @@ import msgspec
 from paceline.protocol.messages.answers import *
 from paceline.protocol.messages.autotune import *
 from paceline.protocol.messages.core import *
+from paceline.protocol.messages.gather import *
 from paceline.protocol.messages.links import *
 from paceline.protocol.messages.pieces import *
 from paceline.protocol.messages.shards import *
@@ -20,7 +21,7 @@ MESSAGES = (
     | Staged | Reduce | Reduced | Update | Hurry | Drop | Send | Adopt | SendState | Forget | Keep | Kept | Close
     | Lapsed | Interrupted | Begun | Group | Fill | Parted | Welcome | Write | Written | CaughtUp | Taken | Suspend
     | Read | Found | CutDue | SaveCut | CutSaved | Awaited | Average
-    | Halt | Halted | Copied | Probe | Timing | SyncPlan | UseCodec
+    | Halt | Halted | Copied | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

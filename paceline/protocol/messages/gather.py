@@ -1,0 +1,20 @@
+"""An all-gather of small values, such as metrics and decisions, through the coordinator."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from paceline.protocol.messages.core import Message
+
+
+class Gather(Message, frozen=True):
+    """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`."""
+
+    name: str
+    value: Any = None
+
+
+class Gathered(Message, frozen=True):
+    """The request of each worker, by rank. It is empty for a worker that started after training began."""
+
+    requests: dict[int, Gather]
