@@ -17,14 +17,19 @@ BLOCKS: dict[str, int] = {"int8": 256, "int4": 64, "sign": 1024, "ternary": 1024
 
 
 @checked
-def dense(elements: Count, codec: Codec = "fp16") -> Bytes:
+def dense(elements: Count, codec: Codec = "fp16", block: Count | None = None) -> Bytes:
     """Bytes of elements of so many bits each; those of 8 bits or fewer have a 32-bit scale for every block. Sources:
     Seide et al. 2014 (1 bit), Wen et al. 2017, arXiv 1705.07878 (ternary), Dettmers 2016, arXiv 1511.04561 (8 bits).
 
+    `block` is the number of elements that share a scale: by default the codec's own, and 0 for no scales.
+
     >>> dense("25M", "int8")
     Bytes('25.39 MB')
+    >>> dense("25M", "int8", block=1000)
+    Bytes('25.1 MB')
     """
-    scales = math.ceil(elements / BLOCKS[codec]) * 4 if codec in BLOCKS else 0
+    size = BLOCKS.get(codec, 0) if block is None else block
+    scales = math.ceil(elements / size) * 4 if codec in BLOCKS and size else 0
     return Bytes(math.ceil(elements * BITS[codec] / 8) + scales)
 
 
