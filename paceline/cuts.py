@@ -7,6 +7,7 @@ To go on from the newest one is `paceline train --resume RUN`, or `paceline.laun
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 import zlib
@@ -19,9 +20,9 @@ from typing import Protocol
 import msgspec
 
 from paceline.errors import FrameError, JobError, SaveError
-from paceline.files import sync, whole
+from paceline.files import ARCHIVE, link, sync, whole
 from paceline.protocol import messages as m
-from paceline.protocol.cuts import Manifest
+from paceline.protocol.cuts import FORMAT, Manifest
 
 MANIFEST = "manifest.json"
 UNSYNCED = "unsynced"
@@ -85,6 +86,13 @@ def seal(run: Path, manifest: Manifest, keep: int, is_synced: bool = True) -> No
     """Make a cut whole whose parts are written, and remove all but the last `keep` whole ones. One that is not synced
     outlives all processes, but maybe not the host, and as many that do stay beside it. Raises SaveError."""
     folder = place(run, manifest.number)
+    if manifest.archived:
+        link(run / ARCHIVE, folder / ARCHIVE)
+        try:
+            archive = _archive_part(run / ARCHIVE, (run / ARCHIVE).stat().st_mtime_ns)
+        except OSError:  # The run has ended meanwhile, and has removed its own link.
+            archive = m.Part(ARCHIVE, *_check(folder / ARCHIVE))
+        manifest = msgspec.structs.replace(manifest, parts=(*manifest.parts, archive))
     if is_synced:
         _sync(*(folder / part.file for part in manifest.parts), folder)
     else:
@@ -100,6 +108,12 @@ def seal(run: Path, manifest: Manifest, keep: int, is_synced: bool = True) -> No
     for number in _numbers(run):
         if number < manifest.number and number not in there[:keep] + synced[:keep]:
             remove(run, number)
+
+
+@functools.lru_cache(maxsize=1)
+def _archive_part(path: Path, _modified_ns: int) -> m.Part:
+    """Checksum the archive once for all checkpoints of a run."""
+    return m.Part(ARCHIVE, *_check(path))
 
 
 def tidy(run: Path, cut: Cut) -> None:
@@ -129,8 +143,12 @@ def save(run: Folder, number: int, files: Mapping[str, Writer]) -> m.CutSaved:
 
 
 def load(folder: Path) -> Cut:
-    """The cut in a folder, whose files were checked before."""
-    return Cut(folder, msgspec.json.decode((folder / MANIFEST).read_bytes(), type=Manifest))
+    """The cut in a folder, whose files were checked before. Raises JobError for a newer format."""
+    manifest = msgspec.json.decode((folder / MANIFEST).read_bytes(), type=Manifest)
+    if manifest.format > FORMAT:
+        what = f"the checkpoint {folder} has format {manifest.format}, and this release reads up to {FORMAT}"
+        raise JobError(what, "upgrade paceline")
+    return Cut(folder, manifest)
 
 
 def part(cut: Cut, file: str, start: int) -> tuple[bytes, int]:

@@ -5,12 +5,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 from paceline.errors import JobError, SaveError
 
 MOST_PRIVATE_BYTES = 4096
+
+ARCHIVE = "frozen.safetensors"
+"""The file with a run's initial frozen parameters and buffers."""
 
 
 @contextlib.contextmanager
@@ -31,6 +35,16 @@ def whole(path: Path, synced: bool = True) -> Iterator[Path]:
     finally:
         with contextlib.suppress(OSError):
             aside.unlink(missing_ok=True)
+
+
+def link(source: Path, path: Path) -> None:
+    """Make `path` a hard link to `source`, or a copy on a file system without links. Raises SaveError."""
+    with whole(path, synced=False) as aside:
+        aside.unlink(missing_ok=True)
+        try:
+            os.link(source, aside)
+        except OSError:
+            shutil.copyfile(source, aside)
 
 
 def sync(path: Path) -> None:

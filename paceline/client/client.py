@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from paceline import wire
+from paceline.client.folder import Folder
 from paceline.client.interrupts import Interrupts
 from paceline.errors import (
     AddressError,
@@ -72,6 +73,8 @@ class Client:
         self.aborted = False
         self.sent_s = 0.0
         self.own_host = ""
+        self.folder: Folder
+        """The run folder, set by `Folder.attach`."""
         self.interface: Interface | None = None
         """Counts the bytes, where this process has a host of its own."""
         self.after_loss = ""

@@ -31,21 +31,30 @@ LAST_S = 10.0
 class Folder:
     """The run's folder at `path`, on this host."""
 
+    is_local = True
+
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.archived: dict[str, str] = {}
+        """The digests of the tensors in the folder's frozen-weight archive, by name."""
 
     def growing(self, name: str) -> Path:
         """A file to append records to, as `events/worker-3.jsonl`."""
         return self.path / name
 
     @contextlib.contextmanager
-    def whole(self, name: str) -> Iterator[Path]:
+    def whole(self, name: str, rejoin: bool = True) -> Iterator[Path]:
         """A path to write a file to, whole or not at all. With the end of the block it is in the run's folder, as
-        `name`. Raises SaveError."""
+        `name`. With `rejoin`, a worker that times out during the upload rejoins and retries. Raises SaveError."""
         yield self.path / name
 
     def attach(self, client: Client) -> None:
         """This is the worker's way to the servers."""
+        client.folder = self
+        client.route(m.Archived, self._note_archive, lambda: None)
+
+    def _note_archive(self, _server: int, archived: m.Archived, _payload: memoryview) -> None:
+        self.archived = archived.digests
 
     def pass_on(self) -> None:
         """Let others see what was appended until now. In the loop's thread."""
@@ -56,6 +65,8 @@ class Folder:
 
 class Distant(Folder):
     """A run's folder on another host: files are written to a temporary one here, and sent."""
+
+    is_local = False
 
     def __init__(self) -> None:
         super().__init__(Path(tempfile.mkdtemp(prefix="paceline-worker-")))
@@ -71,12 +82,12 @@ class Distant(Folder):
         return self._beside(name)
 
     @contextlib.contextmanager
-    def whole(self, name: str) -> Iterator[Path]:
+    def whole(self, name: str, rejoin: bool = True) -> Iterator[Path]:
         path = self._beside(name)
         try:
             yield path
             assert self._client is not None
-            if threading.get_ident() == self._thread:
+            if rejoin and threading.get_ident() == self._thread:
                 self._client.persist(lambda: self._send_whole(name, path))
             else:
                 self._send_whole(name, path)
@@ -84,6 +95,7 @@ class Distant(Folder):
             path.unlink(missing_ok=True)
 
     def attach(self, client: Client) -> None:
+        super().attach(client)
         self._client, self._thread = client, threading.get_ident()
         client.route(m.Written, self._hear, self._forget)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from paceline import cuts, wire
 from paceline.errors import by_name
+from paceline.files import ARCHIVE
 from paceline.protocol import messages as m
 
 ANSWER_S = 30.0
@@ -37,7 +38,8 @@ def bring(sock: socket.socket, welcome: m.Welcome, into: Path) -> Path:
     cut = cuts.load(folder)
     model = [path.name for path in cut.model] if welcome.job["via"].startswith(("allreduce", "gossip")) else []
     for file in (cut.own_of(welcome.index), *model):
-        _copy(sock, file, folder)
+        if file != ARCHIVE:  # It is downloaded later, and only if this worker's frozen weights differ.
+            _copy(sock, file, folder)
     return folder
 
 

@@ -9,12 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from paceline.client.folder import CHUNK_BYTES
-from paceline.errors import FrameError
+from paceline.errors import FrameError, SaveError
+from paceline.files import ARCHIVE
 from paceline.protocol import messages as m
+from paceline.state.weights_file import complete_weights
 
 WEIGHTS = "model.safetensors"
-OWN = re.compile(r"(events|cuts/\d+)/worker-(\d+)\.\w+")
-"""What a worker may write beside the final weights: files of its own name."""
+OWN = re.compile(r"(events|cuts/\d+)/(?:worker|replica)-(\d+)\.\w+")
+"""What a worker may write beside the final weights and the frozen-weight archive: files of its own name."""
 
 Writer = tuple[int, int]
 """A worker's rank, and which of the processes that had this place it is."""
@@ -38,7 +40,7 @@ class Incoming:
     def take(self, writer: Writer, write: m.Write, data: memoryview, answer: Callable[[m.Written], object]) -> None:
         """Bytes of a file are here. Raises FrameError for a file that this worker has no business with."""
         own = OWN.fullmatch(write.name)
-        if write.name != WEIGHTS and (own is None or int(own[2]) != writer[0]):
+        if write.name not in (WEIGHTS, ARCHIVE) and (own is None or int(own[2]) != writer[0]):
             raise FrameError(f"worker {writer[0]} may not write {write.name!r}")
         self._thread.submit(lambda: self._soon(answer, self._write(writer, write, data)))
 
@@ -60,8 +62,15 @@ class Incoming:
                 if after == write.size:
                     file.flush()
                     os.fsync(file.fileno())
-            if after == write.size:
+            if after == write.size and write.name == WEIGHTS:
+                complete_weights(path, self._folder / ARCHIVE, self._folder / WEIGHTS)
+                path.unlink()
+            elif after == write.size:
                 path.replace(self._folder / write.name)
+        except SaveError as error:
+            return m.Written(write.name, before, error.what)
+        except (LookupError, TypeError, ValueError) as error:
+            return m.Written(write.name, before, f"{path} is not a valid upload: {error!r}")
         except OSError as error:
             return m.Written(write.name, before, f"cannot write {path}: {error.strerror or error}")
         self._received[key] = after

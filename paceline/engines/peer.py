@@ -34,6 +34,8 @@ class Peer:
         self.held: dict[int, int] = {}
         self.uses_codec = False
         """With `preset = "auto"`: whether this worker has switched to the chosen codec."""
+        self.revisions: dict[int, int] = {}
+        """The revision of each piece that the worker is known to hold."""
         self._pulse = pulse
 
     def seen_s(self) -> float:
@@ -68,14 +70,24 @@ class Peer:
         link = self.lanes[0]
         for piece in pieces:
             version = versions[piece.part]
+            lane, revision = self.lanes[piece.index % len(self.lanes)], store.memory.revisions[piece.index]
+            is_held = self.revisions.pop(piece.index, None) == revision
+            if not slots.covers(piece):  # frozen parameters and buffers, which are sent only after a change
+                self.revisions[piece.index] = revision
+                data = [] if is_held else store.payload(piece)
+                lane.send(m.Values(version, piece.index, -1, number, unchanged=is_held), data, piece.index)
+                continue
+            if is_held and store.is_initial(piece):
+                if differences is not None and differences.covers(piece):
+                    differences.towards(piece, version, self.held)  # seeds the reference copy
+                lane.send(m.Values(version, piece.index, -1, number, unchanged=True), (), piece.index)
+                continue
             if differences is not None and differences.covers(piece):
                 is_difference, payload = differences.towards(piece, version, self.held)
-                lane = self.lanes[piece.index % len(self.lanes)]
                 lane.send(m.Values(version, piece.index, -1, number, is_difference), payload, piece.index)
                 continue
             slot = slots.of(store.memory.flats[piece.index]) if self.segment is not None else -1
             if slot < 0:
-                lane = self.lanes[piece.index % len(self.lanes)]
                 lane.send(m.Values(version, piece.index, -1, number), [store.values(piece)], piece.index)
                 continue
             while self.told_slots <= slot:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import time
@@ -22,6 +23,8 @@ from paceline.engines.script import SCRIPT_MODULE
 from paceline.engines.sequencer_host import SequencerHost
 from paceline.engines.shard_host import FromWorker, ShardHost
 from paceline.errors import FrameError, NoPlace, PacelineError, ServerLost, by_name
+from paceline.files import ARCHIVE
+from paceline.files import link as link_file
 from paceline.job import Job
 from paceline.members.door import CLOSED, Door
 from paceline.members.logs import Logs
@@ -86,6 +89,8 @@ class Server:
         self._incoming = Incoming(folder, self._soon)
         self._writers: set[Link] = set()
         if index == 0:
+            if cut is not None and cut.manifest.archived:
+                link_file(cut.folder / ARCHIVE, folder / ARCHIVE)
             self._sequencer = SequencerHost(
                 job, self._logs, log, self._links, self._obey, self._soon, self._remind, self._stop, door, folder, cut
             )
@@ -107,6 +112,9 @@ class Server:
             self._loop.run()
         finally:
             self._incoming.close()
+            if self.index == 0:
+                with contextlib.suppress(OSError):  # Checkpoints have their own links to the archive.
+                    (self._folder / ARCHIVE).unlink()
             self._log_end()
         if self.error is not None:
             raise self.error

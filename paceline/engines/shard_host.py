@@ -21,7 +21,8 @@ from paceline.engines.slots import Slots
 from paceline.errors import FrameError
 from paceline.exchange.servers.coded import Coded
 from paceline.exchange.servers.difference import Differences
-from paceline.exchange.servers.sharing import gradient_offsets, shares_memory
+from paceline.exchange.servers.sharing import gradient_offsets, shares_memory, slotted
+from paceline.files import ARCHIVE
 from paceline.job import Job
 from paceline.members.roster import Member
 from paceline.protocol import messages as m
@@ -32,6 +33,7 @@ from paceline.state.radial import Radial
 from paceline.state.saved import Saved, Saving
 from paceline.state.store import ShardStore
 from paceline.state.table_files import save_tables
+from paceline.state.tensor_reader import TensorReader
 from paceline.wire import Link, Pool
 
 MOST_STATES, STATE_BYTES = 16, 1 << 20
@@ -79,10 +81,13 @@ class ShardHost:
         self._folder = folder
         self._layout = lay_out(setup.spec, setup.shards, setup.piece_bytes)
         self._offsets, _ = gradient_offsets(self._layout)
-        self._slots = Slots(self._layout.of_shard(index), shared=shares_memory(job))
+        self._slots = Slots(slotted(self._layout, index, job.via == "shared"), shared=shares_memory(job))
         updates, decode = job.via == "servers", Coded(parse(job.codec), setup.spec).decode
         combine = Radial(setup.spec).combine if job.merge == "radial" else sums.combine
-        self._store = loop.away(ShardStore, setup.spec, self._layout, index, self._slots.make, updates, decode, combine)
+        archive = TensorReader(folder / ARCHIVE) if setup.has_archive else None
+        self._store = loop.away(
+            ShardStore, setup.spec, self._layout, index, self._slots.make, updates, decode, combine, archive
+        )
         self._differences: Differences | None = None
         if job.codec_down != "none":
             coded = Coded(parse(job.codec_down), setup.spec)
@@ -90,6 +95,7 @@ class ShardHost:
         if self._slots.problem:
             print(f"warning: parameters travel by socket: {self._slots.problem}", file=sys.stderr, flush=True)
         self._shard = shards.lay_open(self._layout, index)
+        self._shard.to_init -= self._store.archived
         if cut is not None:
             loop.away(self._store.restore, saved := Saved(cut.model), cut.manifest.versions)
             if self._differences is not None:
@@ -151,7 +157,10 @@ class ShardHost:
                     self._store.set_values(self._piece(piece), payload)
                     self._act(shards.initialised(self._shard, piece))
             case m.Edit(piece, read):
-                link.send(m.Edited(self._store.edits.keep(rank, self._piece(piece), payload, read)))
+                self._store.load_archived(self._piece(piece))
+                if differs := self._store.edits.keep(rank, self._piece(piece), payload, read):
+                    peer.revisions.pop(piece, None)  # If the edit is rejected, the worker needs the values back.
+                link.send(m.Edited(differs))
             case m.EditState(piece, entries):
                 self._store.edits.keep_state(rank, self._piece(piece), entries, payload)
                 link.send(m.Edited(True))
@@ -250,6 +259,10 @@ class ShardHost:
                 for peer, _ in sending if everything else ():
                     peer.held.clear()
                 self._send(sending, versions, pieces)
+            case m.HoldsInitial(worker, incarnation, held):
+                if (link := self._links.get(("worker", worker))) is not None and link.peer.incarnation == incarnation:
+                    initial = {piece.index for piece in store.pieces if store.is_initial(piece)}
+                    link.peer.revisions = {index: store.memory.revisions[index] for index in held if index in initial}
             case m.Adopt(worker, use):
                 self._adopt(worker, use)
             case m.SendState(worker):

@@ -27,6 +27,8 @@ class Slots:
     def make(self, piece: Piece) -> torch.Tensor:
         """Memory for another copy of a piece, zero: in a segment where there is one, else this process's own."""
         dtype = dtype_of(piece.dtype)
+        if piece.index not in self._offsets:
+            return torch.zeros(block_numel(piece), dtype=dtype)
         slot = self._made.get(piece.index, 0)
         if self._shared and slot == len(self.segments):
             try:
@@ -45,6 +47,10 @@ class Slots:
     def of(self, values: torch.Tensor) -> int:
         """The slot in which this copy of a piece is; -1: in none."""
         return self._slots.get(values.data_ptr(), -1)
+
+    def covers(self, piece: Piece) -> bool:
+        """Return whether the segments have room for a piece."""
+        return piece.index in self._offsets
 
     def offset(self, piece: Piece) -> int:
         """Where a piece is in each segment, in bytes."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import torch
 from torch import Tensor, nn
 
@@ -11,12 +13,15 @@ WIDE = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 """What is summed over many exchanges needs more digits than what a step computes with."""
 
 
-def anchor_of(model: nn.Module, widen: bool = True) -> nn.Module:
+def anchor_of(model: nn.Module, trained: Collection[str], widen: bool = True) -> nn.Module:
     """Parameters and persistent buffers of `model`, in CPU memory of their own; what is one tensor there is one here.
-    With `widen`, trained half-precision parameters become float32."""
+    With `widen`, trained half-precision parameters become float32. Parameters not named in `trained` share the
+    model's memory, but not its version counters."""
     anchor, made = nn.Module(), dict[int, nn.Parameter]()
     for name, parameter in model.named_parameters(remove_duplicate=False):
-        if id(parameter) not in made:
+        if id(parameter) not in made and name not in trained:
+            made[id(parameter)] = nn.Parameter(parameter.detach().data, requires_grad=False)
+        elif id(parameter) not in made:
             wide = WIDE.get(parameter.dtype, parameter.dtype) if widen and parameter.requires_grad else parameter.dtype
             copy = _copy(parameter, wide)
             made[id(parameter)] = nn.Parameter(copy, requires_grad=parameter.requires_grad)

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.exchange.archive import Archive
 from paceline.state.fused import align_state
 from paceline.state.moments import State, is_per_element
 from paceline.state.replica import Replica
@@ -17,13 +18,14 @@ from paceline.state.spec import FROZEN
 from paceline.state.tensors import as_bytes
 
 
-def take_in(saved: Saved, replica: Replica, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+def take_in(saved: Saved, replica: Replica, optimizers: Sequence[torch.optim.Optimizer], archive: Archive) -> None:
     """Values, buffers and the optimizers' state. Raises SaveError for what the cut lacks."""
     spec = replica.spec
+    saved.download, unchanged = archive.download, archive.unchanged(replica.layout)
     for piece in replica.layout.pieces:
-        names = [(spec.buffers if piece.kind == "buffer" else spec.tensors)[part.tensor].name for part in piece.slices]
-        parts = [saved.values(name, s.start, s.stop) for name, s in zip(names, piece.slices, strict=True)]
-        replica.load(piece, as_bytes(torch.cat(parts)))
+        ranges = piece.ranges(spec)
+        if piece.index not in unchanged or any(saved.overrides(*span) for span in ranges):
+            replica.load(piece, as_bytes(torch.cat([saved.values(*span) for span in ranges])))
     states: list[defaultdict[Tensor, Any]] = [defaultdict(dict) for _ in optimizers]
     for index, tensor in enumerate(spec.tensors):
         parameter = replica.parameter(index)

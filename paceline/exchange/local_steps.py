@@ -147,6 +147,8 @@ class LocalSteps(Exchange):
         self._grants = ()
         for fragment in self._fragments:
             fragment.steps, fragment.weight, fragment.is_sent, fragment.until = 0, 0.0, False, None
+        if self._fragments:
+            self._model.find_edits()
         go = self._inner.come_back()
         if go is not None:
             self._take_all()
@@ -323,6 +325,7 @@ class LocalSteps(Exchange):
         self._inner.go_on_from(model)
 
     def catch_up(self) -> None:
+        self._model.find_edits()
         self._inner.catch_up()
         self._take_all()
 

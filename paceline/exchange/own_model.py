@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.exchange.anchor import anchor_of
+from paceline.state.digests import digest_of, last_digest
 from paceline.state.edits import merged
 from paceline.state.replica import Replica, unseen
 from paceline.state.spec import FROZEN
@@ -18,13 +19,13 @@ class OwnModel:
     """`ahead` are the parameters, by name, that hold more than the anchor has: this worker has stepped."""
 
     def __init__(self, model: nn.Module, replica: Replica, widen: bool = True) -> None:
-        self.anchor = anchor_of(model, widen)
+        self._trained = {tensor.name for tensor in replica.spec.tensors if tensor.group != FROZEN}
+        self.anchor = anchor_of(model, self._trained, widen)
         self.ahead: set[str] = set()
         self._anchors = dict(self.anchor.named_parameters())
         self._kept = {buffer.name: self.anchor.get_buffer(buffer.name) for buffer in replica.spec.buffers}
         self._parameters = dict(model.named_parameters())
         self._replica = replica
-        self._trained = {tensor.name for tensor in replica.spec.tensors if tensor.group != FROZEN}
         self._edited: set[str] = set()
         self._left: dict[str, Tensor] = {}
         """What parameters held when they left, of those whose new values are to come later."""
@@ -62,8 +63,25 @@ class OwnModel:
         edits = self._replica.edits(buffers=False)
         if edited := {tensors[part.tensor].name for piece, *_ in edits for part in piece.slices}:
             self._replica.note()
+        for name in [name for name in edited if self._is_shared(name)]:
+            if last_digest(self._anchors[name]) == digest_of(self._parameters[name]):
+                edited.remove(name)
+            else:
+                self._separate(name)
         self._edited |= edited - self.ahead
         return edited
+
+    def find_edits(self) -> None:
+        """Show the backend the script's writes to shared frozen parameters, so that it can undo them."""
+        self._look()
+
+    def _is_shared(self, name: str) -> bool:
+        """Return whether the anchor uses the model's own memory for a frozen parameter."""
+        return name not in self._trained and self._anchors[name].data_ptr() == self._parameters[name].data_ptr()
+
+    def _separate(self, name: str) -> None:
+        """Give the anchor its own copy of a frozen parameter that the script changes, such as a moving average."""
+        self._anchors[name].data = self._anchors[name].detach().clone()
 
     @torch.no_grad()
     def hand_over(self, frozen: bool = False) -> bool:
@@ -117,7 +135,7 @@ class OwnModel:
     def take_all(self) -> None:
         """The model holds what the anchor does."""
         self._left.clear()
-        self.take(self._parameters)
+        self.take([name for name in self._parameters if not self._is_shared(name)])
         self.take_buffers()
         self._edited.clear()
 
@@ -169,7 +187,8 @@ class OwnModel:
         return {
             name: mine.detach()
             for name, mine in (self._parameters | self._buffers()).items()
-            if not torch.equal(anchors[name].to(mine.device, mine.dtype), mine)
+            if (name in self._kept or not self._is_shared(name))
+            and not torch.equal(anchors[name].to(mine.device, mine.dtype), mine)
         }
 
     @property
@@ -188,5 +207,7 @@ class OwnModel:
     def _put(self, values: Mapping[str, Tensor]) -> None:
         own = self._parameters | self._buffers()
         for name, value in values.items():
+            if name in self._parameters and self._is_shared(name):
+                self._separate(name)
             own[name].copy_(value)
         self._replica.note()

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from paceline.client.client import Client
 from paceline.errors import AddressError
 from paceline.exchange.alone import is_sound, report
+from paceline.exchange.archive import Archive
 from paceline.exchange.core import Contribution, Exchange
 from paceline.exchange.from_cut import take_in
 from paceline.exchange.halts import Halts
@@ -107,9 +108,9 @@ class Shared(Exchange):
         self.steps = [0] * len(optimizers)
         self._replica = replica = Replica(model, layout, spec)
         self._arrived = Arrived(layout, len(optimizers))
-        self._values = Values(self._client, self._arrived, replica.memory)
+        self._values = Values(self._client, self._arrived, replica, None)
         self._sharing, _ = self._client.persist(lambda: share(self._job, layout, self._client))
-        self._talks = WithShards(self._client.place, m.Register(spec, data), self._arrived)
+        self._talks = WithShards(self._client.place, lambda: m.Register(spec, data), self._arrived)
         self._puller = Puller(replica, self._client, self._talks, self._values, self._sharing, self._meter)
         self._is_ready = True
         go = self._client.hold(self._talks.join(), self._do)
@@ -132,8 +133,8 @@ class Shared(Exchange):
     def _do(self, do: Do) -> Any:
         """What the conversations want to be done with the model."""
         match do:
-            case Upload():
-                upload(self._client, self._replica)
+            case Upload(indices):
+                upload(self._client, self._replica, indices)
             case Receive(pieces):
                 self._puller.receive(pieces)
             case Digest():
@@ -200,7 +201,7 @@ class Shared(Exchange):
     def catch_up(self) -> None:
         """Until now the script had a model of its own: nothing that it did to that is in the shared one."""
         if self._saved is not None:
-            take_in(self._saved, self._replica, self._optimizers)
+            take_in(self._saved, self._replica, self._optimizers, Archive(self._client, self._replica))
             self._saved = None
             self._bind_all()
 

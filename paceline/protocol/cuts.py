@@ -19,6 +19,9 @@ from paceline.members.roster import Member
 from paceline.protocol import messages as m
 from paceline.state.spec import ModelSpec
 
+FORMAT = 2
+"""The version of the checkpoint format. Version 2 added the frozen-weight archive."""
+
 
 class Manifest(Struct, frozen=True):
     """What a whole cut is: its `number`, the `versions` of the model's parts, the place in the data, with the `order`
@@ -32,6 +35,9 @@ class Manifest(Struct, frozen=True):
     parts: tuple[m.Part, ...] = ()
     plan: m.SyncPlan | None = None
     """Set if `preset = "auto"` has switched to local steps."""
+    format: int = 1
+    archived: dict[str, str] = msgspec.field(default_factory=dict)
+    """The digests of the tensors in the frozen-weight archive, by name."""
 
 
 @dataclass(slots=True)
@@ -59,6 +65,7 @@ class Cuts:
     is_sealing: bool = False
     """Whether all of a cut is written, and its manifest is not yet."""
     last: int | None = None
+    archived: dict[str, str] = field(default_factory=dict)
     _before: tuple[int, float] | None = None
 
     def updated(self, updates: int) -> bool:
@@ -105,7 +112,9 @@ class Cuts:
     ) -> m.SaveCut:
         """All that take part write their parts now: what they are told."""
         assert self.spec is not None
-        self.saving = Manifest(self.number, versions, self.spec, data, order, plan=plan)
+        self.saving = Manifest(
+            self.number, versions, self.spec, data, order, plan=plan, format=FORMAT, archived=self.archived
+        )
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.taken}
         self.is_due, self.number = False, self.number + 1

@@ -20,6 +20,7 @@ from paceline.protocol import messages as m
 from paceline.protocol import sense
 from paceline.protocol.autotune import Autotuner
 from paceline.protocol.cuts import Cuts, Manifest
+from paceline.protocol.initial_weights import InitialWeights
 from paceline.protocol.outs import End as End
 from paceline.protocol.outs import Later as Later
 from paceline.protocol.outs import Out as Out
@@ -30,6 +31,8 @@ from paceline.protocol.start import begin, check_alike, check_resumed
 from paceline.protocol.training import Training
 from paceline.state.layout import lay_out
 from paceline.via import AMONG_WORKERS, Complete
+
+LARGE_UPLOAD_BYTES = 256_000
 
 
 @dataclass(slots=True)
@@ -77,6 +80,9 @@ class Sequencer:
     pattern: dict[int, m.Register] = field(default_factory=dict)
     # Who gives the initial values.
     provider: int = -1
+    # Workers without access to the run folder, which would have to upload the final weights.
+    remote: set[int] = field(default_factory=set)
+    initial: InitialWeights = field(default_factory=InitialWeights)
     # The requests of the workers that wait in an all-gather.
     gathers: dict[int, m.Gather] = field(default_factory=dict)
     autotune: bool = False
@@ -185,7 +191,7 @@ class Sequencer:
                 out += self._lapse(action, now_s)
         out += self._complete_gather()  # a worker may have left before training began
         wait_s = self.door.wait_s
-        if self.phase == "gathering" and now_s - self.began_s > wait_s:
+        if self.phase == "gathering" and self.expected and now_s - self.began_s > wait_s:
             missing = ", ".join(str(rank) for rank in sorted(self.expected))
             out += self._abort(
                 "TimedOut",
@@ -213,6 +219,8 @@ class Sequencer:
         match message:
             case m.Register():
                 return self._register(rank, incarnation, message)
+            case m.ArchiveWritten(problem) if rank == self.initial.writer:
+                return self.initial.archive_written(problem) + ([] if self.expected else self._set_up())
             case m.Interrupted():
                 self.interrupted, self.on_loss = True, "continue"
                 self.expected.intersection_update(self._present())
@@ -252,12 +260,15 @@ class Sequencer:
         match message:
             case m.SetUp() if self.phase == "setting up":
                 self.answers.add(index)
-                if len(self.answers) == self.servers and self.resumed is not None:
+                if len(self.answers) == self.servers and (self.resumed is not None or not self.owners):
                     return self._run()
                 if len(self.answers) == self.servers:
                     self.phase, self.answers = "initialising", set()
-                    self.provider = min(self.registered, default=-1)
-                    return [To(("worker", self.provider), m.Provide())] if self.registered else self._start_over()
+                    if not self.registered:
+                        return self._start_over()
+                    reliable = [rank for rank in self.registered if not self._is_free_to_go(rank)]
+                    self.provider, requests = self.initial.request_uploads(self.registered, reliable)
+                    return requests
             case m.Initialised() if self.phase == "initialising":
                 self.answers.add(index)
                 return self._run() if self.answers >= self.owners else []
@@ -283,6 +294,7 @@ class Sequencer:
             return [To(("worker", rank), m.Abort("WorkerLost", what, "nothing is left to do"))]
         check_alike(self.registered or self.pattern, rank, message)
         self.registered[rank] = message
+        self.remote = self.remote - {rank} if message.has_folder else self.remote | {rank}
         self.expected.discard(rank)
         self._await_others()
         self.empty_since_s = None
@@ -297,6 +309,10 @@ class Sequencer:
         first = self.registered[min(self.registered)]
         self.pattern = {min(self.registered): first}
         layout = None if self.complete in AMONG_WORKERS else lay_out(first.spec, self.servers, self.piece_bytes)
+        requests = self._archive(first, has_shards=layout is not None)
+        if self.initial.writer is not None:
+            return requests
+        self.initial.layout, self.cuts.archived = layout, self.initial.archived
         self.training = begin(self.registered, self.policy, self.assignment == "fixed", self.complete, layout)
         self.training.cuts = self.cuts
         if self.autotune and layout is not None:
@@ -309,10 +325,20 @@ class Sequencer:
         if layout is None:
             return self._run()
         self.phase = "setting up"
-        self.owners = frozenset(piece.shard for piece in layout.pieces)
+        self.owners = frozenset(piece.shard for piece in self.initial.to_upload())
         self.unkept = set(range(self.servers)) if layout.tables else set()
-        setup = m.Setup(first.spec, self.servers, self.piece_bytes)
+        setup = m.Setup(first.spec, self.servers, self.piece_bytes, has_archive=bool(self.initial.archived))
         return [To(("server", index), setup) for index in range(self.servers)]
+
+    def _archive(self, first: m.Register, has_shards: bool) -> list[Out]:
+        """Have the frozen weights archived if servers, checkpoints or a remote worker's final save will need them."""
+        if self.resumed is not None and self.resumed.archived:
+            self.initial.archived = self.resumed.archived if first.digests else {}
+            return []
+        saves = self.cuts.every_updates or self.cuts.every_s or self.cuts.each
+        if has_shards or saves or self.remote:
+            return self.initial.request_archive(self.registered)
+        return []
 
     def _await_others(self) -> None:
         """A run that has started no workers itself begins with the first that come, whoever they are."""
@@ -333,11 +359,16 @@ class Sequencer:
     def _admit(self, ranks: Iterable[int]) -> list[Out]:
         """Registered workers take part from the present versions on."""
         assert self.training is not None
+        out: list[Out] = []
         for rank in ranks:
             register, incarnation = self.registered[rank], self.roster.newest["worker", rank]
             member = m.Member(rank, incarnation, register.address, register.host, register.gpu)
             self.training.join(member, register.data.batch, register.link)
-        return self.training.end_turn()
+            if self.initial.archived:
+                out.append(To(("worker", rank), m.Archived(self.initial.archived)))
+            if register.digests:
+                out += self.training.meeting.order(m.HoldsInitial(rank, incarnation, self.initial.held_by(register)))
+        return out + self.training.end_turn()
 
     # The end ----------------------------------------------------------------------------------------------------------
 
@@ -350,8 +381,10 @@ class Sequencer:
                 return self._see_off(rank, incarnation, "it left", now_s)
             if not others and (stays or not self.keepers):
                 self.keepers.add(rank)
-                return self._retire(rank, "finished") + self._let_save(self.training.meeting.saver(rank))
-            if stays or (not self.keepers and not is_free and (self.interrupted or self.on_loss != "stop")):
+                nearest = min(self.keepers - self.remote, default=rank) if rank in self.remote else rank
+                return self._retire(rank, "finished") + self._let_save(self.training.meeting.saver(nearest))
+            is_backup = not is_free and (self.interrupted or self.on_loss != "stop")
+            if stays or (not self.keepers and (is_backup or self._spares_upload(rank))):
                 self.keepers.add(rank)
                 return self._retire(rank, "finished") + self.training.end_turn()
         elif is_free:
@@ -363,6 +396,11 @@ class Sequencer:
             return out + (self._let_save(min(self.keepers)) if self.keepers else self._end())
         ready = self.phase == "gathering" and self.registered and not self.expected
         return out + (self._set_up() if ready else [])
+
+    def _spares_upload(self, rank: int) -> bool:
+        """Return whether a finished worker should stay to save, because all others would upload a large file."""
+        is_last_local = self.registered.keys() - self.remote == {rank}
+        return is_last_local and sum(piece.nbytes for piece in self.initial.to_upload()) >= LARGE_UPLOAD_BYTES
 
     def _say_unprepared(self, rank: int, others: bool) -> Record:
         """A worker has ended without having taken part."""
@@ -450,6 +488,7 @@ class Sequencer:
         """Take a worker out of training."""
         self.expected.discard(rank)
         self.registered.pop(rank, None)
+        self.initial.left(rank)
         self.gathers.pop(rank, None)
         return [] if self.training is None else self.training.retire(rank, reason) + self._complete_gather()
 

@@ -26,7 +26,7 @@ class Discard:
     keys: tuple[Key, ...]
 
 
-Order = m.Reduce | m.Update | m.Send | m.Forget | m.Keep | m.Adopt | m.SendState | m.SaveCut
+Order = m.Reduce | m.Update | m.Send | m.Forget | m.Keep | m.Adopt | m.SendState | m.SaveCut | m.HoldsInitial
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,7 @@ def order(shard: Shard, message: m.Message) -> list[Action]:
         case m.Hurry():
             shard.together = 1
             return _tell(shard)
-        case m.Reduce() | m.Send() | m.Keep() | m.Adopt() | m.SendState() | m.SaveCut():
+        case m.Reduce() | m.Send() | m.Keep() | m.Adopt() | m.SendState() | m.SaveCut() | m.HoldsInitial():
             return [Do(message)]
         case m.Drop(key):
             _settle(shard, key)

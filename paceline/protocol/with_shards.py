@@ -12,7 +12,9 @@ from paceline.state.layout import Layout
 
 @dataclass(frozen=True, slots=True)
 class Upload(Do):
-    """Send the initial values of all pieces to their shards."""
+    """Send the initial values of these pieces to their shards."""
+
+    pieces: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +94,9 @@ class Arrived:
 
 
 class WithShards(Values):
-    """Of a worker that registers with `register`."""
+    """Of a worker that registers with the result of `register()`, each time it joins."""
 
-    def __init__(self, place: Contributor, register: m.Register, arrived: Arrived) -> None:
+    def __init__(self, place: Contributor, register: Callable[[], m.Register], arrived: Arrived) -> None:
         self.arrived = arrived
         self._place = place
         self._register = register
@@ -114,16 +116,17 @@ class WithShards(Values):
 
     def come_back(self) -> Talk[m.Go]:
         self._is_torn = True
-        yield Say(self._register)
+        yield Say(self._register())
         answer = yield Hear((m.Provide, m.Go), others=True)
         if isinstance(answer, m.Provide):
-            yield Upload()
+            yield Upload(answer.pieces)
             answer = yield Hear((m.Go,))
         go: m.Go = answer
         self.arrived.newest = go.versions.index(max(go.versions))  # most likely
         self.arrived.expect(enumerate(go.versions), everything=True)
         yield from self._receive()
-        if not any(go.versions) and (digest := (yield Digest())):
+        digest = yield Digest()  # A late joiner hashes too, to recognise later rewrites of the weights it received.
+        if digest and not any(go.versions):
             yield Say(m.Digest(digest))
         self._place.stopped, self._is_torn = go.stop, False
         self._entered = self._place.incarnation, go

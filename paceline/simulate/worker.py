@@ -92,7 +92,7 @@ class Worker:
         self._accumulate = accumulate
         self._every, self._steps_in_all, self._batches = every, steps, 0
         self._late = late
-        self._values = self.values_by(self.place, register, self.arrived)
+        self._values = self.values_by(self.place, lambda: register, self.arrived)
         self._unheard = layout.shards
         self._loop = self._run()
 
@@ -240,8 +240,8 @@ class Worker:
                     actions.append(do)
                 case talks.Say(message):
                     actions.append(Say(0, message))
-                case Upload():
-                    pieces = self._layout.pieces
+                case Upload(indices):
+                    pieces = [self._layout.pieces[index] for index in indices]
                     actions += [Say(piece.shard, m.Init(piece.index), piece.nbytes) for piece in pieces]
                 case Digest():
                     answer = "same"

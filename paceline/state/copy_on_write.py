@@ -7,6 +7,7 @@ while such a reader is left goes to a copy, which takes the memory's place; the 
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -30,11 +31,19 @@ class Memory:
         self._pieces = {piece.index: piece for piece in pieces}
         self.blocks = {piece.index: self._make(piece) for piece in pieces}
         self.flats = {piece.index: self.blocks[piece.index][: piece.numel] for piece in pieces}
+        self.revisions: Counter[int] = Counter()
+        """How often each piece was opened for writing."""
         self._shown: dict[int, weakref.ref[np.ndarray[Any, Any]]] = {}
         self._lent: dict[int, list[Callable[[], bool]]] = {}
         self._read: dict[int, dict[int, Tensor]] = {}
         self._kept: set[int] = set()
         self._spare: dict[int, list[tuple[Tensor, list[Callable[[], bool]]]]] = {}
+
+    def add(self, piece: Piece, values: Tensor) -> None:
+        """Hold one more piece, which was kept on disk until now."""
+        self._pieces[piece.index] = piece
+        self.blocks[piece.index] = self._make(piece)
+        self.flats[piece.index] = self.blocks[piece.index][: piece.numel].copy_(values)
 
     def show(self, index: int) -> memoryview:
         """The bytes of piece `index` as they are now. They do not change while the view, or a part of it, is alive."""
@@ -54,6 +63,7 @@ class Memory:
 
     def writable(self, index: int) -> Tensor:
         """The flat tensor of piece `index`, read by nobody else: it may be written until it is next shown or kept."""
+        self.revisions[index] += 1
         shown = self._shown.pop(index, None)
         readers = [done for done in self._lent.pop(index, ()) if not done()]
         if index in self._kept or readers or (shown is not None and shown() is not None):

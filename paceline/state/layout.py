@@ -4,7 +4,7 @@ process works it out for itself from the same spec."""
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
@@ -39,6 +39,9 @@ WIDTHS = {
 
 LEAST_BYTES = 64_000
 
+MAX_SHARED_BUFFER_BYTES = 16_384
+"""A larger buffer gets its own piece, so that a constant mask is not sent along with running statistics."""
+
 BLOCK = 64
 """Tensors are cut at multiples of so many elements, or more."""
 
@@ -60,8 +63,8 @@ class Slice:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Slices of one dtype, kind, part and param group, back to back, on one shard. Frozen ones are sent at the start
-    and the end only."""
+    """Slices of one dtype, kind, part and param group, back to back, on one shard. Frozen ones are sent only to a
+    worker whose copy differs."""
 
     index: int
     shard: int
@@ -75,6 +78,15 @@ class Piece:
     @property
     def numel(self) -> int:
         return self.nbytes // WIDTHS[self.dtype]
+
+    def ranges(self, spec: ModelSpec) -> list[tuple[str, int, int]]:
+        """Return the tensor name, start and stop of each slice."""
+        tensors = spec.buffers if self.kind == "buffer" else spec.tensors
+        return [(tensors[part.tensor].name, part.start, part.stop) for part in self.slices]
+
+    def matches(self, spec: ModelSpec, ours: Mapping[str, str], theirs: Mapping[str, str]) -> bool:
+        """Return whether two sets of digests, keyed by name, both cover this piece's tensors and agree on them."""
+        return bool(ours) and all(name in ours and ours[name] == theirs.get(name) for name, *_ in self.ranges(spec))
 
     def numel_of(self, positions: Sequence[int] | None) -> int:
         """Elements of the slices at these positions (None: of all)."""
@@ -156,13 +168,12 @@ def _spread(pieces: list[Piece], loads: list[tuple[int, int, int]]) -> dict[int,
 def _cut(spec: ModelSpec, part: int, shards: int, piece_bytes: int) -> Iterator[tuple[Kind, str, tuple[Slice, ...]]]:
     """The slices of each piece of a part: the parameters', then the frozen ones', then the buffers'."""
     tensors = [(i, t) for i, t in enumerate(spec.tensors) if t.part == part]
-    total_bytes = sum(t.numel * WIDTHS.get(t.dtype, 1) for _, t in tensors)
-    piece_bytes = min(piece_bytes, max(LEAST_BYTES, -(-total_bytes // shards)))
     moving = [(i, t) for i, t in tensors if t.group != FROZEN]
     frozen = [(i, t) for i, t in tensors if t.group == FROZEN]
-    yield from _cut_kind(
-        "param", moving, piece_bytes, spec.block if spec.optimizers[part].elementwise else WHOLE_TENSORS
-    )
+    moving_bytes = sum(t.numel * WIDTHS.get(t.dtype, 1) for _, t in moving)
+    share_bytes = min(piece_bytes, max(LEAST_BYTES, -(-moving_bytes // shards)))
+    block = spec.block if spec.optimizers[part].elementwise else WHOLE_TENSORS
+    yield from _cut_kind("param", moving, share_bytes, block)
     yield from _cut_kind("frozen", frozen, piece_bytes, 1)
     buffers = [(i, b) for i, b in enumerate(spec.buffers) if b.part in (part, EVERY)]
     yield from _cut_kind("buffer", buffers, piece_bytes, 1)
@@ -177,7 +188,8 @@ def _cut_kind(
         if tensor.dtype not in WIDTHS:
             raise ModelError(f"{tensor.name} has dtype {tensor.dtype}", f"use one of {', '.join(WIDTHS)}")
         room = max(1, piece_bytes // WIDTHS[tensor.dtype])
-        if (numel := tensor.numel) > room // 2:
+        is_large_buffer = kind == "buffer" and tensor.numel * WIDTHS[tensor.dtype] > MAX_SHARED_BUFFER_BYTES
+        if (numel := tensor.numel) > room // 2 or is_large_buffer:
             even = max(block, BLOCK if room >= 16 * BLOCK else 1)  # whole blocks, where that makes no odds
             parts = min(-(-numel // room), max(1, numel // even))
             cuts = [*(numel * part // parts // even * even for part in range(parts)), numel]

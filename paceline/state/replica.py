@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
+from paceline.state.digests import FrozenDigests, digest_of
 from paceline.state.layout import Layout, Piece
 from paceline.state.spec import FROZEN, ModelSpec
 from paceline.state.tensors import Bytes, as_bytes, dtype_name, dtype_of, flat, from_bytes, same_bytes
@@ -49,11 +50,14 @@ class Replica:
         self._loaded: dict[int, Tensor] | None = {} if remember else None
         buffers = [functools.partial(module._buffers.get, attribute) for module, attribute in self._buffers]
         self._traces = Traces(self._parameters, buffers)
+        self._frozen_indices = {t.name: index for index, t in enumerate(spec.tensors) if t.group == FROZEN}
+        self._digests = FrozenDigests({i: self._parameters[i] for i in self._frozen_indices.values()}, self._traces)
 
     @property
     def device(self) -> torch.device:
-        """Where the model is: the first one that is not the CPU, if any of it is there."""
-        return next((p.device for p in self._parameters if not p.is_cpu), torch.device("cpu"))
+        """The first device other than the CPU that holds a trained parameter, or else the CPU."""
+        trained = (p for t, p in zip(self.spec.tensors, self._parameters, strict=True) if t.group != FROZEN)
+        return next((p.device for p in trained if not p.is_cpu), torch.device("cpu"))
 
     # To the servers ---------------------------------------------------------------------------------------------------
 
@@ -116,6 +120,7 @@ class Replica:
                 f"parameter {name} was changed through NumPy, or a .data from before prepare(): others do not see it",
                 "change it in place under torch.no_grad(), or through its .data as it is after prepare()",
             )
+        self._digests.clear_rewrites()
         passed = buffers and any(map(self._traces.changed_buffer, range(len(self._buffers))))
         for piece in self.layout.pieces:
             if piece.kind == "buffer":
@@ -180,6 +185,8 @@ class Replica:
         """Copy a piece's bytes into the model, in place; one that has them already is not written to, as a graph may
         need it that waits for its backward pass. Raises FrameError when they are too few or too many."""
         values = from_bytes(payload, dtype_of(piece.dtype), (piece.numel,))
+        for part in piece.slices if piece.kind == "frozen" else ():
+            self._digests.forget(part.tensor)
         if piece.index in self._fused:
             held, new = self._fused[piece.index], self._views_of(piece, values)
             if not all(_holds(parameter, values) for parameter, values in zip(held, new, strict=True)):
@@ -193,7 +200,7 @@ class Replica:
         """What the script has made of these pieces is handed in, and counts as loaded."""
         for piece in pieces:
             values = None
-            if self._loaded is not None:
+            if self._loaded is not None and piece.kind != "frozen":
                 values = torch.cat([flat(self.tensor(piece, s.tensor))[s.start : s.stop] for s in piece.slices])
             self._note(piece, values)
         if pieces:
@@ -288,12 +295,21 @@ class Replica:
                 )
 
     def digest(self) -> str:
-        """A BLAKE2b hash over all values, parameters then buffers, in the spec's order."""
-        hashed = hashlib.blake2b(digest_size=16)
-        for tensor in [*self._parameters, *(module._buffers[name] for module, name in self._buffers)]:
-            assert tensor is not None
-            hashed.update(as_bytes(tensor))
-        return hashed.hexdigest()
+        """Return one hash over all parameters and buffers."""
+        return hashlib.blake2b("".join(self.digests().values()).encode(), digest_size=16).hexdigest()
+
+    def digests(self, names: Collection[str] | None = None) -> dict[str, str]:
+        """Return the hash of each tensor in `names` (default: all). Those of frozen parameters are cached."""
+        return {
+            name: self._digests.get(self._frozen_indices[name]) if name in self._frozen_indices else digest_of(tensor)
+            for name, tensor in self.named_tensors().items()
+            if names is None or name in names
+        }
+
+    def named_tensors(self) -> dict[str, Tensor]:
+        """Return the parameters and buffers under their names in the spec."""
+        tensors: dict[str, Tensor] = {t.name: p for t, p in zip(self.spec.tensors, self._parameters, strict=True)}
+        return tensors | {buffer.name: self.buffer(index) for index, buffer in enumerate(self.spec.buffers)}
 
     def tensor(self, piece: Piece, index: int) -> Tensor:
         """A parameter, or a buffer."""

@@ -3,14 +3,14 @@ model, in as many files as there were processes. Any number of others can read i
 
 In a file, `values/NAME` is a tensor, and `values/NAME[START:STOP]` are these elements of the flattened one;
 `optimizer/FIELD/NAME` is what its optimizer keeps for them, and `held/NAME` what workers had of it, where that was not
-the values themselves.
+the values themselves. Elements that no such file has are in the frozen-weight archive.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +20,13 @@ from msgspec import Struct
 from torch import Tensor
 
 from paceline.errors import SaveError
+from paceline.files import ARCHIVE
 from paceline.state import streamed
 from paceline.state.layout import WIDTHS, Piece
 from paceline.state.moments import State, is_per_element
 from paceline.state.spec import BufferSpec, ModelSpec, TensorSpec
 from paceline.state.streamed import Item
+from paceline.state.tensor_reader import TensorReader
 from paceline.state.tensors import as_bytes, dtype_name, dtype_of
 
 HELD = "held"
@@ -120,7 +122,11 @@ class Saved:
     def __init__(self, paths: Sequence[Path]) -> None:
         from safetensors import safe_open
 
-        self._files = [safe_open(path, framework="pt") for path in paths]
+        self.download: Callable[[Path], None] | None = None
+        """Fetches the archive on first use, for a worker without access to the run folder."""
+        self._archive_path = archive = next((path for path in paths if path.name == ARCHIVE), None)
+        self._archive = TensorReader(archive) if archive is not None and archive.exists() else None
+        self._files = [safe_open(path, framework="pt") for path in paths if path != archive]
         self._spans: defaultdict[tuple[str, str], list[tuple[Any, Span]]] = defaultdict(list)
         self._fields: defaultdict[str, set[str]] = defaultdict(set)
         for file in self._files:
@@ -131,7 +137,26 @@ class Saved:
 
     def values(self, name: str, start: int, stop: int) -> Tensor:
         """Elements of a flattened parameter or buffer."""
-        return self._elements(name, "", start, stop)
+        ranges = self.overrides(name, start, stop)
+        is_covered = (name, "") in self._spans and sum(high - low for low, high in ranges) >= stop - start
+        if is_covered or (archive := self._open_archive()) is None or name not in archive.names:
+            return self._elements(name, "", start, stop)
+        values = archive.values(name, start, stop)
+        for low, high in ranges:
+            values[low - start : high - start] = self._elements(name, "", low, high)
+        return values
+
+    def overrides(self, name: str, start: int, stop: int) -> list[tuple[int, int]]:
+        """Return the ranges of these elements that the checkpoint stores outside the archive."""
+        ranges = {(max(start, span.start), min(stop, span.stop)) for _, span in self._spans.get((name, ""), ())}
+        return [(low, high) for low, high in ranges if low < high]
+
+    def _open_archive(self) -> TensorReader | None:
+        if self._archive is None and self._archive_path is not None:
+            if self.download is not None:
+                self.download(self._archive_path)
+            self._archive = TensorReader(self._archive_path)
+        return self._archive
 
     def held(self, name: str, start: int, stop: int) -> Tensor:
         """What workers had of these elements of a parameter."""

@@ -71,7 +71,8 @@ class Staged:
         positions = everything if present is None else tuple(present)
         ascending = present is None or all(a < b for a, b in pairwise(positions))
         known = not positions or (positions[0] >= 0 and positions[-1] < len(everything))
-        if piece.kind == "frozen" or not (ascending and known) or (piece.kind == "buffer" and positions != everything):
+        is_partial_buffer = piece.kind == "buffer" and positions not in (everything, ())
+        if piece.kind == "frozen" or not (ascending and known) or is_partial_buffer:
             of = f"{piece.kind} piece {piece.index}, which has {len(everything)} slices"
             raise FrameError(f"a push of slices {list(positions)} of {of}")
         decode = self.decode if coded else as_they_are

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from paceline.state.layout import Layout, Piece
 from paceline.state.replica import Replica, unseen
-from paceline.state.spec import ModelSpec
+from paceline.state.spec import FROZEN, ModelSpec
 from paceline.state.staging import Fetched, is_streamed, pinned_copy
 from paceline.state.tensors import Bytes, as_bytes, dtype_of, flat, from_bytes, same_bytes
 
@@ -86,6 +86,7 @@ class StagedReplica(Replica):
 
 def replica_of(model: nn.Module, layout: Layout, spec: ModelSpec, remember: bool = False) -> Replica:
     """The kind of replica that suits where the model is."""
-    tensors = [*model.parameters(), *model.buffers()]
+    named = dict(model.named_parameters())
+    tensors = [*(named[tensor.name] for tensor in spec.tensors if tensor.group != FROZEN), *model.buffers()]
     kind = StagedReplica if any(is_streamed(tensor.device) for tensor in tensors) else Replica
     return kind(model, layout, spec, remember)

@@ -17,7 +17,8 @@ from paceline.state.staged import Decode, Key, Staged, Taken, Term, as_they_are
 from paceline.state.summing import Combine, Sum, Summing
 from paceline.state.sums import Packed
 from paceline.state.table import Table
-from paceline.state.tensors import Bytes, dtype_of, from_bytes
+from paceline.state.tensor_reader import TensorReader
+from paceline.state.tensors import Bytes, dtype_of, from_bytes, same_bytes
 from paceline.state.unit import Unit
 
 EVICT_EVERY = 100
@@ -29,7 +30,8 @@ class ShardStore:
     Every piece given must be one of the shard's.
 
     `updates=False`: others update the values, and no optimizer is built. `decode` makes gradients from coded payloads,
-    and `combine` one gradient from those of an update.
+    and `combine` one gradient from those of an update. `archive` has the initial buffers and the frozen parameters;
+    those stay on disk until a script edits them.
 
     Raises OptimizerError when the user's optimizer cannot be built here.
     """
@@ -43,12 +45,19 @@ class ShardStore:
         updates: bool = True,
         decode: Decode = as_they_are,
         combine: Combine = sums.combine,
+        archive: TensorReader | None = None,
     ) -> None:
         self.versions = [0 for _ in spec.optimizers]
         self._spec = spec
         self._updates = updates
         self.pieces = layout.of_shard(shard)
-        self.memory = Memory(self.pieces, make)
+        self._archive = archive
+        self.archived = {piece.index for piece in self.pieces if archive is not None and piece.kind != "param"}
+        self._initial_revisions = dict.fromkeys(self.archived, 0)
+        self.memory = Memory([piece for piece in self.pieces if piece.index not in self.archived], make)
+        for piece in self.pieces:
+            if piece.kind == "buffer":
+                self.load_archived(piece)
         self.units = self._make_units(spec) if updates else []
         self.edits = Edits(self.memory, self.units)
         self.staged = Staged(decode)
@@ -67,10 +76,32 @@ class ShardStore:
     # Values -----------------------------------------------------------------------------------------------------------
 
     def set_values(self, piece: Piece, payload: Bytes) -> None:
-        """Take a piece's values from its bytes. Raises FrameError when they are too few or too many."""
+        """Take a piece's initial values from its bytes. Raises FrameError when they are too few or too many."""
         values = from_bytes(payload, dtype_of(piece.dtype), (piece.numel,))
         with torch.no_grad():
             self.memory.writable(piece.index).copy_(values)
+        self._initial_revisions[piece.index] = self.memory.revisions[piece.index]
+
+    def is_initial(self, piece: Piece) -> bool:
+        """Return whether a piece still has the values that were uploaded or archived at the start."""
+        if piece.kind == "param" and self.versions[piece.part]:
+            return False
+        return self._initial_revisions.get(piece.index) == self.memory.revisions[piece.index]
+
+    def load_archived(self, piece: Piece) -> None:
+        """Bring a piece into memory if it is only in the archive."""
+        if piece.index not in self.memory.flats:
+            self.memory.add(piece, self._read_archived(piece))
+
+    def _read_archived(self, piece: Piece) -> torch.Tensor:
+        assert self._archive is not None
+        return torch.cat([self._archive.values(*span) for span in piece.ranges(self._spec)])
+
+    def payload(self, piece: Piece) -> list[memoryview]:
+        """Return the bytes to send for a piece, from memory or from the archive."""
+        if self._archive is None or piece.index in self.memory.flats:
+            return [self.values(piece)]
+        return [self._archive.view(*span) for span in piece.ranges(self._spec)]
 
     def values(self, piece: Piece) -> memoryview:
         """The bytes of a piece at this version, without a copy. They do not change while the view, or a part of it, is
@@ -93,6 +124,8 @@ class ShardStore:
         part, those of the part `newest` hold."""
         saving = Saving(self._spec)
         for piece in self.pieces:
+            if piece.index in self.archived and self.is_initial(piece):
+                continue
             if piece.part == newest or not self._is_shared(piece):
                 values = self.memory.show(piece.index)
                 saving.add_values(piece, values if self._updates else memoryview(bytes(values)))
@@ -109,10 +142,13 @@ class ShardStore:
         """Go on from what was saved, by any number of shards, at these versions. Raises SaveError."""
         self.versions[:] = versions
         for piece in self.pieces:
-            flat = self.memory.writable(piece.index)
-            for part in piece.slices:
-                name = self._name(piece, part.tensor)
-                flat[part.offset : part.offset + part.numel].copy_(saved.values(name, part.start, part.stop))
+            ranges, is_archived = piece.ranges(self._spec), piece.index in self.archived
+            if is_archived and not any(saved.overrides(*span) for span in ranges):
+                continue
+            values = torch.cat([saved.values(*span) for span in ranges])
+            if not (is_archived and same_bytes(values, self._read_archived(piece))):
+                self.load_archived(piece)
+                self.memory.writable(piece.index).copy_(values)
         for unit in self.units:
             for piece in unit.pieces:
                 states = (saved.state(self._name(piece, s.tensor), s.start, s.stop) for s in piece.slices)
@@ -257,13 +293,19 @@ class ShardStore:
                 table.evict(version)
 
     def _average(self, piece: Piece, taken: Sequence[Taken]) -> None:
+        """Merge the contributors' buffers. A worker whose buffers did not change has sent no values."""
+        if not any(term.piece(piece).positions for term in taken):
+            return
         flat = self.memory.writable(piece.index)
+
+        def values(term: Taken) -> torch.Tensor:
+            return term.piece(piece).values if term.piece(piece).positions else flat.clone()
+
         if flat.is_floating_point() or flat.is_complex():
             weight = sum(term.coefficient for term in taken)
-            terms = [(term.coefficient / weight, term.piece(piece).values) for term in taken]
-            flat.copy_(sums.weighted_sum(terms))
+            flat.copy_(sums.weighted_sum([(term.coefficient / weight, values(term)) for term in taken]))
         else:
-            flat.copy_(max(taken, key=lambda term: term.key[-1]).piece(piece).values)
+            flat.copy_(values(max(taken, key=lambda term: term.key[-1])))
 
     def _kind(self, kind: Kind, part: int) -> list[Piece]:
         return [piece for piece in self.pieces if piece.kind == kind and piece.part == part]

@@ -5,9 +5,10 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from io import FileIO
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -42,23 +43,26 @@ CHUNK_BYTES = 1 << 22
 
 @dataclass(slots=True)
 class Item:
-    """A tensor to write, under the name `key`: its bytes in logical order. `holds`: what must live until then."""
+    """A tensor to write, under the name `key`: its bytes in logical order, or a generator of them. `holds`: what must
+    live until then."""
 
     key: str
     dtype: str
     shape: tuple[int, ...]
-    data: memoryview
+    data: memoryview | Iterator[memoryview]
     holds: Any = None
 
 
-def write(path: Path, items: Iterable[Item], metadata: Mapping[str, str]) -> tuple[int, int]:
-    """Write a file in whole or not at all, which is on disk once it is synced; its size in bytes, and the CRC-32 of
-    them. What an item holds is let go once it is written. Raises SaveError."""
+def write(
+    path: Path, items: Iterable[Item], metadata: Mapping[str, str], synced: bool = False, checksum: bool = True
+) -> tuple[int, int]:
+    """Write a file atomically. Return its size in bytes and its CRC-32 (0 without `checksum`). Each item's memory is
+    released once it is written. Raises SaveError."""
     waiting = sorted(items, key=lambda item: -min(WIDTHS[item.dtype], 8))  # so each begins at a multiple of its width
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     end = 0
     for item in waiting:
-        start, end = end, end + item.data.nbytes
+        start, end = end, end + prod(item.shape) * WIDTHS[item.dtype]
         pairs = item.dtype == "complex128"
         shape = [*item.shape, 2] if pairs else list(item.shape)
         header[item.key] = {
@@ -69,19 +73,20 @@ def write(path: Path, items: Iterable[Item], metadata: Mapping[str, str]) -> tup
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     head = len(text).to_bytes(8, "little") + text
-    with whole(path, synced=False) as aside, aside.open("wb", buffering=0) as file:
-        crc = _write(file, memoryview(head), 0)
+    with whole(path, synced) as aside, aside.open("wb", buffering=0) as file:
+        crc = _write(file, memoryview(head), 0, checksum)
         for item in waiting:
-            crc = _write(file, item.data, crc)
+            for data in [item.data] if isinstance(item.data, memoryview) else item.data:
+                crc = _write(file, data, crc, checksum)
             item.data, item.holds = NOTHING, None
     return len(head) + end, crc
 
 
-def _write(file: FileIO, data: memoryview, crc: int) -> int:
+def _write(file: FileIO, data: memoryview, crc: int, checksum: bool) -> int:
     """Write bytes; the checksum of all up to there."""
     for at in range(0, data.nbytes, CHUNK_BYTES):
         chunk = data[at : at + CHUNK_BYTES]
-        crc = zlib.crc32(chunk, crc)
+        crc = zlib.crc32(chunk, crc) if checksum else 0
         while chunk.nbytes:
             chunk = chunk[file.write(chunk) :]
     return crc

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import re
+import json
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from torch import Tensor
 
 from paceline.errors import SaveError
-from paceline.files import whole
+from paceline.state import streamed
+from paceline.state.layout import WIDTHS
+from paceline.state.tensors import as_bytes, dtype_name
 
 
 def save_tensors(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str] | None = None) -> None:
-    """Write contiguous tensors that share no memory: the whole file or none. Raises SaveError; what cannot be written
+    """Write tensors of any layout, on any device: the whole file or none. Raises SaveError; what cannot be written
     to `path` is then among the temporary files, if it can be, and the error says where."""
     try:
-        _write(tensors, path, metadata)
+        write_tensors(tensors, path, metadata)
     except SaveError as error:
         spare = _spare(tensors, path.name, metadata)
         raise SaveError(error.what, f"it is in {spare} instead" if spare else error.fix) from error
@@ -30,20 +31,25 @@ def _spare(tensors: Mapping[str, Tensor], name: str, metadata: Mapping[str, str]
     with contextlib.suppress(OSError):
         folder = Path(tempfile.mkdtemp(prefix="paceline-"))
         try:
-            _write(tensors, folder / name, metadata)
+            write_tensors(tensors, folder / name, metadata)
             return folder / name
         except SaveError:
             folder.rmdir()
     return None
 
 
-def _write(tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str] | None) -> None:
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
+def write_tensors(
+    tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str] | None = None, synced: bool = True
+) -> None:
+    """Write the file atomically, copying at most one tensor at a time. Raises SaveError."""
+    items = [streamed.Item(name, dtype_name(t.dtype), tuple(t.shape), _lazy_bytes(t)) for name, t in tensors.items()]
+    for item in items:
+        if item.dtype not in WIDTHS:
+            raise SaveError(f"cannot write {item.key}, which is {item.dtype}", f"use one of {', '.join(WIDTHS)}")
+    pairs = [item.key for item in items if item.dtype == "complex128"]  # stored as pairs of float64
+    header = {"complex128": json.dumps(pairs)} if pairs else {}
+    streamed.write(path, items, header | dict(metadata or {}), synced, checksum=False)
 
-    with whole(path) as aside:
-        try:
-            save_file(dict(tensors), aside, metadata=dict(metadata or {}))
-        except SafetensorError as error:
-            number = re.search(r"os error (\d+)", str(error))
-            raise OSError(*[int(number[1]), os.strerror(int(number[1]))] if number else [str(error)]) from error
+
+def _lazy_bytes(tensor: Tensor) -> Iterator[memoryview]:
+    yield as_bytes(tensor)

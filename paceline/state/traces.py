@@ -66,21 +66,25 @@ class Traces:
         self._buffers = buffers
         self._aliases = [_aliases.get(id(parameter)) or _Alias(parameter) for parameter in parameters]
         _aliases.update((id(p), alias) for p, alias in zip(parameters, self._aliases, strict=True))
-        self._seen = [self._trace(i) for i in range(len(parameters))]
+        self._seen = [self.trace(i) for i in range(len(parameters))]
         self._seen_buffers = [self._trace_buffer(i) for i in range(len(buffers))]
         self._trained = [p for p in parameters if p.device.type == "cpu" and p.is_contiguous() and p.numel()]
         self._turn = 0
         self._window: tuple[nn.Parameter, int, Tensor] | None = None
 
     def note(self, index: int) -> None:
-        self._seen[index] = self._trace(index)
+        self._seen[index] = self.trace(index)
 
     def note_buffer(self, index: int) -> None:
         self._seen_buffers[index] = self._trace_buffer(index)
 
+    def noted(self, index: int) -> Trace:
+        """Return the parameter's trace at the last `note`."""
+        return self._seen[index]
+
     def changed(self, index: int) -> bool:
         """Whether the parameter was written to, or given other memory, since it was noted."""
-        return self._seen[index] != self._trace(index)
+        return self._seen[index] != self.trace(index)
 
     def look(self) -> None:
         """Remember some of the values, of the next parameter each time, to find out about writes without a trace."""
@@ -102,7 +106,8 @@ class Traces:
     def changed_buffer(self, index: int) -> bool:
         return self._seen_buffers[index] != self._trace_buffer(index)
 
-    def _trace(self, index: int) -> Trace:
+    def trace(self, index: int) -> Trace:
+        """Return a value that changes with every tracked write to the parameter."""
         parameter = self._parameters[index]
         alias = self._aliases[index]
         return parameter.data_ptr(), parameter._version, alias.values._version, alias.sets

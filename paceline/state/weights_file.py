@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
 from collections.abc import Mapping
@@ -11,36 +12,67 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.state import streamed
+from paceline.state.digests import digest_of
 from paceline.state.tensor_file import save_tensors
+from paceline.state.tensor_reader import TensorReader
+from paceline.state.tensors import dtype_name
 
 
-def save_weights(model: nn.Module, path: Path, version: int) -> None:
-    """Write the model's state dict: the whole file or none. Tensors that stand for the same are written once; values
-    that are no tensors (a module's extra state) are written where they are plain. Raises SaveError."""
+def save_weights(model: nn.Module, path: Path, version: int, archived: Mapping[str, str] | None = None) -> None:
+    """Write the model's state dict atomically, including extra state that JSON can hold. Raises SaveError.
+
+    With `archived`, the digests of the frozen-weight archive by name, the file is meant for upload. It then leaves out
+    archived and tied tensors, and `complete_weights` adds them at the other end.
+    """
     names = bare_names(model)
     values = {names[name]: value for name, value in model.state_dict().items()}
-    tensors, aliases = distinct({name: value for name, value in values.items() if isinstance(value, Tensor)})
+    tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
+    aliases = _aliases(tensors)
     plain = {name: value for name, value in values.items() if not isinstance(value, Tensor)}
     for name in [name for name, value in plain.items() if not _is_plain(value)]:
         kind = type(plain.pop(name)).__name__
         text = f"warning: {path.name} leaves out {name}: a {kind} is neither a tensor nor a plain value"
         print(text, file=sys.stderr, flush=True)
     pairs = [name for name, tensor in tensors.items() if tensor.dtype == torch.complex128]  # the format has none
-    tensors |= {name: torch.view_as_real(tensors[name]) for name in pairs}
     metadata = {"version": version, "aliases": aliases, "plain": plain, "complex128": pairs}
-    save_tensors(tensors, path, {key: json.dumps(value) for key, value in metadata.items()})
+    if archived is not None:
+        by_digest = {digest: name for name, digest in archived.items()}
+        sources = {name: by_digest.get(digest_of(tensor)) for name, tensor in tensors.items() if name not in aliases}
+        metadata["contents"] = {
+            name: (dtype_name(tensor.dtype), tuple(tensor.shape), sources[aliases.get(name, name)])
+            for name, tensor in tensors.items()
+        }
+        tensors = {name: tensors[name] for name, source in sources.items() if source is None}
+    save_tensors(tensors, path, {"format": "pt"} | {key: json.dumps(value) for key, value in metadata.items()})
+
+
+def complete_weights(upload: Path, archive: Path, path: Path) -> None:
+    """Write the full weights to `path` from a worker's `upload` and the frozen-weight archive. Raises SaveError."""
+    sent = TensorReader(upload)
+    contents, aliases = json.loads(sent.metadata.pop("contents")), json.loads(sent.metadata["aliases"])
+    frozen = functools.cache(lambda: TensorReader(archive))
+    items = []
+    for name, (dtype, shape, source) in contents.items():
+        data = sent.chunks(aliases.get(name, name)) if source is None else frozen().chunks(source)
+        items.append(streamed.Item(name, dtype, tuple(shape), data))
+    streamed.write(path, items, sent.metadata, synced=True, checksum=False)
 
 
 def load_weights(path: Path) -> dict[str, Any]:
-    """What `save_weights` wrote, for `load_state_dict`."""
+    """Read the weights that this or an earlier release wrote, for `load_state_dict`."""
     from safetensors import safe_open
 
     with safe_open(path, framework="pt") as file:
-        metadata = {key: json.loads(value) for key, value in file.metadata().items()}
-        weights: dict[str, Any] = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-    for name in metadata["complex128"]:
-        weights[name] = torch.view_as_complex(weights[name])
-    return weights | {name: weights[same] for name, same in metadata["aliases"].items()} | metadata["plain"]
+        metadata, names = file.metadata() or {}, file.keys()
+        if "complex128" in metadata:
+            aliases, plain, pairs = (json.loads(metadata[key]) for key in ("aliases", "plain", "complex128"))
+        else:  # The first release stored each tied name as a metadata key of its own.
+            aliases = {key: value for key, value in metadata.items() if key != "version" and value in names}
+            plain, pairs = {}, []
+        weights: dict[str, Any] = {name: file.get_tensor(name) for name in names if name not in aliases}
+    weights |= {name: torch.view_as_complex(weights[name]) for name in pairs if name in weights}
+    return weights | {name: weights[same] for name, same in aliases.items()} | dict(plain)
 
 
 def bare_names(model: nn.Module) -> dict[str, str]:
@@ -79,29 +111,20 @@ def places(model: nn.Module) -> dict[str, str]:
     return {bare[name]: first[id(tensor)] for name, tensor in tensors if name in bare}
 
 
-def distinct(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Tensors with memory of their own, each once, and for each name left out the name that stands for the same.
+def _aliases(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Map each further name of a tied tensor to its first name.
 
     >>> whole = torch.arange(6.0)
-    >>> distinct({"a": whole[:2], "b": whole[2:], "c": whole[:2]})
-    ({'a': tensor([0., 1.]), 'b': tensor([2., 3., 4., 5.])}, {'c': 'a'})
+    >>> _aliases({"a": whole[:2], "b": whole[2:], "c": whole[:2]})
+    {'c': 'a'}
     """
-    kept: dict[str, Tensor] = {}
     aliases: dict[str, str] = {}
-    seen: dict[Any, tuple[str, Tensor]] = {}
-    memories = set()
-    for name, given in tensors.items():
-        tensor = given.detach().resolve_conj().resolve_neg()
-        place = (tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()) if tensor.numel() else name
-        if place in seen:
-            aliases[name] = seen[place][0]
-            continue
-        seen[place] = name, tensor  # which keeps its address from being used again
-        memory = tensor.untyped_storage()
-        own = tensor.is_contiguous() and memory.nbytes() == tensor.nbytes and memory.data_ptr() not in memories
-        memories.add(memory.data_ptr())
-        kept[name] = tensor if own else tensor.clone(memory_format=torch.contiguous_format)
-    return kept, aliases
+    first: dict[Any, str] = {}
+    for name, t in tensors.items():
+        view = (t.device, t.data_ptr(), t.dtype, t.shape, t.stride(), t.is_conj(), t.is_neg())
+        if t.data_ptr() and first.setdefault(view, name) != name:
+            aliases[name] = first[view]
+    return aliases
 
 
 def _is_plain(value: Any) -> bool:

@@ -94,6 +94,7 @@ class Own:
 
     def _load(self, cut: Cut) -> None:
         """This worker's state; one that is new has another's, but random numbers of its own."""
+        self._folder.archived = cut.manifest.archived
         state = plain.read(cut.folder / cut.own_of(self._rank))
         self.place, self._back = state["place"], state["parts"]
         if self._rank not in cut.workers:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -551,12 +553,26 @@ class Worker:
         last = m.Finished(early) if failed is None else m.Failed(type(failed).__name__, failed.what, failed.fix)
         return self._client.hold(self._client.place.finish(last)).save
 
-    def save(self, folder: Folder) -> None:
-        """Write the model's values as safetensors into the run's folder: a crash leaves either the whole file or none.
-        Raises SaveError."""
-        assert self._model is not None
-        with folder.whole("model.safetensors") as path:
-            save_weights(self._model, path, self.version)
+    def save(self, path: str | os.PathLike[str] | Folder | None = None, *, folder: Folder | None = None) -> None:
+        """Write the model's state dict as safetensors. A crash leaves either the whole file or none.
+
+        Args:
+            path: The file to write. It gets the weights that this worker holds now.
+            folder: The run folder, in place of `path`. paceline passes it to store the run's final weights.
+
+        Raises:
+            ModelError: The model is not prepared yet, or there is no destination.
+            SaveError: The file cannot be written.
+        """
+        target = folder or path
+        if self._model is None or target is None:
+            raise ModelError("save() needs a prepared model and a path", "call worker.save(path) after prepare()")
+        if not isinstance(target, Folder):
+            self._exchange.wait()
+            save_weights(self._model, Path(target), self.version)
+            return
+        with target.whole("model.safetensors") as file:
+            save_weights(self._model, file, self.version, None if target.is_local else target.archived)
         self._client.tell(m.Saved())
 
 

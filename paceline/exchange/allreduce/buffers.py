@@ -84,8 +84,10 @@ class Buffers:
             agreed += [(_real(b), v.view(_real(b).shape)) for b, v in zip(moved, values, strict=True)]
         if differ(rows, "counts"):
             source = furthest(rows)
-            for buffer in self._now():
-                if not _is_average(buffer) and buffer.numel():
+            for (buffer, kept), mark in zip(before, marks, strict=True):
+                if not _is_average(buffer) and not mark:
+                    agreed.append((buffer, kept))
+                elif not _is_average(buffer):
                     memory = memory_of(as_bytes(buffer), group.device)
                     group.broadcast(memory, source)
                     agreed.append((buffer, memory.view(buffer.dtype).view(buffer.shape)))

@@ -49,8 +49,8 @@ class Edited:
 
     def compare(self) -> float:
         """A digest of all parameters, changed or not."""
-        pieces = [piece for piece in self._replica.layout.pieces if piece.kind != "buffer"]
-        return digest(part for piece in pieces for part in self._replica.values(piece))
+        digests = self._replica.digests({tensor.name for tensor in self._replica.spec.tensors})
+        return digest(each.encode() for each in digests.values())
 
     def digest(self) -> float:
         """Of all that has changed; 0 when nothing has."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import torch
+import xxhash
 from torch import Tensor
 
 from paceline.exchange.allreduce.group import Group
@@ -41,10 +41,10 @@ TAKEN_OVER = 1.0
 
 def digest(parts: Iterable[Bytes]) -> float:
     """A hash of bytes, which float64 holds exactly; never 0 or `TAKEN_OVER`."""
-    hashed = hashlib.blake2b(digest_size=6)
+    hashed = xxhash.xxh3_64()
     for part in parts:
         hashed.update(part)
-    return float(int.from_bytes(hashed.digest(), "little") + 2)
+    return float(int.from_bytes(hashed.digest()[:6], "little") + 2)
 
 
 class Board:

@@ -13,6 +13,7 @@ from torch import Tensor
 from paceline.exchange.allreduce.group import Group
 from paceline.exchange.allreduce.said import memory_of
 from paceline.state.fused import align_state
+from paceline.state.layout import Piece
 from paceline.state.moments import is_per_element, pack, unpack
 from paceline.state.replica import Replica
 from paceline.state.spec import Entry
@@ -27,9 +28,11 @@ def take_over(
     """All members call this; those that are not `source` hold afterwards what it holds, but for `buffers`, where these
     are to stay. Raises Broken, and then nothing has changed."""
     is_source = group.rank == source
-    pieces = []
-    for piece in replica.layout.pieces:
-        if piece.kind == "buffer" and not buffers:
+    candidates = [piece for piece in replica.layout.pieces if buffers or piece.kind != "buffer"]
+    pieces, equal = [], []
+    for piece, differs in zip(candidates, _differing(group, source, replica, candidates), strict=True):
+        if not differs:
+            equal.append(piece)
             continue
         values = b"".join(replica.values(piece)) if is_source else bytes(piece.nbytes)
         pieces.append((piece, _broadcast(group, source, memory_of(values, group.device))))
@@ -38,8 +41,21 @@ def take_over(
         return
     for piece, memory in pieces:
         replica.load(piece, as_bytes(memory))
+    replica.keep(equal)
     for optimizer, (entries, payload) in zip(optimizers, states, strict=True):
         _load(optimizer, entries, payload)
+
+
+def _differing(group: Group, source: int, replica: Replica, pieces: Sequence[Piece]) -> list[bool]:
+    """Compare hashes, and return for each piece whether any member's copy differs from the source's."""
+    ours = replica.digests()
+    packed_digests = "".join(ours.values()).encode()
+    received = _broadcast(group, source, memory_of(packed_digests, group.device)).view(len(ours), -1).cpu()
+    theirs = {name: bytes(as_bytes(row)).decode() for name, row in zip(ours, received, strict=True)}
+    votes = torch.tensor([not piece.matches(replica.spec, ours, theirs) for piece in pieces], device=group.device)
+    group.begin(votes := votes.double())
+    group.finish()
+    return [count > 0 for count in votes.tolist()]
 
 
 def packed(optimizer: torch.optim.Optimizer) -> tuple[tuple[Entry, ...], list[memoryview]]:

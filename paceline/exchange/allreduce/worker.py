@@ -31,6 +31,7 @@ from paceline.exchange.allreduce.meets import Meets
 from paceline.exchange.allreduce.partings import Partings
 from paceline.exchange.allreduce.said import TAKEN_OVER, Board, Said, differ, digest, furthest, weights
 from paceline.exchange.allreduce.taking_over import take_over, tell
+from paceline.exchange.archive import Archive
 from paceline.exchange.core import Contribution, Exchange, check_finite
 from paceline.exchange.from_cut import take_in
 from paceline.exchange.own_optimizer import step
@@ -122,13 +123,14 @@ class AllReduce(Exchange):
         is_early = self._job.overlap != "none" and self._job.accumulate == 1 and len(optimizers) == 1
         is_early = is_early and can_leave_early(replica.device)
         self._buffers = Buffers(replica)
+        self._archive = Archive(self._client, replica)
         for part, optimizer in enumerate(optimizers):
             begin = functools.partial(self._begin, part)
             gradients = Gradients(replica, part, is_early, foresee, begin)
             self._parts.append(Part(optimizer, gradients))
         self._edited, self._counted = Edited(replica, optimizers), Counted()
         if self._saved is not None:
-            take_in(self._saved, replica, optimizers)
+            take_in(self._saved, replica, optimizers, self._archive)
         self._meets, self._is_open = self._open_door(replica.device), True
         self._register = m.Register(spec, data, self._meets.address, wire.host(), self._meets.gpu)
         go = self._client.persist(self._enter)
@@ -137,7 +139,7 @@ class AllReduce(Exchange):
 
     def _enter(self) -> m.Go:
         self._generation = -1
-        self._client.tell(self._register)
+        self._client.tell(self._archive.with_digests(self._register))
         go: m.Go = self._client.wait_for(m.Go, others=True)
         self._take_part(go)
         assert go.group is not None
@@ -402,7 +404,7 @@ class AllReduce(Exchange):
     def catch_up(self) -> None:
         """All members do this at the same place of the script."""
         if self._saved is not None:
-            take_in(self._saved, self._replica, self._optimizers)
+            take_in(self._saved, self._replica, self._optimizers, self._archive)
             self._saved, self._is_late = None, False
             self._keep()
 
@@ -411,7 +413,10 @@ class AllReduce(Exchange):
         assert self._group is not None
         saving, replica = Saving(self.spec), self._replica
         layout = lay_out(self.spec, self._group.size, self._job.piece_bytes)
+        archived = self._archive.unchanged(layout)
         for piece in layout.of_shard(self._group.rank):
+            if piece.index in archived:
+                continue
             saving.add_values(piece, memoryview(b"".join(replica.values(piece))))
             if piece.kind == "param":
                 saving.add_state(piece, self._states(piece))

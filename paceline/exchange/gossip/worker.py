@@ -24,6 +24,7 @@ from paceline.collectives import gossip
 from paceline.errors import OptimizerError
 from paceline.exchange.allreduce.group import Broken
 from paceline.exchange.alone import is_sound, report
+from paceline.exchange.archive import Archive
 from paceline.exchange.core import Contribution, Exchange
 from paceline.exchange.from_cut import take_in
 from paceline.exchange.gossip.circle import Circle
@@ -80,8 +81,9 @@ class Gossip(Exchange):
         self._replica = Replica(model, lay_out(self.spec, 1, self._job.piece_bytes), self.spec)
         self._optimizers = optimizers
         self.steps = [0]
+        self._archive = Archive(self._client, self._replica)
         if self._saved is not None:
-            take_in(self._saved, self._replica, optimizers)
+            take_in(self._saved, self._replica, optimizers, self._archive)
         self._circle = circle = Circle(self._job, self._client, self._graph, self._replica, optimizers)
         self._client.duties |= {
             m.Group: circle.join, m.Go: self._hear, m.Fill: self._fill, m.Average: self._average
@@ -97,7 +99,7 @@ class Gossip(Exchange):
         return self._circle
 
     def _enter(self) -> m.Go:
-        self._client.tell(self._register)
+        self._client.tell(self._archive.with_digests(self._register))
         go: m.Go = self._client.wait_for(m.Go, others=True)
         self._hear(go)
         assert go.group is not None
@@ -241,7 +243,7 @@ class Gossip(Exchange):
 
     def catch_up(self) -> None:
         if self._saved is not None:
-            take_in(self._saved, self._replica, self._optimizers)
+            take_in(self._saved, self._replica, self._optimizers, self._archive)
             self._saved = None
 
     def save(self) -> tuple[None, float]:

@@ -135,7 +135,7 @@ class Puller:
             while self._arrived.missing & pieces:
                 for values, source in self._values.wait():
                     piece = self._layout.pieces[values.piece]
-                    if piece.kind != "buffer" or piece.part == self._arrived.newest:
+                    if source is not None and (piece.kind != "buffer" or piece.part == self._arrived.newest):
                         self._replica.load(piece, source)
         if not self._arrived.missing:
             self._replica.came()

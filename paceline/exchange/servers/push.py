@@ -15,6 +15,7 @@ from torch import Tensor
 
 from paceline.client.client import Client, ToShard
 from paceline.exchange.servers.coded import Coded, Keeps
+from paceline.exchange.servers.constants import Constants
 from paceline.exchange.servers.sharing import Sharing
 from paceline.protocol import messages as m
 from paceline.state.layout import Piece
@@ -60,9 +61,11 @@ class Pusher:
         shared: set[int],
         early: bool,
         coded: Coded | None,
+        constants: Constants,
     ) -> None:
         self._replica = replica
         self._client = client
+        self._constants = constants
         self._steps = steps
         self._early = early
         self.is_paused = False
@@ -179,6 +182,8 @@ class Pusher:
     ) -> ToShard:
         found = [self._replica.gradient(s.tensor) for s in piece.slices] if early else []
         present, values = self._gather(piece, gradients)
+        if piece.kind == "buffer" and self._constants.is_unchanged(piece, [as_bytes(values)]):
+            present, values = (), values[:0]
         total = _total(values) if piece.kind == "param" else 0.0
         shared, chunks, kept = piece.shard in self._shared, [values], self._kept[piece.index]
         coded = None if shared else self._coded

@@ -8,7 +8,7 @@ from paceline.client.client import Client
 from paceline.errors import AddressError
 from paceline.job import Job
 from paceline.protocol import messages as m
-from paceline.state.layout import Layout
+from paceline.state.layout import Layout, Piece
 from paceline.wire import Segment, place
 
 ELSEWHERE = "the server is on another host"
@@ -24,6 +24,11 @@ def shares_memory(job: Job) -> bool:
         and job.codec_down == "none"
         and (job.link == "shm" or (job.link == "auto" and sys.platform == "linux"))
     )
+
+
+def slotted(layout: Layout, shard: int, whole_model: bool) -> list[Piece]:
+    """Return the pieces in a server's shared memory: the trained ones, or the `whole_model` for `via="shared"`."""
+    return [piece for piece in layout.of_shard(shard) if whole_model or piece.kind == "param"]
 
 
 def gradient_offsets(layout: Layout) -> tuple[dict[int, int], int]:

@@ -18,8 +18,10 @@ from paceline.client.client import Client
 from paceline.client.probe import measure_link
 from paceline.codecs import parse
 from paceline.codecs.core import BLOCK
+from paceline.exchange.archive import Archive
 from paceline.exchange.core import Contribution, Exchange, check_finite
 from paceline.exchange.servers.coded import Coded
+from paceline.exchange.servers.constants import Constants
 from paceline.exchange.servers.difference import Held
 from paceline.exchange.servers.edits import Edits
 from paceline.exchange.servers.entry import upload
@@ -93,19 +95,20 @@ class Servers(Exchange):
         self._replica = replica = replica_of(model, layout, spec, remember=not alone)
         self._arrived = arrived = Arrived(layout, len(optimizers))
         held = None if job.codec_down == "none" else Held(Coded(parse(job.codec_down), spec))
-        self._values = values = Values(client, self._arrived, replica.memory, held)
+        self._archive, self._constants = Archive(client, replica), Constants()
+        self._values = values = Values(client, self._arrived, replica, self._constants, held)
         self._sharing, self._shared = client.persist(lambda: share(job, layout, client))
         early = job.overlap != "none" and job.accumulate == 1 and can_leave_early(replica.device)
         coded = None if job.codec == "none" else Coded(parse(job.codec), spec)
         if parse(job.codec).rough and client.rank == 0 and not all(isinstance(o, torch.optim.SGD) for o in optimizers):
             notice(ROUGH)
         push: type[Pusher] = StagedPusher if isinstance(replica, StagedReplica) else Pusher
-        self._pusher = push(replica, client, self.steps, self._sharing, self._shared, early, coded)
+        self._pusher = push(replica, client, self.steps, self._sharing, self._shared, early, coded, self._constants)
         link = client.persist(lambda: measure_link(job, client)) if job.autotune or job.codec == "auto" else None
-        self._talks = WithShards(client.place, m.Register(spec, data, host=wire.host(), link=link), self._arrived)
+        self._talks = WithShards(client.place, lambda: self._registration(data, link), self._arrived)
         self._puller = Puller(replica, client, self._talks, values, self._sharing, self._meter)
         self._state = OptimizerState(optimizers, replica, client)
-        self._edits = Edits(replica, self._state, client)
+        self._edits = Edits(replica, self._state, client, self._constants)
         modules = list(embeddings.values())
         self._tables = RemoteTables(modules, tables, layout.shards, client, arrived.versions, len(layout.pieces))
         self._is_ready = True
@@ -127,6 +130,10 @@ class Servers(Exchange):
         if self._client.rank == 0:
             notice(f"{NOTICE}gradients travel {'in 8 bits a number' if pays else 'as they are'}: {why}")
 
+    def _registration(self, data: m.DataSpec, link: m.LinkSpeed | None) -> m.Register:
+        self._constants.reset(self._replica)
+        return self._archive.with_digests(m.Register(self.spec, data, host=wire.host(), link=link))
+
     def come_back(self) -> m.Go | None:
         if self._sharing is not None:
             self._sharing.offer(self._client)
@@ -145,8 +152,8 @@ class Servers(Exchange):
     def _do(self, do: Do) -> Any:
         """What the conversations want to be done with the model."""
         match do:
-            case Upload():
-                upload(self._client, self._replica)
+            case Upload(indices):
+                upload(self._client, self._replica, indices)
             case Receive(pieces):
                 self._puller.receive(pieces)
             case Digest():
@@ -173,11 +180,13 @@ class Servers(Exchange):
         self._replica = replica = replica_of(anchor, layout, self.spec, remember=held is not None)
         replica.keep([piece for piece in layout.pieces if piece.kind != "frozen"])
         self._optimizers, self._delta_codec = outers, codec
-        self._values.redirect(replica.memory, held)
-        self._pusher = Pusher(replica, client, self.steps, self._sharing, self._shared, False, coded)
+        self._values.redirect(replica, held)
+        self._archive = Archive(client, replica)
+        replica.digests()  # lets the anchor recognise frozen weights that are rewritten with the same values
+        self._pusher = Pusher(replica, client, self.steps, self._sharing, self._shared, False, coded, self._constants)
         self._puller = Puller(replica, client, self._talks, self._values, self._sharing, self._meter)
         self._state = OptimizerState(outers, replica, client)
-        self._edits = Edits(replica, self._state, client)
+        self._edits = Edits(replica, self._state, client, self._constants)
         if held is not None:
             hashes = {p.index: held.start_from(p, replica.values(p)) for p in layout.pieces if held.covers(p)}
             with contextlib.suppress(Lapsed):  # rejoining announces it again

@@ -21,7 +21,8 @@ MESSAGES = (
     | Staged | Reduce | Reduced | Update | Hurry | Drop | Send | Adopt | SendState | Forget | Keep | Kept | Close
     | Lapsed | Interrupted | Begun | Group | Fill | Parted | Welcome | Write | Written | CaughtUp | Taken | Suspend
     | Read | Found | CutDue | SaveCut | CutSaved | Awaited | Average
-    | Halt | Halted | Copied | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec
+    | Halt | Halted | Copied
+    | WriteArchive | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

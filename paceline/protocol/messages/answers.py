@@ -9,7 +9,19 @@ from paceline.protocol.messages.workers import Gpu
 
 
 class Provide(Message, frozen=True):
-    """Your initial values are everybody's: upload them."""
+    """Your initial values are everybody's: upload these pieces."""
+
+    pieces: tuple[int, ...]
+
+
+class WriteArchive(Message, frozen=True):
+    """Write your frozen parameters and buffers to the run folder, and answer with `ArchiveWritten`."""
+
+
+class Archived(Message, frozen=True):
+    """The digests of the tensors in the frozen-weight archive, by name."""
+
+    digests: dict[str, str]
 
 
 class Member(Struct, frozen=True):

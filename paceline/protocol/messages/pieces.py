@@ -63,6 +63,8 @@ class Values(Message, frozen=True):
     slot: int = -1
     sent: int = 0
     difference: bool = False
+    unchanged: bool = False
+    """There is no payload, because the worker already holds these values."""
 
 
 class Pull(Message, frozen=True):

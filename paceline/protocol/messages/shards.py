@@ -17,6 +17,16 @@ class Setup(Message, frozen=True):
     spec: ModelSpec
     shards: int
     piece_bytes: int
+    has_archive: bool = False
+    """Whether frozen parameters and initial buffers are in the archive, and are not uploaded."""
+
+
+class HoldsInitial(Message, frozen=True):
+    """A joining worker already holds the initial values of these pieces."""
+
+    worker: int
+    incarnation: int
+    pieces: tuple[int, ...]
 
 
 class SetUp(Message, frozen=True):

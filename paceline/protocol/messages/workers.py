@@ -38,6 +38,18 @@ class Register(Message, frozen=True):
     host: str = ""
     gpu: Gpu | None = None
     link: LinkSpeed | None = None
+    digests: dict[str, str] = field(default_factory=dict)
+    """The hash of each parameter and buffer, by name."""
+    near: tuple[int, ...] = ()
+    """The servers on this worker's host."""
+    has_folder: bool = True
+    """Whether this worker writes to the run folder directly."""
+
+
+class ArchiveWritten(Message, frozen=True):
+    """The frozen-weight archive is in the run folder, unless there was a `problem`."""
+
+    problem: str = ""
 
 
 class Digest(Message, frozen=True):
