@@ -12,7 +12,7 @@ from paceline.protocol import messages as m
 PROBE_BYTES = (8_000, 128_000, 512_000)
 """Growing sizes open TCP's congestion window, and keep the probe short on a very slow link."""
 
-ENOUGH_S = 0.1
+ENOUGH_S = 0.5
 
 
 def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
