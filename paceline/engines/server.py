@@ -19,6 +19,7 @@ from paceline import job as jobs
 from paceline.cuts import Cut
 from paceline.engines.incoming import Incoming
 from paceline.engines.peer import Peer
+from paceline.engines.relay import Relay
 from paceline.engines.script import SCRIPT_MODULE
 from paceline.engines.sequencer_host import SequencerHost
 from paceline.engines.shard_host import FromWorker, ShardHost
@@ -39,7 +40,7 @@ from paceline.wire import Link
 RECORDS_S = 4.0
 """How long the last records of workers on other hosts are waited for."""
 
-FOR_SERVER = m.Write | m.Read | m.Share | FromWorker
+FOR_SERVER = m.Relay | m.Write | m.Read | m.Share | FromWorker
 """Messages of workers that are not for the coordinator."""
 
 OF_THE_PEER = (ArithmeticError, LookupError, RuntimeError, TypeError, ValueError)
@@ -87,6 +88,7 @@ class Server:
         self._shard: ShardHost | None = None
         self._sequencer: SequencerHost | None = None
         self._incoming = Incoming(folder, self._soon)
+        self._relay = Relay(self._links)
         self._writers: set[Link] = set()
         if index == 0:
             if cut is not None and cut.manifest.archived:
@@ -170,6 +172,8 @@ class Server:
     def _allocate(self, message: m.Message, nbytes: int) -> memoryview:
         if isinstance(message, m.Write):
             return self._incoming.allocate(nbytes)
+        if isinstance(message, m.Relay):
+            return self._relay.allocate(nbytes)
         if self._shard is None:
             raise FrameError(f"{type(message).__name__} with a payload of {nbytes} bytes came before there is a model")
         return self._shard.allocate(message, nbytes)
@@ -202,6 +206,8 @@ class Server:
                 self._incoming.take((peer.member[1], peer.incarnation // LIVES), message, payload, link.send)
             case m.Read(file, start) if self._cut is not None:
                 link.send(m.Found(*cuts.part(self._cut, file, start)))
+            case m.Relay():
+                self._relay.take(peer, message, payload)
             case m.Share(path, nbytes):
                 link.send(m.Shared(peer.share(path, nbytes, self.job.shards)))
             case _ if isinstance(message, FromWorker) and self._shard is not None:

@@ -19,6 +19,7 @@ from paceline.engines.peer import Peer
 from paceline.engines.row_readers import RowReaders
 from paceline.engines.slots import Slots
 from paceline.errors import FrameError
+from paceline.exchange.servers.co_clipped import CoClippedStore
 from paceline.exchange.servers.coded import Coded
 from paceline.exchange.servers.difference import Differences
 from paceline.exchange.servers.sharing import gradient_offsets, shares_memory, slotted
@@ -39,7 +40,7 @@ from paceline.wire import Link, Pool
 MOST_STATES, STATE_BYTES = 16, 1 << 20
 """An edited piece may come with so many times its size, and so many bytes more, of the optimizer's state."""
 
-FromWorker = m.Push | m.Init | m.Edit | m.EditState | m.Pull | m.UseCodec
+FromWorker = m.Push | m.CoClipped | m.Init | m.Edit | m.EditState | m.Pull | m.UseCodec
 
 Sending = list[tuple[Peer, int]]
 """To whom values go, and under which number of what was sent to each."""
@@ -102,6 +103,7 @@ class ShardHost:
                 self._differences.restore(self._store.pieces, setup.spec.tensors, saved)
             self._shard.versions.update(dict(enumerate(cut.manifest.versions)))
         self._rows = RowReaders(self._store)
+        self._co_clipped = CoClippedStore()
         self._pool = Pool()
         self._orders: deque[shards.Order] = deque()
         self._updating: Updating | None = None
@@ -135,6 +137,8 @@ class ShardHost:
                 most = MOST_STATES * self._piece(index).nbytes + STATE_BYTES
             case m.Push(piece=index) | m.Init(piece=index):
                 most = self._piece(index).nbytes
+            case m.CoClipped():
+                most = m.CHUNK_BYTES
             case _:
                 most = -1
         if nbytes > most:
@@ -164,6 +168,8 @@ class ShardHost:
             case m.EditState(piece, entries):
                 self._store.edits.keep_state(rank, self._piece(piece), entries, payload)
                 link.send(m.Edited(True))
+            case m.CoClipped():
+                self._co_clipped.add(rank, peer.incarnation, message, payload)
             case m.Pull():
                 self._rows.ask(link, message, payload)
             case m.UseCodec() if self._job.autotune:
@@ -216,6 +222,7 @@ class ShardHost:
                     else:
                         self._store.stage(key, self._piece(push.piece), push.present, data, push.shared, push.coded)
                 case shards.Discard(keys):
+                    self._co_clipped.drop(keys)
                     for key in keys:
                         self._store.drop(key)
                 case shards.Tell(message):
@@ -246,9 +253,12 @@ class ShardHost:
         match order:
             case m.Reduce(version, terms, part):
                 self._begin_to_count()
-                self._tell(m.Reduced(version, self._loop.away(store.reduce, terms, part), part))
+                squared = self._loop.away(store.reduce, terms, part)
+                squared += self._loop.away(self._co_clipped.squared_norm, terms)
+                self._tell(m.Reduced(version, squared, part))
             case m.Update():
                 self._begin_to_count()
+                self._co_clipped.drop(key for key, _, _ in order.terms)
                 self._begin(order)
             case m.Send(workers, versions, everything, remember):
                 pieces = [p for p in store.pieces if p.part in versions and (everything or p.kind != "frozen")]

@@ -19,6 +19,7 @@ from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.state.outer_step import OUTER
 from paceline.watch.meter import Meter
+from paceline.watch.records import NOTICE, notice
 
 
 class TunerClient:
@@ -51,6 +52,7 @@ class Autotuned:
     """An `Exchange` that forwards to `servers` first, and to `OverlappedSteps` over them after the switch."""
 
     def __init__(self, job: Job, client: Client, meter: Meter, servers: Servers) -> None:
+        self._rank = client.rank
         self._tuner = TunerClient(client, meter)
         self._servers = servers
         self._local = OverlappedSteps(job, client, meter, servers, self._tuner)
@@ -63,6 +65,17 @@ class Autotuned:
     def _forward(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
         """Look the method up at each call, because callers keep bound methods across the switch."""
         return getattr(self._active, method)(*args, **kwargs)
+
+    def for_optimizers(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> Autotuned | Exchange:
+        exchange = self._servers.for_optimizers(model, optimizers)
+        if exchange is self._servers:
+            return self
+        if self._rank == 0:
+            notice(
+                f"{NOTICE}auto: synchronous training, because only torch.optim optimizers can switch to local steps "
+                "during a run. On a slow link, replace the preset with a fixed interval such as every = 16"
+            )
+        return exchange
 
     def join(
         self,

@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 import numpy as np
 import torch
@@ -20,6 +20,9 @@ from paceline.protocol import messages as m
 from paceline.protocol.contributor import Talk, Values, blocking
 from paceline.state.saved import Saving
 from paceline.state.spec import ModelSpec
+
+OptimizerHome = Literal["servers", "replicated", "independent"]
+"""Where the script's optimizers step: as copies on the servers, identically on all workers, or on each worker alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,8 @@ class Contribution:
     given: str = ""
     at: int = 0
     of: int = 0
+    co_clipped: Mapping[str, Tensor] = field(default_factory=dict)
+    """Flat gradients of other parameters, by name. Their average counts towards the norm that `max_norm` limits."""
 
 
 class Exchange(Protocol):
@@ -55,11 +60,16 @@ class Exchange(Protocol):
     """How many steps each optimizer has made; the worker counts them."""
     steps_locally: bool = False
     """Whether each worker steps its own model between exchanges."""
+    optimizer_home: OptimizerHome = "independent"
     _offered: Contribution
 
     @property
     def version(self) -> int:
         """How many updates are in the values that the model holds, or that are on their way into it."""
+
+    def for_optimizers(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> Exchange:
+        """Return the exchange to join with these optimizers. Raises OptimizerError if the job cannot run them."""
+        return self
 
     def join(
         self,

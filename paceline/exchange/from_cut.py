@@ -10,8 +10,10 @@ import torch
 from torch import Tensor
 
 from paceline.exchange.archive import Archive
+from paceline.state.describe import is_standard
 from paceline.state.fused import align_state
 from paceline.state.moments import State, is_per_element
+from paceline.state.optimizer_snapshot import restore
 from paceline.state.replica import Replica
 from paceline.state.saved import Saved
 from paceline.state.spec import FROZEN
@@ -30,17 +32,22 @@ def take_in(saved: Saved, replica: Replica, optimizers: Sequence[torch.optim.Opt
     for index, tensor in enumerate(spec.tensors):
         parameter = replica.parameter(index)
         if tensor.group != FROZEN and (state := saved.state(tensor.name, 0, tensor.numel)):
-            states[tensor.part][parameter] = _shaped(state, parameter)
-    for optimizer, found in zip(optimizers, states, strict=True):
-        optimizer.state = found
+            states[tensor.part][parameter] = _shaped(state, parameter, spec.optimizers[tensor.part].elementwise)
+    for part, (optimizer, found) in enumerate(zip(optimizers, states, strict=True)):
+        if is_standard(optimizer):
+            optimizer.state = found
+        else:  # a wrapper may share its state with the inner optimizer, or hold objects that no file has
+            for key, state in found.items():
+                optimizer.state.setdefault(key, {}).update(state)
+            if (data := saved.snapshot(part)) is not None:
+                restore(optimizer, data)
         align_state(optimizer)
 
 
-def _shaped(state: State, parameter: Tensor) -> State:
-    """As an optimizer keeps it: what there is of each element has the parameter's shape, and is on its device."""
-    return {
-        key: value.view(parameter.shape).to(parameter.device)
-        if is_per_element(key, value) and value.numel() == parameter.numel()
-        else value
+def _shaped(state: State, parameter: Tensor, elementwise: bool) -> State:
+    """Move the state to the parameter's device. Only the state of an `elementwise` optimizer was saved flat."""
+    return state | {
+        key: (value.view(parameter.shape) if elementwise else value).to(parameter.device)
         for key, value in state.items()
+        if is_per_element(key, value)
     }

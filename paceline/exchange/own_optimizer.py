@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import inspect
 import threading
 import weakref
 from collections import OrderedDict
@@ -14,15 +17,24 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.errors import OptimizerError
 from paceline.exchange.core import Contribution
+from paceline.state import custom_optimizer as custom
+from paceline.state.describe import is_standard
 from paceline.state.fused import align_state, safe_kernels
+from paceline.state.optimizer_snapshot import restore, snapshot
 from paceline.state.replica import Replica
+from paceline.state.spec import FROZEN
+from paceline.state.tensors import as_bytes, from_bytes
 from paceline.watch.records import NOTICE, notice
+
+ONE_PASS = "use an optimizer that needs one backward pass and one step(), such as torch.optim.SGD or AdamW"
+
+STEP_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 _clip_with_norm = utils.clip_grads_with_norm_
 """PyTorch's function, bound before a worker patches it."""
 
 _stepping: set[int] = set()
-"""The optimizers, by identity, that step for an exchange now."""
+"""The threads in which an optimizer, and any that it wraps, steps for an exchange now."""
 
 _threads: weakref.WeakKeyDictionary[threading.Thread, weakref.ref[nn.Module]] = weakref.WeakKeyDictionary()
 """Of each thread that runs a worker's script, the model that it has prepared."""
@@ -37,7 +49,7 @@ def clip_and_step(optimizer: torch.optim.Optimizer, replica: Replica, contributi
     tensors = [
         (tensor.name, replica.parameter(index))
         for index, tensor in enumerate(replica.spec.tensors)
-        if tensor.part == contribution.part
+        if tensor.part == contribution.part and tensor.group != FROZEN
     ]
     if contribution.gradients is not None:
         for name, parameter in tensors:
@@ -46,7 +58,8 @@ def clip_and_step(optimizer: torch.optim.Optimizer, replica: Replica, contributi
     parameters = [parameter for _, parameter in tensors if parameter.grad is not None]
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     if contribution.max_norm is not None:
-        _clip_with_norm(parameters, contribution.max_norm, utils.get_total_norm(gradients))
+        norm = utils.get_total_norm([*gradients, *contribution.co_clipped.values()])
+        _clip_with_norm(parameters, contribution.max_norm, norm)
     if contribution.max_value is not None:
         for gradient in gradients:
             gradient.clamp_(-contribution.max_value, contribution.max_value)
@@ -55,15 +68,52 @@ def clip_and_step(optimizer: torch.optim.Optimizer, replica: Replica, contributi
 
 def step(optimizer: torch.optim.Optimizer) -> None:
     """Let a prepared optimizer step. Its hooks have been called for the one that stands in the loop."""
-    hooks = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks
-    optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
-    _stepping.add(id(optimizer))
+    hooks = {name: vars(optimizer)[name] for name in STEP_HOOKS if name in vars(optimizer)}
+    vars(optimizer).update({name: OrderedDict() for name in hooks})
+    _stepping.add(threading.get_ident())
     try:
-        with safe_kernels(optimizer):
-            optimizer.step()
+        with contextlib.ExitStack() as stack:
+            if is_standard(optimizer):
+                stack.enter_context(safe_kernels(optimizer))
+                optimizer.step()
+            else:
+                for each in custom.nested(optimizer):
+                    stack.enter_context(safe_kernels(each))
+                _custom_step(optimizer)
     finally:
-        _stepping.discard(id(optimizer))
-        optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks = hooks
+        _stepping.discard(threading.get_ident())
+        vars(optimizer).update(hooks)
+
+
+def _custom_step(optimizer: Any) -> None:
+    with custom.recording(optimizer):
+        if custom.usage(optimizer).takes_closure and "closure" in inspect.signature(optimizer.step).parameters:
+            optimizer.step(closure=functools.partial(_spent_closure, type(optimizer).__name__, WeightSample(optimizer)))
+        else:
+            optimizer.step()
+
+
+def _spent_closure(name: str, sample: WeightSample) -> None:
+    """Replace the script's closure, which has run already. Raises OptimizerError if it is needed at other weights."""
+    if sample.has_changed():
+        raise OptimizerError(f"{name}.step() evaluates its closure at other weights, which is not averaged", ONE_PASS)
+
+
+class WeightSample:
+    """Detects that an optimizer has moved its weights, from a few elements of each parameter."""
+
+    ELEMENTS = 64
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._parameters = custom.parameters_of(optimizer)
+        self._before = self._take()
+
+    def _take(self) -> list[torch.Tensor]:
+        return [p.detach().flatten()[:: max(1, p.numel() // self.ELEMENTS)].nan_to_num() for p in self._parameters]
+
+    def has_changed(self) -> bool:
+        """Return True if a sampled weight differs by now."""
+        return not all(map(torch.equal, self._before, self._take()))
 
 
 def refuse_others(model: nn.Module) -> None:
@@ -74,7 +124,7 @@ def refuse_others(model: nn.Module) -> None:
 
 
 def _look(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    if id(optimizer) in _stepping or hasattr(optimizer, "is_prepared"):
+    if threading.get_ident() in _stepping or hasattr(optimizer, "is_prepared"):
         return
     found = (_prepared.get(id(parameter)) for group in optimizer.param_groups for parameter in group["params"])
     if any(model is not None and model() is not None for model in found):
@@ -99,6 +149,9 @@ class Moments:
         self._optimizer = optimizer
 
     def state_dict(self) -> Any:
+        if not is_standard(self._optimizer):
+            data = snapshot(self._optimizer)
+            return {"of": type(self._optimizer).__name__, "snapshot": from_bytes(data, torch.uint8, [len(data)])}
         return {"of": type(self._optimizer).__name__, "state": self._optimizer.state_dict()["state"]}
 
     def load_state_dict(self, state: Any) -> None:
@@ -106,6 +159,9 @@ class Moments:
             raise OptimizerError(
                 f"the run was saved with {state['of']}, and goes on with {now}", "resume with the same"
             )
+        if "snapshot" in state:
+            restore(self._optimizer, as_bytes(state["snapshot"]))
+            return
         groups = self._optimizer.param_groups  # which schedules, and what stands in the loop, have too
         self._optimizer.load_state_dict(self._optimizer.state_dict() | {"state": state["state"]})
         self._optimizer.param_groups = groups

@@ -52,7 +52,11 @@ class Peers:
         holders = self.holding & self.members.keys()
         if not holders:
             what = "the last worker that held the model was lost, and no server keeps a copy"
-            raise WorkerLost(what, 'start the run again; via = "servers" goes on where all workers may be lost at once')
+            fix = (
+                'resume the run or start it again; via = "servers" survives this with a torch.optim optimizer, with '
+                "local steps, or with optimizer.rebuild_on_servers = True"
+            )
+            raise WorkerLost(what, fix)
         new = tuple(rank for rank in self.members if rank not in holders)
         return m.Group(self.generation, tuple(self.members.values()), min(holders), new)
 

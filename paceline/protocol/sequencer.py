@@ -308,12 +308,13 @@ class Sequencer:
             return []
         first = self.registered[min(self.registered)]
         self.pattern = {min(self.registered): first}
-        layout = None if self.complete in AMONG_WORKERS else lay_out(first.spec, self.servers, self.piece_bytes)
+        complete: Complete = "summed" if first.address == m.RELAYED else self.complete
+        layout = None if complete in AMONG_WORKERS else lay_out(first.spec, self.servers, self.piece_bytes)
         requests = self._archive(first, has_shards=layout is not None)
         if self.initial.writer is not None:
             return requests
         self.initial.layout, self.cuts.archived = layout, self.initial.archived
-        self.training = begin(self.registered, self.policy, self.assignment == "fixed", self.complete, layout)
+        self.training = begin(self.registered, self.policy, self.assignment == "fixed", complete, layout)
         self.training.cuts = self.cuts
         if self.autotune and layout is not None:
             self.training.tuner = Autotuner(first.spec, self.servers, self.resumed.plan if self.resumed else None)

@@ -33,6 +33,9 @@ def check_alike(registered: Mapping[int, m.Register], rank: int, message: m.Regi
             f"worker {rank}'s model is not worker {first}'s: {unlike}",
             "build the same model and optimizer on every worker",
         )
+    if (registered[first].address == m.RELAYED) != (message.address == m.RELAYED):
+        what = f"only one of workers {first} and {rank} lets the servers run its optimizer"
+        raise ModelError(what, "set rebuild_on_servers alike on every worker")
     ours, theirs = registered[first].data, message.data
     if (ours.examples, ours.drop_last) != (theirs.examples, theirs.drop_last):
         raise DataError(

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from paceline.errors import ModelError, OptimizerError
+from paceline.state.custom_optimizer import entries, is_scalar
 from paceline.state.layout import WIDTHS
 from paceline.state.spec import EVERY, FROZEN, BufferSpec, ModelSpec, OptimizerSpec, TensorSpec
 from paceline.state.tensors import dtype_name
@@ -79,12 +80,19 @@ def describe(model: nn.Module, optimizers: Sequence[optim.Optimizer], here: bool
         _check_tensor(f"buffer {name}", buffer)
         part = EVERY if len(optimizers) > 1 and not here else 0
         buffers.append(BufferSpec(name, tuple(buffer.shape), dtype_name(buffer.dtype), part))
-    return ModelSpec(tuple(tensors), tuple(buffers), tuple(map(_rule, optimizers)))
+    return ModelSpec(tuple(tensors), tuple(buffers), tuple(_rule(optimizer, here) for optimizer in optimizers))
 
 
-def _rule(optimizer: optim.Optimizer) -> OptimizerSpec:
+def _rule(optimizer: optim.Optimizer, here: bool) -> OptimizerSpec:
     cls = type(optimizer)
-    return OptimizerSpec(f"{cls.__module__}:{cls.__qualname__}", hyperparameters(optimizer), cls in ELEMENTWISE)
+    if here and not is_standard(optimizer):  # the groups are only compared, so they may also hold other objects
+        groups = tuple(
+            {key: _plain(key, value) for key, value in entries(group).items() if is_scalar(value)}
+            for group in optimizer.param_groups
+        )
+    else:
+        groups = hyperparameters(optimizer)
+    return OptimizerSpec(f"{cls.__module__}:{cls.__qualname__}", groups, cls in ELEMENTWISE)
 
 
 def _switched_off(optimizers: Sequence[optim.Optimizer]) -> set[int]:

@@ -3,7 +3,9 @@ model, in as many files as there were processes. Any number of others can read i
 
 In a file, `values/NAME` is a tensor, and `values/NAME[START:STOP]` are these elements of the flattened one;
 `optimizer/FIELD/NAME` is what its optimizer keeps for them, and `held/NAME` what workers had of it, where that was not
-the values themselves. Elements that no such file has are in the frozen-weight archive.
+the values themselves.
+`snapshots/N` is the remaining state of custom optimizer N.
+Elements that no such file has are in the frozen-weight archive.
 """
 
 from __future__ import annotations
@@ -87,6 +89,10 @@ class Saving:
                 span = msgspec.structs.replace(span, key=f"optimizer/{field}/", dtype=dtype_name(value.dtype))
                 is_whole = not once and part.numel == tensor.numel
                 self._add(span, tensor, tensor.shape if is_whole else tuple(value.shape), as_bytes(value), holds)
+
+    def add_snapshot(self, part: int, data: bytes) -> None:
+        """Add the snapshot of a custom optimizer."""
+        self._items.append(Item(f"snapshots/{part}", "uint8", (len(data),), memoryview(data)))
 
     def add_rows(self, table: str, columns: Mapping[str, Tensor]) -> None:
         """Rows of a sparse table: each column has something of all of them."""
@@ -183,6 +189,11 @@ class Saved:
         if end < stop or (name, field) not in self._spans:
             raise SaveError(f"the cut lacks {field or 'values'} of {name}", "resume from another one")
         return torch.cat(parts) if len(parts) != 1 else parts[0].clone()
+
+    def snapshot(self, part: int) -> memoryview | None:
+        """Return the snapshot of a custom optimizer, or None if the checkpoint has none."""
+        key = f"snapshots/{part}"
+        return next((as_bytes(file.get_tensor(key)) for file in self._files if key in file.keys()), None)  # noqa: SIM118
 
     def rows(self, table: str) -> Iterator[dict[str, Tensor]]:
         """The rows of a sparse table, as each process had them."""

@@ -12,13 +12,19 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.errors import ModelError, OptimizerError
+from paceline.exchange.core import OptimizerHome
+from paceline.exchange.own_optimizer import STEP_HOOKS
+from paceline.state.custom_optimizer import entries, usage
+from paceline.state.describe import is_standard
+from paceline.train.optimizer_methods import OptimizerMethods
 from paceline.train.tables import Tables
 
 
 class PreparedOptimizer(torch.optim.Optimizer):
     """Shares the param groups of the user's optimizer, so that schedulers built on either change both. `exchange` makes
     the step, or (with True) lets others make theirs without this worker; `look` brings the optimizer's state; `tables`
-    have gradients of their own. `forget` is called when the gradients so far will not be used."""
+    have gradients of their own. `forget` is called when the gradients so far will not be used. `home` says where the
+    user's optimizer steps."""
 
     is_prepared = True
     grad_scale: Tensor | None
@@ -31,8 +37,9 @@ class PreparedOptimizer(torch.optim.Optimizer):
         look: Callable[[], defaultdict[Tensor, Any]],
         tables: Tables,
         forget: Callable[[], None],
+        home: OptimizerHome,
     ) -> None:
-        super().__init__(inner.param_groups, inner.defaults)
+        super().__init__([dict(group) for group in inner.param_groups], getattr(inner, "defaults", {}))
         self.param_groups = inner.param_groups
         self._inner = inner
         self._exchange = exchange
@@ -40,8 +47,10 @@ class PreparedOptimizer(torch.optim.Optimizer):
         self._tables = tables
         self._forget = forget
         self._step_supports_amp_scaling = True
-        self._optimizer_step_pre_hooks = inner._optimizer_step_pre_hooks.copy()
-        self._optimizer_step_post_hooks = inner._optimizer_step_post_hooks.copy()
+        for name in STEP_HOOKS:
+            getattr(self, name).update(vars(inner).get(name, {}))
+        self._is_custom = not is_standard(inner)
+        self._methods = OptimizerMethods(inner, home)
 
     @property
     def state(self) -> defaultdict[Tensor, Any]:
@@ -53,6 +62,13 @@ class PreparedOptimizer(torch.optim.Optimizer):
         if "_look" in self.__dict__:  # not while PyTorch's own constructor runs
             self._look()
             self._inner.state = state
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state in the format of the user's class."""
+        if type(self._inner).state_dict is torch.optim.Optimizer.state_dict:
+            return super().state_dict()
+        self._look()
+        return self._inner.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Take state and hyperparameters, as `state_dict` gave them, in place of what is there."""
@@ -72,11 +88,23 @@ class PreparedOptimizer(torch.optim.Optimizer):
         return self._inner.__reduce_ex__(2)
 
     def __getattr__(self, name: str) -> Any:
-        """What the user's class has beside `step`: its data. What it does is refused when it is called."""
+        """Forward the other attributes and methods of the user's optimizer."""
         if "_inner" not in self.__dict__ or name.startswith("__"):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         found = getattr(self._inner, name)
-        return functools.partial(_refuse, type(self._inner).__name__, name) if callable(found) else found
+        return functools.partial(self._call, name) if callable(found) else found
+
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        self._look()  # the method may change the state
+        return self._methods.call(name, *args, **kwargs)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Assign to the user's optimizer if the attribute is one of its settings."""
+        is_ours = "_methods" not in vars(self) or name in vars(self) or hasattr(type(self), name)
+        if not is_ours and self._is_custom and name in entries(vars(self._inner)):
+            self._methods.assign(name, value)
+        else:
+            super().__setattr__(name, value)
 
     def step(self, closure: Any = None) -> Any:
         """Contribute the gradients, wait to be let on, and take the new values in; within an accumulation window, only
@@ -85,13 +113,24 @@ class PreparedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        if self._is_custom:
+            usage(self._inner).takes_closure = closure is not None
         self._exchange(hasattr(self, "found_inf") and not self._unscale())
         self._inner._opt_called = True  # type: ignore[attr-defined]  # what schedulers look at, before they warn
+        if self._is_custom:
+            self._methods.mark_used()
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Forget the gradients, those of tables too."""
-        super().zero_grad(set_to_none)
+        if type(self._inner).zero_grad is torch.optim.Optimizer.zero_grad:
+            super().zero_grad(set_to_none)
+        elif set_to_none:
+            self._inner.zero_grad()  # some overrides take no argument
+        else:
+            self._inner.zero_grad(set_to_none=False)
+        if self._is_custom:
+            self._methods.mark_used()
         self._tables.clear()
         self._forget()
 
@@ -116,13 +155,6 @@ class PreparedOptimizer(torch.optim.Optimizer):
             gradient.mul_(factor)
         self._tables.scale(factor)
         return True
-
-
-def _refuse(kind: str, name: str, *_: Any, **__: Any) -> None:
-    raise OptimizerError(
-        f"{kind}.{name}() would change this worker's model by its own gradient alone: workers meet in step()",
-        "use an optimizer that needs one backward pass and one step(), as torch.optim.SGD or AdamW",
-    )
 
 
 class PreparedScheduler:

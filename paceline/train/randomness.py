@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
 
-States = dict[str, Any]
+from paceline.state.seeded import ONE_AT_A_TIME
 
-ONE_AT_A_TIME = threading.RLock()
-"""Whoever draws from states of his own, or sets them, has this: other threads may be workers too."""
+States = dict[str, Any]
 
 
 def states() -> States:

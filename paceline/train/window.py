@@ -7,7 +7,9 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
+from paceline.errors import ModelError
 from paceline.train.drawn import Gradients
+from paceline.train.joint_clip import JointClip
 from paceline.train.tables import Tables
 from paceline.watch.records import NOTICE, notice
 
@@ -27,20 +29,32 @@ class Window:
         self.weight = 0.0
         self.max_norm: float | None = None
         self.max_value: float | None = None
+        self.joint: JointClip | None = None
         self._kept: dict[str, Tensor] = {}
         self._norms: list[Tensor] = []
 
-    def clip(self, norm: float | None = None, value: float | None = None, measured: Tensor | None = None) -> None:
+    def clip(
+        self,
+        norm: float | None = None,
+        value: float | None = None,
+        measured: Tensor | None = None,
+        joint: JointClip | None = None,
+    ) -> None:
         """Clip the next step's average. Of several clips, the narrowest holds. `measured` is this worker's own norm,
-        which the script has; it will be the average's. Raises ModelError where gradients came between them."""
+        which the script has; it will be the average's. `joint` is set if the norm includes other gradients.
+        Raises ModelError where gradients came between two clips, or their norms span different gradients."""
         if not self.gradients.clip():
-            self.max_norm = self.max_value = None
+            self.max_norm = self.max_value = self.joint = None
             if self._norms and not self.weight:
                 self._norms.clear()
                 notice(LEFT_OUT)
         if measured is not None:
             self._norms.append(measured)
         if norm is not None:
+            if self.max_norm is not None and joint is not self.joint:
+                what = "clipping one optimizer's gradients by two norms over different parameters"
+                raise ModelError(what, "clip each parameter by one norm in a step")
+            self.joint = joint
             self.max_norm = min(norm, self.max_norm or norm)
         if value is not None:
             self.max_value = min(value, self.max_value or value)
@@ -65,6 +79,21 @@ class Window:
         self.tables.fold(share)
         self.weight = total
 
+    @property
+    def accumulated(self) -> list[Tensor]:
+        """The mean gradients of the micro-batches so far."""
+        return list(self._kept.values())
+
+    def mean_with(self, gradients: Mapping[str, Tensor], weight: float) -> dict[str, Tensor]:
+        """Return the mean that one more micro-batch would give, without changing the window."""
+        if not self.weight:
+            return dict(gradients)
+        share = weight / (self.weight + weight)
+        mean = {name: kept * (1 - share) for name, kept in self._kept.items()}
+        for name, gradient in gradients.items() if share else ():
+            mean[name] = mean[name].add_(gradient, alpha=share) if name in mean else gradient * share
+        return mean
+
     def close(self) -> tuple[dict[str, Tensor], float]:
         """The mean, by parameter name, and its weight. The next window begins."""
         found = self._kept, self.weight
@@ -74,7 +103,7 @@ class Window:
     def clear(self, norm: float | None = None) -> None:
         """Forget what was gathered, and how to clip. `norm` is the average's, where the step was clipped by it."""
         self.close()
-        self.max_norm = self.max_value = None
+        self.max_norm = self.max_value = self.joint = None
         for measured in self._norms:
             measured.fill_(measured if norm is None else norm)
         self._norms.clear()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -17,25 +18,28 @@ from paceline.client.client import Client
 from paceline.client.folder import Folder
 from paceline.client.gather import all_gather
 from paceline.errors import DataError, JobError, ModelError, OptimizerError, PacelineError, Stopped
-from paceline.exchange.core import Contribution, Exchange, OfExchange
+from paceline.exchange.core import Contribution, Exchange, OfExchange, check_finite
 from paceline.exchange.own_optimizer import refuse_others
 from paceline.job import Job
 from paceline.nn import Embedding
 from paceline.nn.embedding import find_embeddings
 from paceline.protocol import messages as m
 from paceline.protocol.contributor import blocking
+from paceline.state.custom_optimizer import is_optimizer
 from paceline.state.pretrained import describe_pretrained
 from paceline.state.spec import FROZEN
 from paceline.state.weights_file import save_weights
 from paceline.train import clipping, found, paced, saving, wrapped
 from paceline.train.averages import Averages
 from paceline.train.batch_size import batch_size_of, resized
+from paceline.train.clipper import Clipper
 from paceline.train.data_checks import LoaderCheck, PaddingCheck
 from paceline.train.device import own_device
 from paceline.train.drawn import Drawn
 from paceline.train.duplicate_data import InputFingerprint
 from paceline.train.loader import Passes, prepared
 from paceline.train.optimizer import PreparedOptimizer, PreparedScheduler
+from paceline.train.optimizer_methods import following_weights
 from paceline.train.own import Own
 from paceline.train.schedules import Schedules
 from paceline.train.source import Dealt, Endless, Stream, find_source
@@ -83,6 +87,7 @@ class Worker:
         self._padding_check = PaddingCheck(is_active=job.places > 1 or job.accumulate > 1)
         self._averages: Averages | None = None
         self._windows: list[Window] = []
+        self._clipper = Clipper(self._windows, job.accumulate > 1)
         self._schedules: list[Schedules] = []
         self._last: set[int] = set()
         """The optimizers that may still step once, where training has ended at another's step."""
@@ -134,12 +139,12 @@ class Worker:
             fix = "prepare the model, optimizer and loader in one call; for another model, begin another run"
             raise ModelError("prepare() was called twice", fix)
         models = [thing for thing in things if isinstance(thing, nn.Module)]
-        optimizers = [thing for thing in things if isinstance(thing, torch.optim.Optimizer)]
+        optimizers = [thing for thing in things if is_optimizer(thing)]
         if not models:
             raise ModelError("prepare() got no model", "give the model and its optimizer, in one call")
         if not optimizers:
             raise OptimizerError("prepare() got no optimizer", "give the model and its optimizer, in one call")
-        loaders = [t for t in things if not isinstance(t, nn.Module | torch.optim.Optimizer | LRScheduler)]
+        loaders = [t for t in things if not (isinstance(t, nn.Module | LRScheduler) or is_optimizer(t))]
         if len(loaders) > 1:
             raise DataError(f"prepare() got {len(loaders)} loaders", "prepare the training loader only")
         source = None
@@ -172,6 +177,7 @@ class Worker:
                 functools.partial(self._exchange.state, part),
                 self._tables[part],
                 functools.partial(self._drawn.forget, part),
+                self._exchange.optimizer_home,
             )
         if source is not None:
             if isinstance(source, Dealt):
@@ -219,9 +225,12 @@ class Worker:
         self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], loader: Any, data: m.DataSpec
     ) -> m.Go:
         """Get all ready that a step needs, and take part."""
+        self._exchange = self._exchange.for_optimizers(model, optimizers)
+        is_independent = self._exchange.optimizer_home == "independent"
         self._client.place.values = OfExchange(self._exchange, self._return)
         self._own.join(self._exchange, model, optimizers, loader, Steps(self))
-        go = self._exchange.join(model, optimizers, data, self._drawn.foresee)
+        with following_weights(optimizers if is_independent else ()):
+            go = self._exchange.join(model, optimizers, data, self._drawn.foresee)
         self._drawn.stopped = go.stop
         self._model = model
         spec, named, embeddings = self._exchange.spec, dict(model.named_parameters()), find_embeddings(model)
@@ -233,8 +242,9 @@ class Worker:
         refuse_others(model)
         if self.job.on_nan == "skip":
             self._averages = Averages(model, [buffer.name for buffer in spec.buffers])
+        self._clipper.watch(model, is_independent)
         if self.job.places > 1:
-            clipping.watch(model, self)
+            clipping.watch(model, self._clipper)
         if self.rank == 0:
             self._log.write("model", spec=self._exchange.spec, data=data)
             if (pretrained := describe_pretrained(model)) is not None:
@@ -343,13 +353,13 @@ class Worker:
         """Clip the averaged gradient of the whole model to L2 norm `max_norm` in this step, as
         `torch.nn.utils.clip_grad_norm_` does in one process on the whole batch (and here too). The norm is that of this
         worker's own gradient until the step is made, and that of the average from then on. Raises ModelError when
-        `parameters` are not all of the model's, `max_norm` is not above 0, or another norm is asked for."""
-        return clipping.by_norm(self._windows, parameters, max_norm, norm_type)
+        `parameters` omit some of an optimizer's, `max_norm` is not above 0, or another norm is asked for."""
+        return self._clipper.by_norm(parameters, max_norm, norm_type)
 
     def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
         """Clamp each element of the averaged gradient to ±`clip_value` in this step, as
         `torch.nn.utils.clip_grad_value_` does. Raises ModelError as `clip_grad_norm_` does."""
-        clipping.by_value(self._windows, parameters, clip_value)
+        self._clipper.by_value(parameters, clip_value)
 
     def without_gradient(self) -> list[str]:
         """The names of the trained parameters that have no gradient now: they count as zero in this step. Raises
@@ -400,11 +410,19 @@ class Worker:
         if (contribution := self._gather(part, 0.0 if left_out else weight)) is None:
             self._meter.ready()
             return
+        window = self._windows[part]
+        if (joint := window.joint) is not None and contribution.weight > 0:
+            on_bad = functools.partial(check_finite, self.job, self.rank, self._step)
+            others = joint.gather(window, contribution.gradients, 0.0 if left_out else weight, on_bad)
+            counted = 0.0 if others is None else contribution.weight
+            contribution = dataclasses.replace(contribution, weight=counted, co_clipped=others or {})
         self._meter.now("sending", self._step)
         read, was_stopped = self.version, self.stopped
         if self._averages is not None:
             self._averages.mend()
         go = self._exchange.contribute(contribution)
+        if joint is not None:
+            joint.finish(window, go.norm)
         if self._averages is not None:
             self._averages.keep()
         if go.stop and not was_stopped:

@@ -35,6 +35,7 @@ def hold_interpreter(seconds: float) -> None:
 class Thorough(torch.optim.SGD):
     """Sleeps, then holds the interpreter, in the first steps."""
 
+    rebuild_on_servers = True
     steps = 0
 
     def step(self, closure: Any = None) -> Any:

@@ -110,7 +110,7 @@ def test_a_worker_that_torchrun_starts_again_finds_the_run_as_it_was(tmp_path: P
 PLAIN = """
 import paceline, torch
 class Mine(torch.optim.SGD):
-    pass
+    rebuild_on_servers = True
 worker = paceline.join()
 model = torch.nn.Linear(1, 1)
 model, optimizer = worker.prepare(model, Mine(model.parameters(), lr=0.1))

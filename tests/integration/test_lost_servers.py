@@ -66,6 +66,8 @@ def test_a_worker_from_elsewhere_begins_again_by_itself(tmp_path: Path) -> None:
 class Deadly(torch.optim.SGD):
     """Ends the server that steps with it."""
 
+    rebuild_on_servers = True
+
     def step(self, closure: Any = None) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 

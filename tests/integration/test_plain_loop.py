@@ -31,6 +31,8 @@ Statement = Callable[[nn.Module, torch.optim.Optimizer, int, Kept], None]
 class Whole(torch.optim.SGD):
     """An optimizer that servers must not split: they do not know what it does."""
 
+    rebuild_on_servers = True
+
 
 def loads_a_checkpoint(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, kept: Kept) -> None:
     if step == 3:

@@ -211,7 +211,7 @@ import paceline, torch
 rate = float(sys.argv[1])
 
 class Mine(torch.optim.SGD):
-    pass
+    rebuild_on_servers = True
 
 def train(worker):
     model = torch.nn.Linear(1, 1, bias=False)
@@ -256,7 +256,7 @@ import sys
 import paceline, torch
 
 class Mine(torch.optim.SGD):
-    pass
+    rebuild_on_servers = True
 
 def train(worker):
     model = torch.nn.Linear(1, 1)
@@ -288,7 +288,7 @@ CELLS = [
 import paceline, torch
 rate = 0.5
 class Mine(torch.optim.SGD):
-    pass
+    rebuild_on_servers = True
 class Model(torch.nn.Module):
     def __init__(self):
         super().__init__()

@@ -19,7 +19,6 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline.nn as pnn
 from paceline.engines.threads import launch_threads
-from paceline.errors import ModelError
 from paceline.watch.curves import curve
 from paceline.watch.events import read
 from tests.helpers import difference, values
@@ -441,17 +440,6 @@ def test_sparse_tables_go_with_the_optimizer_of_their_module(tmp_path: Path) -> 
     found: dict[int, list[torch.Tensor]] = {}
     launch_threads(lambda worker: found.update({worker.rank: train(worker, 4, [])}), workers=2, runs=str(tmp_path))
     torch.testing.assert_close(found[0], train(OneProcess(), 8, []), rtol=1e-12, atol=1e-12)
-
-
-def test_one_norm_for_several_optimizers_is_refused(tmp_path: Path) -> None:
-    def train(worker: Any) -> None:
-        models = [net(4, 1, 1), net(4, 1, 2)]
-        worker.prepare(*models, *(torch.optim.SGD(model.parameters(), lr=0.01) for model in models))
-        sum(model(torch.ones(1, 4, dtype=FLOAT)).sum() for model in models).backward()
-        nn.utils.clip_grad_norm_(itertools.chain(*(model.parameters() for model in models)), 1.0)
-
-    with pytest.raises(ModelError, match="param groups of one"):
-        launch_threads(train, workers=2, runs=str(tmp_path))
 
 
 def test_gradients_that_come_to_nothing_leave_early_no_more(tmp_path: Path) -> None:

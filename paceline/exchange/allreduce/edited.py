@@ -14,7 +14,8 @@ from torch import Tensor
 from paceline.exchange.allreduce.said import TAKEN_OVER, Said, digest
 from paceline.exchange.allreduce.taking_over import packed
 from paceline.protocol.changes import KEPT, LATER
-from paceline.state.describe import hyperparameters
+from paceline.state import custom_optimizer as custom
+from paceline.state.describe import hyperparameters, is_standard
 from paceline.state.rebuild import plain
 from paceline.state.replica import Replica
 from paceline.state.tensors import Bytes
@@ -123,29 +124,41 @@ def leader(rows: Sequence[Said]) -> int:
 
 
 def settings(optimizer: torch.optim.Optimizer) -> bytes:
-    """An optimizer's hyperparameters as they stand."""
-    return msgspec.msgpack.encode(hyperparameters(optimizer))
+    """An optimizer's hyperparameters as they stand, including the scalar attributes of a custom one."""
+    return msgspec.msgpack.encode(hyperparameters(optimizer) if is_standard(optimizer) else custom.scalars(optimizer))
 
 
 @contextlib.contextmanager
 def hyperparameters_of(optimizer: torch.optim.Optimizer, groups: Sequence[Mapping[str, Any]] | None) -> Iterator[None]:
-    """Meanwhile an optimizer has these ones (None: its own)."""
+    """Meanwhile an optimizer has these ones (None: its own). A value that its step changes stays changed."""
     if groups is None:
         yield
         return
-    own = [dict(group) for group in optimizer.param_groups]
-    for group, other in zip(optimizer.param_groups, groups, strict=True):
-        group.update(plain(other))
+    spaces = optimizer.param_groups if is_standard(optimizer) else custom.namespaces(optimizer)
+    replaced = []
+    for space, own, other in zip(spaces, msgspec.msgpack.decode(settings(optimizer)), groups, strict=True):
+        for key, value in plain(other).items():
+            if key not in own or own[key] != other[key]:
+                replaced.append((space, key, space.get(key, value), value))
+                space[key] = value
     try:
         yield
     finally:
-        for group, before in zip(optimizer.param_groups, own, strict=True):
-            group.update(before)
+        for space, key, before, value in reversed(replaced):  # a wrapper lists shared groups twice
+            if space.get(key) is value:
+                space[key] = before
 
 
 def _trace(optimizer: torch.optim.Optimizer) -> Trace:
     return tuple(
-        (id(parameter), key, (id(value), value._version, value.data_ptr()) if isinstance(value, Tensor) else value)
-        for parameter, state in optimizer.state.items()
-        for key, value in state.items()
+        (id(owner), key, _mark(value))
+        for each in custom.nested(optimizer)
+        for owner, state in getattr(each, "state", {}).items()
+        for key, value in (state.items() if isinstance(state, dict) else [("", state)])
     )
+
+
+def _mark(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return id(value), value._version, value.data_ptr()
+    return value if custom.is_scalar(value) else id(value)

@@ -184,13 +184,14 @@ class Gradients:
         return all(bool(memory.sum().isfinite()) or bool(memory.isfinite().all()) for memory in self._memories)
 
     @torch.no_grad()
-    def clip(self, max_norm: float, max_value: float) -> float | None:
+    def clip(self, max_norm: float, max_value: float, others_squared: float = 0.0) -> float | None:
         """Clip the average by its L2 norm, then each of its elements, as `torch.nn.utils` does; 0: not at all. The
-        answer is the norm, where it clips by that."""
+        answer is the norm, where it clips by that. `others_squared` is added to the squared norm."""
         parts, norm = [torch.view_as_real(m) if m.is_complex() else m for m in self._memories], None
         if max_norm:
             wide = None if self._replica.device.type == "mps" else torch.float64  # which that does not know
-            norm = sum(float(torch.linalg.vector_norm(part, dtype=wide)) ** 2 for part in parts) ** 0.5
+            squared = sum(float(torch.linalg.vector_norm(part, dtype=wide)) ** 2 for part in parts)
+            norm = (squared + others_squared) ** 0.5
             if (scale := max_norm / (norm + 1e-6)) < 1:
                 for part in parts:
                     part.mul_(scale)

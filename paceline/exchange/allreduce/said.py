@@ -33,6 +33,8 @@ class Said(NamedTuple):
     """Of the optimizer's hyperparameters."""
     counts: float = 0.0
     """Of the buffers that are no averages."""
+    co_clipped: float = 0.0
+    """Of the list of other gradients that count towards the clipping norm."""
 
 
 TAKEN_OVER = 1.0

@@ -12,9 +12,11 @@ from torch import Tensor
 
 from paceline.exchange.allreduce.group import Group
 from paceline.exchange.allreduce.said import memory_of
+from paceline.state.describe import is_standard
 from paceline.state.fused import align_state
 from paceline.state.layout import Piece
 from paceline.state.moments import is_per_element, pack, unpack
+from paceline.state.optimizer_snapshot import restore, snapshot
 from paceline.state.replica import Replica
 from paceline.state.spec import Entry
 from paceline.state.tensors import Bytes, as_bytes
@@ -59,7 +61,9 @@ def _differing(group: Group, source: int, replica: Replica, pieces: Sequence[Pie
 
 
 def packed(optimizer: torch.optim.Optimizer) -> tuple[tuple[Entry, ...], list[memoryview]]:
-    """An optimizer's state; positions are those of the parameters in its groups."""
+    """An optimizer's state; positions are those of the parameters in its groups. A custom one gives a snapshot."""
+    if not is_standard(optimizer):
+        return (), [memoryview(snapshot(optimizer))]
     found = {position: optimizer.state.get(p) or {} for position, p in enumerate(_parameters(optimizer))}
     return pack(found)
 
@@ -86,6 +90,9 @@ def _broadcast(group: Group, source: int, memory: Tensor) -> Tensor:
 
 
 def _load(optimizer: torch.optim.Optimizer, entries: tuple[Entry, ...], payload: Bytes) -> None:
+    if not is_standard(optimizer):
+        restore(optimizer, payload)
+        return
     states = unpack(entries, payload)
     fresh: defaultdict[Tensor, Any] = defaultdict(dict)
     for position, parameter in enumerate(_parameters(optimizer)):

@@ -23,7 +23,9 @@ from torch import Tensor, nn
 from paceline import wire
 from paceline.client.client import Client
 from paceline.costs.units import Bytes
+from paceline.exchange.allreduce import co_clipped
 from paceline.exchange.allreduce.buffers import Buffers
+from paceline.exchange.allreduce.custom import identical_step, training_mode
 from paceline.exchange.allreduce.edited import Counted, Edited, hyperparameters_of, leader, settings
 from paceline.exchange.allreduce.gradients import Gradients
 from paceline.exchange.allreduce.group import Broken, Group
@@ -32,17 +34,19 @@ from paceline.exchange.allreduce.partings import Partings
 from paceline.exchange.allreduce.said import TAKEN_OVER, Board, Said, differ, digest, furthest, weights
 from paceline.exchange.allreduce.taking_over import take_over, tell
 from paceline.exchange.archive import Archive
-from paceline.exchange.core import Contribution, Exchange, check_finite
+from paceline.exchange.core import Contribution, Exchange, OptimizerHome, check_finite
 from paceline.exchange.from_cut import take_in
 from paceline.exchange.own_optimizer import step
 from paceline.job import Job
 from paceline.nn.embedding import refuse_embeddings
 from paceline.protocol import messages as m
-from paceline.state.describe import check_step, describe
+from paceline.state.describe import check_step, describe, is_standard
 from paceline.state.layout import Piece, lay_out
 from paceline.state.moments import State, part_of
+from paceline.state.optimizer_snapshot import is_flat, snapshot
 from paceline.state.replica import Replica
 from paceline.state.saved import Saved, Saving
+from paceline.state.spec import FROZEN
 from paceline.state.staging import can_leave_early
 from paceline.watch.meter import Meter
 from paceline.watch.records import NOTICE, notice
@@ -78,6 +82,8 @@ class Update:
 
 class AllReduce(Exchange):
     """The `Exchange` of a worker that sums with others."""
+
+    optimizer_home: OptimizerHome = "replicated"
 
     def __init__(self, job: Job, client: Client, meter: Meter, open_door: Callable[[torch.device], Meets]) -> None:
         self.steps: list[int] = []
@@ -179,7 +185,8 @@ class AllReduce(Exchange):
                     part.board = Board(joined, len(part.gradients) + len(self._buffers))
                 self._votes = joined.empty(len(self._parts), torch.float64)
                 if group.new:
-                    self._share(joined, group)
+                    with training_mode(self._optimizers if self._has_joined else ()):
+                        self._share(joined, group)
                 return
             except Broken:
                 group = self._wait_for_group()
@@ -212,7 +219,8 @@ class AllReduce(Exchange):
         """The others make a step, and this worker has nothing to give. Where they begin anew, they ask anew; and of one
         that is in no group yet, they asked what it was before it came back."""
         if self._generation >= 0:
-            self._step(Contribution(fill.part, 0.0, ()), fill.step)
+            with training_mode(self._optimizers):
+                self._step(Contribution(fill.part, 0.0, ()), fill.step)
 
     def _begin(self, part: int) -> None:
         self._client.tell(m.Begun(self.steps[part], part, self._generation))
@@ -297,6 +305,7 @@ class AllReduce(Exchange):
                 edits=edits,
                 settings=digest([settings(part.optimizer)]),
                 counts=self._buffers.counts(),
+                co_clipped=digest([co_clipped.listing(contribution.co_clipped)]) if contribution.co_clipped else 0.0,
             )
             sent_s = time.perf_counter()
             moved = self._buffers.changed() if weight else [False] * len(self._buffers)
@@ -320,7 +329,8 @@ class AllReduce(Exchange):
         if not total:
             return Update(0.0, is_sound and not weight, None, None, self._buffers.agree(group, rows, moved_by), sent_s)
         first = furthest(rows)
-        norm = gradients.clip(rows[first].max_norm, rows[first].max_value)
+        others_squared = co_clipped.squared_norm(group, rows, contribution.co_clipped)
+        norm = gradients.clip(rows[first].max_norm, rows[first].max_value, others_squared)
         groups = None
         if differ(rows, "settings"):
             groups = msgspec.msgpack.decode(tell(group, first, settings(part.optimizer)))
@@ -356,7 +366,12 @@ class AllReduce(Exchange):
     @torch.no_grad()
     def _make(self, part: Part, update: Update) -> None:
         if update.present is not None:
-            with part.gradients.given(update.present), hyperparameters_of(part.optimizer, update.groups):
+            seed = hash((self._job.seed, self.version)) % 2**32 if self._job.places > 1 else None
+            with (
+                part.gradients.given(update.present),
+                hyperparameters_of(part.optimizer, update.groups),
+                identical_step(part.optimizer, seed),
+            ):
                 step(part.optimizer)
         for buffer, values in update.buffers:
             buffer.copy_(values)
@@ -420,6 +435,10 @@ class AllReduce(Exchange):
             saving.add_values(piece, memoryview(b"".join(replica.values(piece))))
             if piece.kind == "param":
                 saving.add_state(piece, self._states(piece))
+        for part, optimizer in enumerate(self._optimizers):
+            if self._group.rank == 0 and not is_standard(optimizer):
+                trained = [replica.parameter(i) for i, t in enumerate(self.spec.tensors) if t.group != FROZEN]
+                saving.add_snapshot(part, snapshot(optimizer, stored=trained))
         return saving, self._edited.digest()
 
     def _states(self, piece: Piece) -> dict[int, State]:
@@ -428,7 +447,7 @@ class AllReduce(Exchange):
         found = {}
         for position, part in enumerate(piece.slices):
             if state := optimizer.state.get(self._replica.parameter(part.tensor)):
-                some = part_of(state, part.start, part.stop, elementwise)
+                some = part_of({k: v for k, v in state.items() if is_flat(k, v)}, part.start, part.stop, elementwise)
                 found[position] = {key: v.clone() if isinstance(v, Tensor) else v for key, v in some.items()}
         return found
 

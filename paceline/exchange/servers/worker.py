@@ -18,13 +18,17 @@ from paceline.client.client import Client
 from paceline.client.probe import measure_link
 from paceline.codecs import parse
 from paceline.codecs.core import BLOCK
+from paceline.exchange.allreduce.relayed import ServerLinks
+from paceline.exchange.allreduce.worker import AllReduce
 from paceline.exchange.archive import Archive
-from paceline.exchange.core import Contribution, Exchange, check_finite
+from paceline.exchange.core import Contribution, Exchange, OptimizerHome, check_finite
+from paceline.exchange.servers.co_clipped import send_co_clipped
 from paceline.exchange.servers.coded import Coded
 from paceline.exchange.servers.constants import Constants
 from paceline.exchange.servers.difference import Held
 from paceline.exchange.servers.edits import Edits
 from paceline.exchange.servers.entry import upload
+from paceline.exchange.servers.optimizer_placement import runs_on_workers
 from paceline.exchange.servers.optimizer_state import OptimizerState
 from paceline.exchange.servers.pull import Puller
 from paceline.exchange.servers.push import Pusher
@@ -55,6 +59,8 @@ ROUGH = (
 class Servers(Exchange):
     """The `Exchange` of a worker with parameter servers."""
 
+    optimizer_home: OptimizerHome = "servers"
+
     def __init__(self, job: Job, client: Client, meter: Meter) -> None:
         self.steps: list[int] = []
         self._job = job
@@ -69,6 +75,12 @@ class Servers(Exchange):
         return sum(self._arrived.versions)
 
     # Taking part ------------------------------------------------------------------------------------------------------
+
+    def for_optimizers(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> Exchange:
+        job, client = self._job, self._client
+        if runs_on_workers(job, model, optimizers, client.rank):
+            return AllReduce(job, client, self._meter, lambda device: ServerLinks(client, job.shards, device))
+        return self
 
     def join(
         self,
@@ -239,6 +251,8 @@ class Servers(Exchange):
             bad = bad or bad_table
         check_finite(self._job, self._client.rank, step, bad)
         pushed = weight > 0 and bad is None
+        if pushed:
+            send_co_clipped(self._client, part, step, contribution.co_clipped)
         return m.Announce(
             step=step,
             version=self._arrived.versions[part],

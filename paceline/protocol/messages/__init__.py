@@ -12,6 +12,7 @@ from paceline.protocol.messages.gather import *
 from paceline.protocol.messages.links import *
 from paceline.protocol.messages.pieces import *
 from paceline.protocol.messages.shards import *
+from paceline.protocol.messages.sums import *
 from paceline.protocol.messages.workers import *
 
 MESSAGES = (
@@ -23,6 +24,7 @@ MESSAGES = (
     | Read | Found | CutDue | SaveCut | CutSaved | Awaited | Average
     | Halt | Halted | Copied
     | WriteArchive | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec
+    | Relay | Relayed | CoClipped
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])
