@@ -213,7 +213,8 @@ class ShardHost:
         self._act(shards.order(self._shard, message))
 
     def _act(self, actions: list[shards.Action], payload: memoryview | None = None) -> None:
-        for action in actions:
+        # A report is only scheduled here. It goes first: if a bad payload raised before it, none would ever follow.
+        for action in sorted(actions, key=lambda action: not isinstance(action, shards.Report)):
             match action:
                 case shards.Store(key, push):
                     data = payload if payload is not None else b""
