@@ -48,8 +48,9 @@ def peaks(job: Job, profile: Profile, spec: ModelSpec, activations_bytes: int = 
     received_bytes = moving_bytes if shared else joined_bytes
     worker_bytes = whole_bytes + moving_bytes + sent_bytes + received_bytes
     worker_bytes += profile.serving.worker_bytes + activations_bytes
-    mine = max(range(job.shards), key=lambda shard: sum(piece.nbytes for piece in layout.of_shard(shard)))
-    held = layout.of_shard(mine)
+    resident = layout.pieces if job.via == "shared" else moving  # servers leave frozen parameters on disk
+    shards = [[piece for piece in resident if piece.shard == shard] for shard in range(job.shards)]
+    held = max(shards, key=lambda pieces: sum(piece.nbytes for piece in pieces))
     held_bytes = sum(piece.nbytes for piece in held)
     trained_bytes = sum(piece.nbytes for piece in held if piece.kind == "param")
     room_bytes = max((piece.nbytes for piece in held), default=LEAST_BYTES)

@@ -98,7 +98,8 @@ class TimedDriver(Driver):
     def _put(self, source: Process, target: Process, message: Frame, nbytes: int) -> None:
         """The bytes go on their way."""
         payload_bytes = self._coded(message, nbytes)
-        if self._work.shared and isinstance(message, m.Push | m.Values):
+        is_trained = isinstance(message, m.Values) and self._layout.pieces[message.piece].kind == "param"
+        if self._work.shared and isinstance(message, m.Push | m.Values) and (is_trained or isinstance(message, m.Push)):
             payload_bytes = 0
             where = {"shared": True} if isinstance(message, m.Push) else {"slot": 0}
             message = msgspec.structs.replace(message, **where)

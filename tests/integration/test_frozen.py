@@ -20,6 +20,7 @@ from paceline.client.folder import Distant
 from paceline.client.interrupts import Interrupts
 from paceline.engines import child, joining
 from paceline.engines.export import export
+from paceline.engines.slots import Slots
 from paceline.engines.threads import launch_threads
 from paceline.errors import JobError
 from paceline.exchange.allreduce import taking_over
@@ -106,6 +107,33 @@ def test_only_a_differing_copy_is_sent(backend: str, differs: bool, sent: Any, t
     assert difference(load_file(run.folder / "model.safetensors"), values(fit(None))) < 1e-12
     assert 0 <= sum(size for _, size in sent) - differs * 2 * BASE_BYTES < BASE_BYTES / 10
     assert not (run.folder / ARCHIVE).exists()
+
+
+@pytest.mark.parametrize("settings", [{}, {"codec": "int8"}, {"when": "asp"}])
+def test_gossip_between_hosts_sends_a_buffer_only_after_a_change(
+    settings: Any, sent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("paceline.wire.host", lambda: "")
+    run = launch_threads(fit, workers=3, via="gossip:complete", runs=tmp_path, **settings)
+    assert torch.equal(run.weights()["mask"], Adapted().mask)
+    assert sum(size for _, size in sent) < BASE_BYTES / 4
+    run = launch_threads(lambda w: fit(w, edits=w.rank == 0), workers=2, via="gossip", runs=tmp_path, **settings)
+    torch.testing.assert_close(run.weights()["mask"][-1], Adapted().mask[-1] + 0.5)
+
+
+def test_neither_servers_nor_the_anchor_copy_the_base(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    kinds, make = set(), Slots.make
+
+    def record(slots: Slots, piece: Any) -> torch.Tensor:
+        kinds.add(piece.kind)
+        return make(slots, piece)
+
+    def train(worker: Any) -> None:
+        assert fit(worker, worker.rank).base.data_ptr() == worker._exchange._model.anchor.base.data_ptr()
+
+    monkeypatch.setattr(Slots, "make", record)
+    launch_threads(train, workers=2, every=2, runs=tmp_path)
+    assert kinds == {"param", "buffer"}
 
 
 @pytest.mark.parametrize("codec_down", ["none", "int8"])

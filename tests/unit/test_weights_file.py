@@ -8,8 +8,11 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
 from torch import nn
 
+from paceline.engines.export import export
 from paceline.engines.run import Run
 from paceline.engines.threads import launch_threads
 from paceline.errors import SaveError
@@ -107,6 +110,37 @@ def test_every_kind_of_number_that_is_sent_can_be_kept(tmp_path: Path, name: str
     other.load_state_dict(load_weights(tmp_path / "w"))
     assert other.aliases.dtype == dtype_of(name)
     assert torch.equal(other.aliases.to(torch.complex128), torch.ones(2, 3, dtype=torch.complex128))
+
+
+def test_first_release_weights_open_and_export(tmp_path: Path) -> None:
+    weight = torch.arange(4.0)
+    save_file({"embed": weight}, tmp_path / "model.safetensors", metadata={"version": "3", "head": "embed"})
+    export(tmp_path, tmp_path / "out.safetensors")
+    for found in (Run(tmp_path).weights(), load_file(tmp_path / "out.safetensors")):
+        torch.testing.assert_close(found, {"embed": weight, "head": weight})
+
+
+def test_weights_without_tied_names_open(tmp_path: Path) -> None:
+    metadata = {"version": "3", "aliases": '{"b": "a"}', "plain": '{"c": 1}', "complex128": '["a"]'}
+    save_file({"a": torch.ones(2, dtype=torch.float64)}, tmp_path / "w", metadata=metadata)
+    assert load_weights(tmp_path / "w") == {"a": 1 + 1j, "b": 1 + 1j, "c": 1}
+
+
+def test_worker_save_writes_a_file_that_other_tools_load(tmp_path: Path) -> None:
+    layer, path = nn.Linear(2, 2), tmp_path / "mine.safetensors"
+    model = nn.Sequential(layer, layer)
+
+    def train(worker: Any) -> None:
+        _, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        worker.save(str(path))
+
+    run = launch_threads(train, workers=1, runs=tmp_path)
+    for file in (path, run.folder / "model.safetensors"):
+        torch.testing.assert_close(load_file(file), model.state_dict())
+        assert safe_open(file, "pt").metadata()["format"] == "pt"
+        assert file.stat().st_mode == (run.folder / "job.toml").stat().st_mode
 
 
 def test_a_value_that_cannot_be_kept_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

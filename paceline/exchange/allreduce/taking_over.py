@@ -32,7 +32,7 @@ def take_over(
     is_source = group.rank == source
     candidates = [piece for piece in replica.layout.pieces if buffers or piece.kind != "buffer"]
     pieces, equal = [], []
-    for piece, differs in zip(candidates, _differing(group, source, replica, candidates), strict=True):
+    for piece, differs in zip(candidates, differing(group, source, replica, candidates), strict=True):
         if not differs:
             equal.append(piece)
             continue
@@ -48,7 +48,7 @@ def take_over(
         _load(optimizer, entries, payload)
 
 
-def _differing(group: Group, source: int, replica: Replica, pieces: Sequence[Piece]) -> list[bool]:
+def differing(group: Group, source: int, replica: Replica, pieces: Sequence[Piece]) -> list[bool]:
     """Compare hashes, and return for each piece whether any member's copy differs from the source's."""
     ours = replica.digests()
     packed_digests = "".join(ours.values()).encode()

@@ -14,7 +14,7 @@ from paceline.exchange.allreduce.group import Broken
 from paceline.exchange.allreduce.own_group import OwnGroup
 from paceline.exchange.allreduce.own_peers import Door
 from paceline.exchange.allreduce.partings import Partings
-from paceline.exchange.allreduce.taking_over import take_over
+from paceline.exchange.allreduce.taking_over import differing, take_over
 from paceline.exchange.gossip.copies import Copies
 from paceline.exchange.gossip.mixture import Mixture
 from paceline.exchange.gossip.pairs import Pairs
@@ -67,7 +67,7 @@ class Circle:
                     place,
                     group.members,
                     self._graph,
-                    Copies(self._codec, self.mixture),
+                    Copies(self._codec, self.mixture, is_common=len({group.source, *group.new}) == len(group.members)),
                 )
                 if self._client.has_news:  # what came before there was anything to abort
                     raise Broken("it is out of date already")
@@ -118,16 +118,23 @@ class Circle:
             joined.finish()  # from here on nothing is on its way between any two
             if self.neighbours is not None:
                 self.neighbours.refresh()
-            values = self.mixture.read()
-            for part in self.mixture.parts(values):
+            mixture = Mixture(self._replica, skip=self._equal_buffers(joined))
+            values = mixture.read()
+            for part in mixture.parts(values):
                 joined.begin(part.mul_(self.weight / float(said[0].sum())))
             joined.finish()
-            for count in self.mixture.counts():
+            for count in mixture.counts():
                 joined.broadcast(count, int(said[1].argmax()))
-            self.mixture.write(values)
+            mixture.write(values)
         except Broken:
             notice(f"{NOTICE}a worker was lost while the models were averaged: the saved one is one worker's own")
         joined.close()
+
+    def _equal_buffers(self, joined: OwnGroup) -> set[int]:
+        """Return the indices of the buffers that all members hold alike, which need no averaging."""
+        pieces = [piece for piece in self._replica.layout.pieces if piece.kind == "buffer"]
+        verdicts = zip(pieces, differing(joined, 0, self._replica, pieces) if pieces else (), strict=True)
+        return {part.tensor for piece, differs in verdicts if not differs for part in piece.slices}
 
     def went_well(self) -> None:
         """Something was exchanged in this group."""

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import torch
 from torch import Tensor
 
+from paceline.state.layout import MAX_SHARED_BUFFER_BYTES
 from paceline.state.replica import Replica, unseen
 from paceline.state.spec import FROZEN
 from paceline.state.sums import BLOCK, weighted_sum, wide
-from paceline.state.tensors import dtype_of
+from paceline.state.tensors import dtype_of, same_bytes
 
 Term = tuple[float, Tensor]
 """A weight, and the memory of a member's values."""
@@ -19,14 +20,15 @@ Term = tuple[float, Tensor]
 
 class Mixture:
     """Values are sent as the model has them, and averaged in float32 at least. `counts` are the buffers that are no
-    averages, which stay each worker's own."""
+    averages, which stay each worker's own. The buffers at the indices in `skip` are left out."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, skip: Collection[int] = ()) -> None:
         self._replica = replica
         spec = replica.spec
+        self._buffers = [index for index in range(len(spec.buffers)) if index not in skip]
         found = defaultdict[torch.dtype, list[tuple[bool, int, int]]](list)
         averaged = [(False, i, t.dtype, t.numel) for i, t in enumerate(spec.tensors) if t.group != FROZEN]
-        averaged += [(True, i, t.dtype, t.numel) for i, t in enumerate(spec.buffers)]
+        averaged += [(True, i, t.dtype, t.numel) for i, t in enumerate(spec.buffers) if i not in skip]
         for is_buffer, index, name, numel in averaged:
             dtype = dtype_of(name)
             if dtype.is_complex:
@@ -35,10 +37,16 @@ class Mixture:
                 found[dtype].append((is_buffer, index, numel))
         self._places = sorted(found.items(), key=lambda item: -item[0].itemsize)  # so that all are aligned
         self.nbytes = sum(dtype.itemsize * numel for dtype, places in self._places for _, _, numel in places)
+        self.large_buffers = [
+            is_buffer and numel * dtype.itemsize > MAX_SHARED_BUFFER_BYTES
+            for dtype, places in self._places
+            for is_buffer, _, numel in places
+        ]
+        """For each tensor of `split`, whether it is a buffer that is sent only after a change."""
 
     def counts(self) -> list[Tensor]:
         """As they are now."""
-        buffers = (unseen(self._replica.buffer(index)) for index in range(len(self._replica.spec.buffers)))
+        buffers = (unseen(self._replica.buffer(index)) for index in self._buffers)
         return [buffer for buffer in buffers if not (buffer.is_floating_point() or buffer.is_complex())]
 
     def shapes(self) -> list[tuple[torch.Size, torch.dtype]]:
@@ -76,7 +84,11 @@ class Mixture:
         """Give the model this average, which is added up in the order of the terms. A block at a time, so that each
         value is read once, and written once."""
         weights = [weight for weight, _ in terms]
-        for tensor, *values in self._each(*(memory for _, memory in terms)):
+        tensors = self._each(*(memory for _, memory in terms))
+        for is_large_buffer, (tensor, *values) in zip(self.large_buffers, tensors, strict=True):
+            if is_large_buffer and all(same_bytes(values[0], other) for other in values[1:]):
+                tensor.copy_(values[0].view(tensor.shape))  # averaging would round a constant
+                continue
             if not (tensor.is_cpu and tensor.is_contiguous()):
                 tensor.copy_(weighted_sum(list(zip(weights, values, strict=True))).view(tensor.shape))
                 continue

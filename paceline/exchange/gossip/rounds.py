@@ -67,7 +67,7 @@ class Rounds:
         if takers := {other for other, row in enumerate(rows) if self._place in row} - {self._place}:
             mine = self._mixture.read(self._free.pop() if self._free else self._room())
             self._wait(lambda: self._peers.links.keys() >= takers)
-            given = {taker: self._copies.give(taker, mine) for taker in takers}
+            given = {taker: (mine, mine) if taker in self._near else self._copies.give(taker, mine) for taker in takers}
             self._sent = {taker: values for taker, (_, values) in given.items()}
             self._peers.loop.call(self._give, mine, {taker: payload for taker, (payload, _) in given.items()})
             self._mine = mine
@@ -91,6 +91,7 @@ class Rounds:
                     terms += (row[giver], self._copies.take(giver, payload)), (-row[giver], self._sent[giver])
                 self._mixture.mix(terms)
             else:
+                values |= {giver: self._copies.take(giver, values[giver]) for giver in givers - self._near}
                 values[place] = self._mine
                 self._mixture.mix([(row[other] * weights[other] / self.weight, values[other]) for other in row])
             self._peers.loop.call(self._thank, givers)
