@@ -2,7 +2,7 @@ PYTHON ?= python3.11
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: demo quick test ray lint bench docs clean
+.PHONY: demo quick test ray integrations lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -21,6 +21,11 @@ test: lint
 ray: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[ray]'
 	$(BIN)/python -m pytest tests/ray
+
+## make integrations: Trainer, TRL, PEFT, accelerate and Lightning on two workers, compared with one process
+integrations: $(READY)
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]' trl
+	$(BIN)/python -m pytest tests/libraries paceline/integrations
 
 lint: $(READY)
 	$(BIN)/ruff check .

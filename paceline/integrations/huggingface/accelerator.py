@@ -1,0 +1,200 @@
+"""An `accelerate.Accelerator` whose optimizer steps are exchanged by paceline."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import accelerate
+import torch
+from torch import Tensor
+
+from paceline.errors import DataError, ScriptError, Stopped
+from paceline.integrations.huggingface import process_state
+from paceline.integrations.lockstep import TIMEOUT_S, BatchInfo, Lockstep
+from paceline.integrations.sharding import ShardedLoader
+from paceline.train.schedules import Schedules
+from paceline.train.worker import Worker
+from paceline.watch.records import NOTICE, notice
+
+CACHED = (
+    f"{NOTICE}training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
+    "may count too much. Iterate over the loader again instead"
+)
+
+
+class Accelerator(accelerate.Accelerator):
+    """A replacement for `accelerate.Accelerator` that trains on paceline's workers.
+
+    The first prepared loader is the training loader, and is split among the workers. Every worker reads the other
+    loaders in full, so `num_processes` is 1 and `gather_for_metrics` returns its argument.
+
+    Args:
+        worker: The train function's argument. By default, `paceline.join()` is called.
+        epochs: The number of epochs, from which `every="auto"` computes the length of the run.
+        timeout_s: How long to wait for the other workers at a barrier.
+        **kwargs: The arguments of `accelerate.Accelerator`.
+
+    Raises:
+        JobError: The job has a setting that needs a plain training loop.
+        ScriptError: DeepSpeed, FSDP or another kind of model sharding is configured.
+    """
+
+    def __init__(
+        self, worker: Worker | None = None, *, epochs: float = 0, timeout_s: float = TIMEOUT_S, **kwargs: Any
+    ) -> None:
+        process_state.refuse_sharding(kwargs)
+        self._lockstep = Lockstep(worker, timeout_s)
+        self.worker = self._lockstep.worker
+        self._epochs = epochs
+        self._training_loader: TrainingLoader | None = None
+        self._schedule_checks: list[Schedules] = []
+        self._has_run_backward = False
+        with process_state.launcher_hidden():
+            process_state.configure_process(self._lockstep, kwargs.get("cpu", False))
+            super().__init__(**kwargs)
+        self.dataloader_config.dispatch_batches = False  # Dispatching needs a torch.distributed process group.
+
+    def prepare(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepare as accelerate does. Training starts together once an optimizer and its model are prepared."""
+        prepared = super().prepare(*args, **kwargs)
+        wrappers = [wrapper for wrapper in self._optimizers if not getattr(wrapper.optimizer, "is_prepared", False)]
+        trained = {p for wrapper in wrappers for group in wrapper.param_groups for p in group["params"]}
+        if models := [model for model in self._models if not trained.isdisjoint(model.parameters())]:
+            if (loader := self._training_loader) is not None:
+                with contextlib.suppress(TypeError):  # The loader has no length.
+                    steps = self._steps_in(loader.unsharded), self._steps_in(loader)
+                    self._schedule_checks = [Schedules(wrapper.optimizer, *steps) for wrapper in wrappers]
+            process_state.prepare_optimizers(self._lockstep, models, wrappers)
+            wrappers[0].optimizer.register_step_pre_hook(self._check_step)
+        return prepared
+
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Split the first loader among the workers, and leave later ones whole."""
+        loader = super().prepare_data_loader(data_loader, *args, **kwargs)
+        if self._training_loader is not None:
+            return EvaluationLoader(loader, self._lockstep)
+        self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches)
+        if self._epochs:
+            with contextlib.suppress(TypeError):  # The loader has no length.
+                self.worker.expect_steps(math.ceil(self._epochs * self._steps_in(sharded)))
+        return sharded
+
+    def _steps_in(self, loader: Any) -> int:
+        return math.ceil(len(loader) / self.gradient_accumulation_steps)
+
+    def backward(self, loss: Tensor, **kwargs: Any) -> None:
+        """Weight the loss by its tokens or examples, and run the backward pass."""
+        if not self._lockstep.is_prepared:
+            raise ScriptError("backward() was called before prepare()", "pass the model and optimizer to prepare()")
+        if self._training_loader is not None:
+            self._training_loader.begin_backward()
+        self._has_run_backward = True
+        factor, _ = self._lockstep.weigh(loss, self.gradient_accumulation_steps)
+        super().backward(loss * factor, **kwargs)
+        if factor and self.sync_gradients:
+            self.worker.log(loss=loss.detach().mean())
+
+    def _check_step(self, *_: Any) -> None:
+        if not self._has_run_backward:
+            fix = "replace loss.backward() by accelerator.backward(loss), which weights the batch"
+            raise ScriptError("optimizer.step() was called without accelerator.backward()", fix)
+        if self._training_loader is not None and self._training_loader.pending:
+            raise DataError(
+                "A training batch was drawn, but had no backward pass before optimizer.step()",
+                "call accelerator.backward() once for each batch; to skip a batch, call worker.weight(0) before that",
+            )
+        for check in self._schedule_checks:
+            check.stepped()
+
+    def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Tensor:
+        """Clip the averaged gradient. After the step, the returned tensor holds that gradient's norm."""
+        self.unscale_gradients()
+        return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
+
+    def wait_for_everyone(self) -> None:
+        """Exchange pending local steps, and wait for all workers."""
+        self._lockstep.synchronize()
+        self._lockstep.gather("wait_for_everyone")
+
+    def main_process_first(self) -> contextlib.AbstractContextManager[None]:
+        """Run the block on worker 0 before the others."""
+        return self._ordered(self.is_main_process)
+
+    def local_main_process_first(self) -> contextlib.AbstractContextManager[None]:
+        """Run the block on the first worker of each host before the others."""
+        return self._ordered(self.is_local_main_process)
+
+    @contextlib.contextmanager
+    def _ordered(self, is_first: bool) -> Iterator[None]:
+        if not is_first:
+            self._lockstep.gather("main_process_first")
+        yield
+        if is_first:
+            self._lockstep.gather("main_process_first")
+
+    def check_trigger(self) -> bool:
+        """Return whether any worker has called `set_trigger`."""
+        return any(self._lockstep.gather("check_trigger", super().check_trigger()).values())
+
+    def load_state(self, *args: Any, **kwargs: Any) -> None:
+        """Raise ScriptError: the position in the sharded data cannot be restored."""
+        raise ScriptError("paceline cannot resume with load_state()", "load the saved weights before prepare()")
+
+
+class TrainingLoader(ShardedLoader):
+    """A shard of the training data. An iteration that starts with gradients disabled reads all data."""
+
+    _is_exhausted = False
+
+    def begin_backward(self) -> None:
+        """Match a backward pass with the oldest batch that had none, or else with the same batch as the last one."""
+        if self.pending:
+            self._lockstep.begin_batch(self.pending.popleft())
+        elif self._is_exhausted:
+            notice(CACHED)
+            self._lockstep.begin_batch(BatchInfo())
+
+    def __iter__(self) -> Iterator[Any]:
+        lockstep = self._lockstep
+        if not torch.is_grad_enabled():
+            yield from EvaluationLoader(self.unsharded, lockstep)
+            return
+        if lockstep.worker.stopped:
+            raise Stopped
+        self._is_exhausted = False
+        for batch in super().__iter__():
+            if lockstep.worker.stopped:
+                break
+            yield batch
+        self._is_exhausted = True
+        lockstep.synchronize()
+        lockstep.check_all_present()
+
+
+class EvaluationLoader:
+    """A loader that every worker reads in full, after pending local steps were exchanged."""
+
+    def __init__(self, loader: Any, lockstep: Lockstep) -> None:
+        self._loader, self._lockstep = loader, lockstep
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_loader":
+            raise AttributeError(name)
+        return getattr(self._loader, name)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        self._lockstep.synchronize()
+        steps = self._lockstep.steps
+        for batch in self._loader:
+            yield batch
+            if self._lockstep.steps != steps:
+                raise DataError(
+                    "The optimizer stepped during a pass over a loader that every worker reads in full",
+                    "prepare the training loader once and before the other loaders: only the first one is split",
+                )

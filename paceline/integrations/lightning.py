@@ -1,0 +1,229 @@
+"""A Lightning strategy that trains on paceline's workers. See docs/lightning.md."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import os
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.errors import DataError, ScriptError
+from paceline.integrations.lockstep import TIMEOUT_S, Lockstep
+from paceline.integrations.sharding import ShardedLoader
+from paceline.train.worker import Worker
+
+try:
+    from lightning.pytorch import Callback
+    from lightning.pytorch.accelerators import CPUAccelerator
+    from lightning.pytorch.strategies import Strategy
+    from lightning.pytorch.utilities import rank_zero_only
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError("This integration needs Lightning: pip install 'paceline[lightning]'") from error
+
+REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
+    "sum": lambda values: values.sum(0),
+    "mean": lambda values: values.sum(0) / len(values),
+    "avg": lambda values: values.sum(0) / len(values),
+    "max": lambda values: values.amax(0),
+    "min": lambda values: values.amin(0),
+}
+
+
+class PacelineStrategy(Strategy):
+    """Split the training data among paceline's workers, and exchange their optimizer steps.
+
+    Every worker validates, tests and predicts on the whole data. Only worker 0 writes logs and checkpoints.
+
+    Args:
+        worker: The train function's argument. By default, `paceline.join()` is called.
+        split_batches: Treat the loader's batch size as the global one, instead of each worker's.
+        timeout_s: How long to wait for the other workers at a barrier.
+
+    Raises:
+        JobError: The job has a setting that needs a plain training loop.
+
+    Example:
+        `trainer = lightning.Trainer(strategy=PacelineStrategy(worker), max_epochs=3)`
+    """
+
+    strategy_name = "paceline"
+    is_distributed = True
+    optimizers: list[Any]
+
+    def __init__(
+        self, worker: Worker | None = None, *, split_batches: bool = False, timeout_s: float = TIMEOUT_S
+    ) -> None:
+        super().__init__()
+        self._lockstep = lockstep = Lockstep(worker, timeout_s)
+        self._split_batches = split_batches
+        self.worker = lockstep.worker
+        self.global_rank = rank_zero_only.rank = lockstep.rank
+        self.local_rank, self.node_rank, self.world_size = lockstep.local_rank, lockstep.node_rank, lockstep.world
+
+    @property
+    def root_device(self) -> torch.device:
+        return torch.device("cpu") if isinstance(self.accelerator, CPUAccelerator) else self.worker.device
+
+    @property
+    def is_global_zero(self) -> bool:
+        return self.global_rank == 0
+
+    @property
+    def _trainer(self) -> Any:
+        return self.lightning_module.trainer
+
+    def model_to_device(self) -> None:
+        self.model.to(self.root_device)
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        trainer = self._trainer
+        # A DistributedSampler would count some examples twice, and would split the validation data too.
+        trainer._accelerator_connector.use_distributed_sampler = False
+        if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
+            trainer.callbacks.insert(0, LockstepCallback(self._lockstep))
+
+    def setup(self, trainer: Any) -> None:
+        super().setup(trainer)
+        if trainer.state.fn != "fit":
+            return
+        if trainer.ckpt_path:
+            what = f"paceline cannot resume a Lightning run: ckpt_path={str(trainer.ckpt_path)!r}"
+            raise ScriptError(what, "load the weights with load_from_checkpoint(), and start a new run")
+        if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
+            what = "paceline cannot weight the batches that training_step(dataloader_iter) draws"
+            raise ScriptError(what, "define training_step(batch, batch_idx)")
+        if trainer._accelerator_connector._layer_sync is not None:
+            raise ScriptError("paceline does not support sync_batchnorm=True", "remove it, or use group normalization")
+        if trainer._val_check_time_interval is not None:
+            what = "A val_check_interval in time would make the workers validate at different steps"
+            raise ScriptError(what, "give a number of batches or a fraction of an epoch")
+        if self.worker.job.batch_size:
+            trainer.fit_loop.setup_data()  # prepare() checks that a loader has taken this batch size.
+        self.optimizers = self._lockstep.prepare([self.model], self.optimizers)
+        if self._has_scaler:
+            for optimizer in self.optimizers:
+                # Lightning refuses to clip for an optimizer that unscales its own gradients.
+                optimizer._step_supports_amp_scaling = False
+                optimizer.register_step_pre_hook(_mark_gradients_changed)
+
+    def teardown(self) -> None:
+        """Leave the model and the optimizer state where they are, because the run still uses them."""
+        self.precision_plugin.teardown()
+        self.accelerator.teardown()
+        self.checkpoint_io.teardown()
+
+    # Training ---------------------------------------------------------------------------------------------------------
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        if not self._trainer.training or isinstance(dataloader, ShardedLoader):
+            return dataloader
+        return ShardedLoader(dataloader, self._lockstep, self._split_batches, self._trainer.current_epoch)
+
+    def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        accumulation = self._trainer.accumulate_grad_batches
+        factor, _ = self._lockstep.weigh(closure_loss, accumulation)
+        result = super().backward(closure_loss * factor, *args, **kwargs)
+        if factor and self.lightning_module.automatic_optimization:
+            self.worker.log(loss=closure_loss * accumulation)
+        return result
+
+    @property
+    def _has_scaler(self) -> bool:
+        return getattr(self.precision_plugin, "scaler", None) is not None
+
+    def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        steps = self._lockstep.steps
+        result = super().optimizer_step(optimizer, *args, **kwargs)
+        if self._has_scaler and self._lockstep.steps == steps:
+            # The loss scaler skipped this worker's step, but the others wait for it.
+            optimizer.grad_scale, optimizer.found_inf = None, torch.ones(())
+            optimizer.step()
+            del optimizer.grad_scale, optimizer.found_inf
+        return result
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        self._lockstep.synchronize()
+        return super().lightning_module_state_dict()
+
+    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
+        """Fetch the optimizer state only on the worker that writes it."""
+        return super().optimizer_state(optimizer) if self.is_global_zero else {}
+
+    # Collectives ------------------------------------------------------------------------------------------------------
+
+    def barrier(self, name: str | None = None) -> None:
+        self._lockstep.gather(name or "barrier")
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        if isinstance(obj, Tensor):
+            return obj.new_tensor(self._lockstep.broadcast("broadcast", obj.tolist(), src))
+        if isinstance(obj, os.PathLike):
+            return type(obj)(self._lockstep.broadcast("broadcast", os.fspath(obj), src))  # type: ignore[call-arg]
+        return self._lockstep.broadcast("broadcast", obj, src)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        votes = self._lockstep.gather("decision", bool(decision)).values()
+        return False not in votes if all else True in votes
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Reduce a training metric over the workers. An evaluation metric already covers the whole data."""
+        if not isinstance(tensor, Tensor) or not self._trainer.training:
+            return tensor
+        name = str(getattr(reduce_op, "name", reduce_op or "sum")).lower()
+        if name not in REDUCTIONS:
+            raise ScriptError(f"reduce_op={reduce_op!r} is not supported", f"use one of {', '.join(REDUCTIONS)}")
+        return REDUCTIONS[name](self.all_gather(tensor))
+
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        """Stack the workers' small tensors in training. In evaluation, return `tensor` as a single device does."""
+        if not self._trainer.training:
+            return tensor
+        if sync_grads:
+            raise ScriptError("all_gather(sync_grads=True) is not supported", "compute the loss from the local batch")
+        return tensor.new_tensor(list(self._lockstep.gather("all_gather", tensor.tolist()).values()))
+
+
+class LockstepCallback(Callback):
+    """Connect the Trainer's events to the worker. It runs before the other callbacks."""
+
+    def __init__(self, lockstep: Lockstep) -> None:
+        self._lockstep = lockstep
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        if not isinstance(trainer.train_dataloader, ShardedLoader):
+            raise DataError("paceline cannot split several training loaders", "combine the datasets in one DataLoader")
+        if 0 < (steps := trainer.estimated_stepping_batches) < math.inf:
+            self._lockstep.worker.expect_steps(steps)
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
+        self._lockstep.begin_batch(trainer.train_dataloader.pending.popleft())
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        trainer.should_stop |= self._lockstep.worker.stopped
+
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        self._synchronize(trainer)
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        if trainer.is_global_zero and not trainer.sanity_checking:
+            metrics = trainer.callback_metrics
+            self._lockstep.worker.log(**{name: value for name, value in metrics.items() if name != "loss"})
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        self._synchronize(trainer)
+        self._lockstep.check_all_present()
+
+    def _synchronize(self, trainer: Any) -> None:
+        self._lockstep.synchronize()
+        trainer.should_stop |= self._lockstep.worker.stopped
+
+
+def _mark_gradients_changed(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    """Have gradients that were sent during backward sent again: unscaling does not raise their version counters."""
+    gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+    torch.autograd.graph.increment_version(gradients)

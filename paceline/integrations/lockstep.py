@@ -1,0 +1,154 @@
+"""Keep the workers of a library's training loop at the same step, and weight their micro-batches.
+
+Training libraries evaluate, log, save and stop by their own step count, so every worker must make the same steps.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.engines.joining import join
+from paceline.errors import DataError, JobError, ModelError, ScriptError, WorkerLost
+from paceline.integrations.loss_weight import count_targets
+from paceline.job import Job
+from paceline.train.worker import Worker
+from paceline.watch.records import NOTICE, notice
+
+TIMEOUT_S = 1800.0
+
+PADDED = (
+    f"{NOTICE}the labels contain padding (-100), but the loss is not a plain mean cross-entropy, so batches are "
+    "weighted by examples. If it is a mean over tokens, call worker.weight(tokens) before the backward pass"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class BatchInfo:
+    """The size of a micro-batch. A filler, which repeats another worker's batch, has 0 `examples`."""
+
+    examples: int = 1
+    is_padded: bool = False
+
+
+class Lockstep:
+    """One worker of a library's training loop. Every worker must make the same calls in the same order."""
+
+    def __init__(self, worker: Worker | None, timeout_s: float = TIMEOUT_S) -> None:
+        if worker is not None and not isinstance(worker, Worker):
+            fix = "pass the train function's argument, or the result of paceline.join()"
+            raise ScriptError(f"Expected a paceline worker, but got a {type(worker).__name__}", fix)
+        self.worker = worker = worker or join()
+        _check(worker.job)
+        self.rank, self.world = worker.rank, worker.world
+        self.timeout_s = timeout_s
+        self.is_prepared = False
+        self.steps = 0
+        self._synchronized_at = 0
+        self._batch = BatchInfo()
+        self._stated: float | None = None
+        self._record = worker.record_weight
+        hosts = self.gather("start", socket.gethostname())
+        self.local_rank = sum(rank < self.rank and host == hosts[self.rank] for rank, host in hosts.items())
+        self.node_rank = list(dict.fromkeys(hosts.values())).index(hosts[self.rank])
+
+    def prepare(self, models: Sequence[nn.Module], optimizers: Sequence[torch.optim.Optimizer]) -> list[Any]:
+        """Start training together, and return the optimizers that exchange gradients."""
+        if self.worker.version >= 0:
+            fix = "start one run for each training stage, and prepare all optimizers of a stage in one call"
+            raise ModelError("Training was started twice in one run", fix)
+        prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
+        for optimizer in prepared:
+            optimizer.register_step_post_hook(self._count_step)
+        self.worker.record_weight = self._state_weight
+        self.is_prepared = True
+        return prepared
+
+    def _count_step(self, *_: Any) -> None:
+        if self._stated is not None:
+            raise DataError("worker.weight() was called after the backward pass", "call it just before each one")
+        self.steps += 1
+
+    # Collectives ------------------------------------------------------------------------------------------------------
+
+    def gather(self, name: str, value: Any = None) -> dict[int, Any]:
+        """Return every worker's `value`, by rank."""
+        return self.worker.all_gather(f"{name}, step {self.steps}", value, self.timeout_s)
+
+    def broadcast(self, name: str, value: Any, source: int = 0) -> Any:
+        """Return the `value` of worker `source`."""
+        values = self.gather(name, value if self.rank == source else None)
+        if source not in values:
+            fix = "start a new run from the last saved weights"
+            raise WorkerLost(f"The others need worker {source} for {name!r}, but it has left the run", fix)
+        return value if self.rank == source else values[source]
+
+    def synchronize(self) -> None:
+        """Give all workers the same weights. If no step was made since the last call, one worker may call it alone."""
+        if self._synchronized_at != self.steps:
+            self._synchronized_at = self.steps
+            self.worker.synchronize()
+
+    def check_all_present(self) -> None:
+        """Wait for the other workers, and warn if the shard of a failed one was not trained on."""
+        present = self.gather("end of training data")
+        for rank in sorted(set(range(self.world)) - set(present)):
+            notice(f"{NOTICE}worker {rank} has left the run, and no other worker trains on its share of the data")
+
+    # Weights ----------------------------------------------------------------------------------------------------------
+
+    def begin_batch(self, batch: BatchInfo) -> None:
+        """Name the micro-batch that the next losses are computed from."""
+        self._batch = batch
+
+    def _state_weight(self, amount: float) -> None:
+        self._stated = (self._stated or 0.0) + amount
+
+    def weigh(self, loss: Tensor, accumulation: int, window_tokens: float | None = None) -> tuple[float, float]:
+        """Add the current micro-batch to the weight of this worker's step.
+
+        Args:
+            loss: The micro-batch's loss, before its backward pass.
+            accumulation: The number of micro-batches in a step.
+            window_tokens: The tokens of all these micro-batches, if the library divides a summed loss by them.
+
+        Returns:
+            The factor to multiply the loss by, and the weight that was added.
+        """
+        is_real = self._batch.examples > 0
+        count = self._stated if self._stated is not None else count_targets(loss)
+        self._stated = None
+        if count is None and window_tokens is not None:
+            factor, weight = float(is_real), window_tokens / accumulation
+        else:
+            if count is None and self._batch.is_padded and self.world > 1:
+                notice(PADDED)
+            weight = float(self._batch.examples if count is None else count * is_real)
+            factor = float(weight > 0)
+            if accumulation > 1 and not self.worker.steps_locally:
+                # One process takes the mean within each micro-batch and then adds the means. One weight for the whole
+                # step cannot express that, so each loss is scaled by its share of the workers' common micro-batch.
+                counts = self.gather("backward pass", weight)
+                mean = sum(counts.values()) / len(counts)
+                factor, weight = weight / mean if mean else 0.0, mean
+        self._record(weight)
+        return factor, weight
+
+
+def _check(job: Job) -> None:
+    """Raise JobError for settings that need a plain training loop."""
+    unsupported = [
+        (job.places > job.workers, f"{job.workers} to {job.places} workers", "set a fixed number of workers"),
+        (not job.when.in_step, f"when = {job.when}", 'set when = "bsp"; on a slow link, add every = "auto"'),
+        (job.exchange.kind == "gossip", 'via = "gossip"', 'set via = "servers" or "allreduce"'),
+        (job.accumulate > 1, f"accumulate = {job.accumulate}", "use the library's gradient accumulation setting"),
+        (any(job.saves), f"save_every = {job.save_every!r}", "remove it, and let the library write its checkpoints"),
+    ]
+    for applies, setting, fix in unsupported:
+        if applies:
+            raise JobError(f"The Hugging Face and Lightning integrations do not support {setting}", fix)
