@@ -86,8 +86,13 @@ def is_scalar(value: Any) -> bool:
 
 def scalars(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return the scalars of each namespace as Python values. A learning rate counts even if it is a tensor."""
+    ids = set(map(id, parameters_of(optimizer)))  # they mean nothing to another worker
     return [
-        {key: _python(value) for key, value in entries(space).items() if is_scalar(value) or is_rate(key, value)}
+        {
+            key: _python(value)
+            for key, value in entries(space).items()
+            if is_rate(key, value) or (is_scalar(value) and ids.isdisjoint(value if type(value) is tuple else [value]))
+        }
         for space in namespaces(optimizer)
     ]
 

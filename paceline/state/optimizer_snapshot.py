@@ -98,6 +98,8 @@ class _Encoder:
         self._seen = {id(space) for space in custom.namespaces(optimizer)}
 
     def encode(self, value: Any) -> Node:
+        if type(value) is int and value in self._positions:  # some optimizers key their state by id(parameter)
+            return ["id", self._positions[value]]
         if value is None or type(value) in (bool, int, float, str, bytes):
             return ["value", value]
         if id(value) in self._positions:
@@ -109,6 +111,8 @@ class _Encoder:
             return ["numpy", self.encode(torch.from_numpy(np.array(value))), isinstance(value, np.generic)]
         if isinstance(value, torch.dtype):
             return ["dtype", dtype_name(value)]
+        if isinstance(value, torch.device):
+            return ["device", value.type == "cpu"]
         if isinstance(value, torch.Generator):
             return ["generator", self.encode(value.get_state())]
         if type(value) is random.Random:
@@ -153,6 +157,10 @@ class _Decoder:
             case ["parameter", position]:
                 self._device = self._parameters[position].device  # its state follows
                 return self._parameters[position]
+            case ["id", position]:
+                return id(self.decode(["parameter", position]))
+            case ["device", is_cpu]:
+                return torch.device("cpu") if is_cpu else self._device
             case ["tensor", dtype, shape, strides, is_cpu, data]:
                 return self._tensor(from_bytes(data, dtype_of(dtype), shape), strides, is_cpu, current)
             case ["numpy", tensor, is_number]:

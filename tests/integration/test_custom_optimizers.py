@@ -22,11 +22,13 @@ from tests.helpers import difference, mse, regression, small_model, values, wait
 
 
 class Untidy(torch.optim.Optimizer):
-    """Keeps running values in attributes, in its groups and under a string key, and holds on to old gradients."""
+    """Keeps running values in attributes, in its groups, under a string key and by id(), and keeps old gradients."""
 
     def __init__(self, params: Any, bound: float = 100.0) -> None:
         super().__init__(params, {"lr": 0.05, "total": torch.zeros(2)})
         self.bound, self.count = bound, 0
+        self.biases = tuple(id(p) for p in self.param_groups[0]["params"] if p.ndim == 1)
+        self.gains = {id(p): 1.0 for p in self.param_groups[0]["params"]}
 
     @torch.no_grad()
     def step(self) -> None:
@@ -38,7 +40,8 @@ class Untidy(torch.optim.Optimizer):
             for p in group["params"]:
                 history = self.state[p].setdefault("history", deque(maxlen=3))
                 history.append(p.grad)
-                p -= rate * sum(history).clamp(-self.bound, self.bound)
+                self.gains[id(p)] *= 0.9 if id(p) in self.biases else 1.0
+                p -= rate * self.gains[id(p)] * sum(history).clamp(-self.bound, self.bound)
 
 
 class Normalized(torch.optim.SGD):
