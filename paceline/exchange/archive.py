@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 import msgspec
@@ -11,6 +12,7 @@ from paceline.errors import SaveError
 from paceline.files import ARCHIVE, whole
 from paceline.protocol import messages as m
 from paceline.protocol.initial_weights import archivable
+from paceline.state.archive_reuse import header_reserve, start_writeback
 from paceline.state.layout import Layout
 from paceline.state.replica import Replica
 from paceline.state.tensor_file import write_tensors
@@ -54,8 +56,9 @@ class Archive:
         tensors, problem = self._replica.named_tensors(), ""
         try:
             with self._client.folder.whole(ARCHIVE, rejoin=False) as path:
-                # The first checkpoint syncs the file. A run without checkpoints never waits for the disk.
-                write_tensors({name: tensors[name] for name in archivable(self._replica.spec)}, path, synced=False)
+                frozen = {name: tensors[name] for name in archivable(self._replica.spec)}
+                write_tensors(frozen, path, header_reserve(tensors), synced=False)
+            threading.Thread(target=start_writeback, args=(path,), name="paceline-archive", daemon=True).start()
         except SaveError as error:
             problem = error.what
         self._client.tell(m.ArchiveWritten(problem))

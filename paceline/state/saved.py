@@ -205,4 +205,4 @@ class Saved:
 
 def _tensor(file: Any, span: Span) -> Tensor:
     found: Tensor = file.get_tensor(span.key)
-    return torch.view_as_complex(found) if dtype_of(span.dtype) is torch.complex128 else found
+    return torch.view_as_complex(found.clone()) if dtype_of(span.dtype) is torch.complex128 else found

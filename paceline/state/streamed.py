@@ -58,7 +58,7 @@ def write(
 ) -> tuple[int, int]:
     """Write a file atomically. Return its size in bytes and its CRC-32 (0 without `checksum`). Each item's memory is
     released once it is written. Raises SaveError."""
-    waiting = sorted(items, key=lambda item: -min(WIDTHS[item.dtype], 8))  # so each begins at a multiple of its width
+    waiting = sorted(items, key=lambda item: -WIDTHS[item.dtype])  # so each begins at a multiple of its width
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     end = 0
     for item in waiting:
@@ -71,7 +71,7 @@ def write(
             "data_offsets": [start, end],
         }
     text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
+    text += b" " * (-(8 + len(text)) % 64)
     head = len(text).to_bytes(8, "little") + text
     with whole(path, synced) as aside, aside.open("wb", buffering=0) as file:
         crc = _write(file, memoryview(head), 0, checksum)

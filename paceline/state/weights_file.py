@@ -13,17 +13,20 @@ import torch
 from torch import Tensor, nn
 
 from paceline.state import streamed
+from paceline.state.archive_reuse import extend_archive
 from paceline.state.digests import digest_of
 from paceline.state.tensor_file import save_tensors
 from paceline.state.tensor_reader import TensorReader
 from paceline.state.tensors import dtype_name
 
 
-def save_weights(model: nn.Module, path: Path, version: int, archived: Mapping[str, str] | None = None) -> None:
+def save_weights(
+    model: nn.Module, path: Path, version: int, archived: Mapping[str, str] | None = None, upload: bool = False
+) -> None:
     """Write the model's state dict atomically, including extra state that JSON can hold. Raises SaveError.
 
-    With `archived`, the digests of the frozen-weight archive by name, the file is meant for upload. It then leaves out
-    archived and tied tensors, and `complete_weights` adds them at the other end.
+    `archived` has the digests of the run's frozen-weight archive, which becomes the file if possible. A file for
+    `upload` leaves out archived and tied tensors instead, and `complete_weights` adds them at the other end.
     """
     names = bare_names(model)
     values = {names[name]: value for name, value in model.state_dict().items()}
@@ -36,15 +39,17 @@ def save_weights(model: nn.Module, path: Path, version: int, archived: Mapping[s
         print(text, file=sys.stderr, flush=True)
     pairs = [name for name, tensor in tensors.items() if tensor.dtype == torch.complex128]  # the format has none
     metadata = {"version": version, "aliases": aliases, "plain": plain, "complex128": pairs}
-    if archived is not None:
-        by_digest = {digest: name for name, digest in archived.items()}
+    if upload:
+        by_digest = {digest: name for name, digest in (archived or {}).items()}
         sources = {name: by_digest.get(digest_of(tensor)) for name, tensor in tensors.items() if name not in aliases}
         metadata["contents"] = {
             name: (dtype_name(tensor.dtype), tuple(tensor.shape), sources[aliases.get(name, name)])
             for name, tensor in tensors.items()
         }
         tensors = {name: tensors[name] for name, source in sources.items() if source is None}
-    save_tensors(tensors, path, {"format": "pt"} | {key: json.dumps(value) for key, value in metadata.items()})
+    header = {"format": "pt"} | {key: json.dumps(value) for key, value in metadata.items()}
+    if upload or not archived or not extend_archive(tensors, path, header, archived):
+        save_tensors(tensors, path, header)
 
 
 def complete_weights(upload: Path, archive: Path, path: Path) -> None:
@@ -71,7 +76,8 @@ def load_weights(path: Path) -> dict[str, Any]:
             aliases = {key: value for key, value in metadata.items() if key != "version" and value in names}
             plain, pairs = {}, []
         weights: dict[str, Any] = {name: file.get_tensor(name) for name in names if name not in aliases}
-    weights |= {name: torch.view_as_complex(weights[name]) for name in pairs if name in weights}
+    # Complex kernels crash on memory that is not aligned to 16 bytes, which older files do not guarantee.
+    weights |= {name: torch.view_as_complex(weights[name].clone()) for name in pairs if name in weights}
     return weights | {name: weights[same] for name, same in aliases.items()} | dict(plain)
 
 

@@ -590,7 +590,7 @@ class Worker:
             save_weights(self._model, Path(target), self.version)
             return
         with target.whole("model.safetensors") as file:
-            save_weights(self._model, file, self.version, None if target.is_local else target.archived)
+            save_weights(self._model, file, self.version, target.archived, upload=not target.is_local)
         self._client.tell(m.Saved())
 
 

@@ -174,6 +174,23 @@ def test_checkpoints_share_one_copy_and_resume(backend: str, edits: bool, tmp_pa
     assert difference(resumed.weights(), values(fit(None, edits=edits, epochs=4))) < 1e-12
 
 
+@pytest.mark.parametrize("edits", [False, True])
+def test_an_unchanged_archive_becomes_the_weights_file(edits: bool, tmp_path: Path) -> None:
+    model = nn.Sequential(nn.Embedding(20_000, 5).requires_grad_(False), nn.Linear(5, 2))
+    model.tied = model[0].weight
+
+    def train(worker: Any) -> None:
+        _, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        (tmp_path / "link").hardlink_to(tmp_path / "run" / ARCHIVE)
+        model(torch.arange(3)).sum().backward()
+        optimizer.step()
+        model.get_parameter("tied").add_(int(edits))
+
+    path = launch_threads(train, workers=1, runs=tmp_path, name="run").folder / "model.safetensors"
+    assert difference(load_file(path), values(model)) == 0
+    assert path.samefile(tmp_path / "link") != edits
+
+
 def test_format_1_resumes_and_a_newer_format_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(initial_weights, "MIN_ARCHIVE_BYTES", 10**9)

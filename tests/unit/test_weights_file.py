@@ -108,6 +108,7 @@ def test_every_kind_of_number_that_is_sent_can_be_kept(tmp_path: Path, name: str
     for key in ("version", "aliases"):
         other.register_buffer(key, torch.zeros(2, 3).to(dtype_of(name)))
     other.load_state_dict(load_weights(tmp_path / "w"))
+    assert load_weights(tmp_path / "w")["version"].data_ptr() % WIDTHS[name] == 0
     assert other.aliases.dtype == dtype_of(name)
     assert torch.equal(other.aliases.to(torch.complex128), torch.ones(2, 3, dtype=torch.complex128))
 
