@@ -239,8 +239,9 @@ class Own:
     def _save(self, _: int, message: m.SaveCut, __: memoryview) -> None:
         taken, self._taken, self._due = self._taken, None, None
         if taken is not None:
-            self._writer = threading.Thread(target=self._write, args=(message.cut, taken), name="paceline-cut")
-            self._writer.start()
+            writer = threading.Thread(target=self._write, args=(message.cut, taken), name="paceline-cut")
+            writer.start()
+            self._writer = writer  # only now, because finish() cannot join a thread that has not started
 
     def _write(self, cut: int, taken: dict[str, cuts.Writer]) -> None:
         self._log.flush()
