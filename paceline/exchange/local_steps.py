@@ -24,7 +24,7 @@ from paceline.client.client import Client
 from paceline.errors import JobError, OptimizerError
 from paceline.exchange.core import Contribution, Exchange, check_finite
 from paceline.exchange.own_model import OwnModel
-from paceline.exchange.own_optimizer import Moments, clip_and_step
+from paceline.exchange.own_optimizer import Moments, clip_and_step, finite_norm
 from paceline.job import Job
 from paceline.nn.embedding import refuse_embeddings
 from paceline.protocol import messages as m
@@ -168,10 +168,11 @@ class LocalSteps(Exchange):
         mine = [fragment for fragment in self._fragments if fragment.of == part]
         replica.check_identity()
         self._hand_over()
-        bad = replica.finite(contribution.gradients, part) if contribution.weight > 0 else None
+        norm = finite_norm(replica, contribution)
+        bad = replica.finite(contribution.gradients, part) if contribution.weight > 0 and norm is None else None
         check_finite(self._job, self._client.rank, self.steps[part], bad)
         if contribution.weight > 0 and bad is None:
-            clip_and_step(self._optimizers[part], replica, contribution)
+            clip_and_step(self._optimizers[part], replica, contribution, norm)
             self._meter.computed()
             replica.note()
             self._grants += contribution.grants

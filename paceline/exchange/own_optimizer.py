@@ -43,9 +43,28 @@ _prepared: dict[int, weakref.ref[nn.Module]] = {}
 """Of each parameter that is trained with others, by identity, the model."""
 
 
+def finite_norm(replica: Replica, contribution: Contribution) -> torch.Tensor | None:
+    """Return the clipping norm of the parameters' own dense gradients if it is finite, which proves that they are.
+
+    This takes one pass and one wait for the device. None means that each gradient must be checked.
+    """
+    gradients = [
+        gradient
+        for index, tensor in enumerate(replica.spec.tensors)
+        if tensor.part == contribution.part and tensor.group != FROZEN
+        if (gradient := replica.gradient(index)) is not None
+    ]
+    if contribution.gradients is not None or any(gradient.layout is not torch.strided for gradient in gradients):
+        return None
+    norm = utils.get_total_norm([*gradients, *contribution.co_clipped.values()])
+    return norm if norm.isfinite() else None
+
+
 @torch.no_grad()
-def clip_and_step(optimizer: torch.optim.Optimizer, replica: Replica, contribution: Contribution) -> None:
-    """An optimizer's step on this worker's model, with the contribution's gradients, clipped as it says."""
+def clip_and_step(
+    optimizer: torch.optim.Optimizer, replica: Replica, contribution: Contribution, norm: torch.Tensor | None = None
+) -> None:
+    """Clip the contribution's gradients and step this worker's model. `norm` is their norm, if it is known already."""
     tensors = [
         (tensor.name, replica.parameter(index))
         for index, tensor in enumerate(replica.spec.tensors)
@@ -58,8 +77,10 @@ def clip_and_step(optimizer: torch.optim.Optimizer, replica: Replica, contributi
     parameters = [parameter for _, parameter in tensors if parameter.grad is not None]
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
     if contribution.max_norm is not None:
-        norm = utils.get_total_norm([*gradients, *contribution.co_clipped.values()])
-        _clip_with_norm(parameters, contribution.max_norm, norm)
+        if norm is None:
+            norm = utils.get_total_norm([*gradients, *contribution.co_clipped.values()])
+        if not (norm.is_cpu and norm + 1e-6 < contribution.max_norm):  # otherwise the factor is 1
+            _clip_with_norm(parameters, contribution.max_norm, norm)
     if contribution.max_value is not None:
         for gradient in gradients:
             gradient.clamp_(-contribution.max_value, contribution.max_value)
