@@ -1,4 +1,4 @@
-"""Tests of the real Hugging Face and Lightning libraries, run by `make integrations`. They download nothing."""
+"""Tests of Hugging Face and Lightning, run by `make integrations`. Only test_finetune.py downloads."""
 
 import os
 from collections.abc import Iterator
