@@ -126,9 +126,10 @@ class PacelineStrategy(Strategy):
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         accumulation = self._trainer.accumulate_grad_batches
-        factor, _ = self._lockstep.weigh(closure_loss, accumulation)
+        is_automatic = self.lightning_module.automatic_optimization
+        factor, _ = self._lockstep.weigh(closure_loss, accumulation if is_automatic else None)
         result = super().backward(closure_loss * factor, *args, **kwargs)
-        if factor and self.lightning_module.automatic_optimization:
+        if factor and is_automatic:
             self.worker.log(loss=closure_loss * accumulation)
         return result
 

@@ -5,6 +5,7 @@ Training libraries evaluate, log, save and stop by their own step count, so ever
 
 from __future__ import annotations
 
+import functools
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from torch import Tensor, nn
 
 from paceline.engines.joining import join
 from paceline.errors import DataError, JobError, ModelError, ScriptError, WorkerLost
+from paceline.integrations.accumulation import AccumulationDetector
 from paceline.integrations.loss_weight import count_targets
 from paceline.job import Job
 from paceline.train.worker import Worker
@@ -25,6 +27,10 @@ TIMEOUT_S = 1800.0
 PADDED = (
     f"{NOTICE}the labels contain padding (-100), but the loss is not a plain mean cross-entropy, so batches are "
     "weighted by examples. If it is a mean over tokens, call worker.weight(tokens) before the backward pass"
+)
+LATE_ACCUMULATION = (
+    f"{NOTICE}the script began to accumulate gradients after {{steps}} steps, so one step weights the workers' batches "
+    "only approximately. Later steps are exact. To avoid this, use the library's gradient accumulation setting"
 )
 
 
@@ -52,6 +58,8 @@ class Lockstep:
         self._synchronized_at = 0
         self._batch = BatchInfo()
         self._stated: float | None = None
+        self._detector = AccumulationDetector(0)
+        self._ungathered_weight: float | None = None
         self._record = worker.record_weight
         hosts = self.gather("start", socket.gethostname())
         self.local_rank = sum(rank < self.rank and host == hosts[self.rank] for rank, host in hosts.items())
@@ -63,16 +71,18 @@ class Lockstep:
             fix = "start one run for each training stage, and prepare all optimizers of a stage in one call"
             raise ModelError("Training was started twice in one run", fix)
         prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
-        for optimizer in prepared:
-            optimizer.register_step_post_hook(self._count_step)
+        self._detector = AccumulationDetector(len(prepared))
+        for index, optimizer in enumerate(prepared):
+            optimizer.register_step_post_hook(functools.partial(self._count_step, index))
         self.worker.record_weight = self._state_weight
         self.is_prepared = True
         return prepared
 
-    def _count_step(self, *_: Any) -> None:
+    def _count_step(self, optimizer: int, *_: Any) -> None:
         if self._stated is not None:
             raise DataError("worker.weight() was called after the backward pass", "call it just before each one")
         self.steps += 1
+        self._detector.on_step(optimizer)
 
     # Collectives ------------------------------------------------------------------------------------------------------
 
@@ -105,37 +115,45 @@ class Lockstep:
     def begin_batch(self, batch: BatchInfo) -> None:
         """Name the micro-batch that the next losses are computed from."""
         self._batch = batch
+        self._detector.on_batch()
 
     def _state_weight(self, amount: float) -> None:
         self._stated = (self._stated or 0.0) + amount
 
-    def weigh(self, loss: Tensor, accumulation: int, window_tokens: float | None = None) -> tuple[float, float]:
+    def weigh(self, loss: Tensor, accumulation: int | None, window_tokens: float | None = None) -> tuple[float, float]:
         """Add the current micro-batch to the weight of this worker's step.
 
         Args:
             loss: The micro-batch's loss, before its backward pass.
-            accumulation: The number of micro-batches in a step.
+            accumulation: The number of micro-batches in a step, or None if the script decides when to step.
             window_tokens: The tokens of all these micro-batches, if the library divides a summed loss by them.
 
         Returns:
             The factor to multiply the loss by, and the weight that was added.
         """
+        self._detector.on_backward()
+        may_accumulate = self._detector.may_accumulate if accumulation is None else accumulation > 1
+        previous, self._ungathered_weight = self._ungathered_weight, None
         is_real = self._batch.examples > 0
         count = self._stated if self._stated is not None else count_targets(loss)
         self._stated = None
         if count is None and window_tokens is not None:
-            factor, weight = float(is_real), window_tokens / accumulation
+            factor, weight = float(is_real), window_tokens / (accumulation or 1)
         else:
             if count is None and self._batch.is_padded and self.world > 1:
                 notice(PADDED)
             weight = float(self._batch.examples if count is None else count * is_real)
             factor = float(weight > 0)
-            if accumulation > 1 and not self.worker.steps_locally:
+            if may_accumulate and not self.worker.steps_locally:
                 # One process takes the mean within each micro-batch and then adds the means. One weight for the whole
                 # step cannot express that, so each loss is scaled by its share of the workers' common micro-batch.
-                counts = self.gather("backward pass", weight)
-                mean = sum(counts.values()) / len(counts)
+                counts, earlier = zip(*self.gather("backward pass", [weight, previous]).values(), strict=True)
+                if accumulation is None and len(set(earlier)) > 1:
+                    notice(LATE_ACCUMULATION.format(steps=self.steps))
+                mean = sum(counts) / len(counts)
                 factor, weight = weight / mean if mean else 0.0, mean
+            elif not may_accumulate:
+                self._ungathered_weight = weight
         self._record(weight)
         return factor, weight
 

@@ -17,34 +17,49 @@ ENOUGH = 3
 
 
 class Schedules:
-    """Schedulers that the script made before `prepare`, when an epoch of its loader was still worth the `whole` number
-    of steps, of which this worker takes a `share`. One that moves with each step and was made for that many does not
-    come to its end, and the learning rate stays high: it is said."""
+    """Warn about a scheduler that advances in each step, and whose length was computed from the unprepared loader.
+
+    That loader has `whole` batches in an epoch. This worker takes only `share` of them, so the schedule never ends.
+    """
 
     def __init__(self, optimizer: torch.optim.Optimizer, whole: int, share: int) -> None:
         self._whole, self._share = whole, share
         self._steps = 0
+        self._accumulation = 1
         self._known: list[tuple[Any, int]] = []
         if whole > share >= ENOUGH:
             self._known = [(thing, _moves(thing)) for thing in _schedulers_of(optimizer)]
 
-    def stepped(self) -> None:
-        """The optimizer has stepped."""
+    def stepped(self, batches: int) -> None:
+        """Record an optimizer step that accumulated this many batches."""
+        self._accumulation = max(self._accumulation, batches)
         self._steps += 1
         if self._steps != ENOUGH or not self._known:
             return
         known, self._known = self._known, []
+        whole, share = (-(-batches // self._accumulation) for batches in (self._whole, self._share))
+        if not whole > share >= ENOUGH:
+            return
         if not any(_moves(scheduler) - before >= ENOUGH - 1 for scheduler, before in known):
             return
         for scheduler, _ in known:
-            steps = next((n for n in _numbers(vars(scheduler)) if n >= self._whole and n % self._whole == 0), None)
+            steps = next(filter(self._is_whole_epochs, _numbers(vars(scheduler))), None)
             if steps is not None:
                 notice(
-                    f"{NOTICE}{type(scheduler).__name__} was made for {steps:g} steps, {self._whole} an epoch, of "
-                    f"which each worker takes {self._share}: it will not come to its end. Make it after prepare(), "
+                    f"{NOTICE}{type(scheduler).__name__} was made for {steps:g} steps, {whole} an epoch, of "
+                    f"which each worker takes {share}: it will not come to its end. Make it after prepare(), "
                     "from the len() of the prepared loader"
                 )
                 return
+
+    def _is_whole_epochs(self, steps: float) -> bool:
+        """Whether `steps` covers whole unprepared epochs. Scripts round up or down, for each epoch or for the run."""
+        batches, size = self._whole, self._accumulation
+        down, up = batches // size, -(-batches // size)
+        if steps < down or steps % 1:
+            return False
+        rest = steps * size % batches
+        return steps % down == 0 or steps % up == 0 or min(rest, batches - rest) < size
 
 
 def _schedulers_of(optimizer: torch.optim.Optimizer) -> list[LRScheduler]:

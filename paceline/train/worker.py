@@ -196,10 +196,9 @@ class Worker:
             ready[id(loaders[0])] = prepared(self._loader)
             with contextlib.suppress(TypeError):  # no len()
                 before = len(loaders[0]) if self.job.batch_size else source.size()
-                whole, share = (-(-size // self.job.accumulate) for size in (before, len(source)))
-                self._rounds = share
+                self._rounds = -(-len(source) // self.job.accumulate)
                 if not self._own.is_behind:
-                    self._schedules = [Schedules(optimizer, whole, share) for optimizer in optimizers]
+                    self._schedules = [Schedules(optimizer, before, len(source)) for optimizer in optimizers]
         if self.job.places > 1 and (source is None or not source.spec.examples):
             self._fingerprint = InputFingerprint(models, self._padding_check.on_batch)
         result: list[Any] = []
@@ -448,9 +447,9 @@ class Worker:
     def _end_step(self, part: int, weight: float, read: int, go: m.Go) -> None:
         """`read` is the version that the step's gradient was computed from."""
         self._windows[part].clear(go.norm)
-        self._drawn.clear()
         if self._schedules:
-            self._schedules[part].stepped()
+            self._schedules[part].stepped(max(self.job.accumulate, len(self._drawn.grants)))
+        self._drawn.clear()
         self._drawn.stopped = self._drawn.stopped or go.stop
         epoch = self._loader.epoch if self._loader is not None else 0
         self._meter.stepped(

@@ -167,6 +167,23 @@ def accelerate_script(
     return model, {"eval_loss": losses}
 
 
+def accelerate_by_hand_script(worker: Any, out: Path, examples: int) -> tuple[Any, Any]:
+    """Manual accumulation whose first step has a single backward pass."""
+    accelerator = Accelerator(worker, cpu=True, split_batches=True) if worker else accelerate.Accelerator(cpu=True)
+    model = gpt()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 6 * accelerator.num_processes)
+    model, optimizer, data, scheduler = accelerator.prepare(model, optimizer, loader(6, examples, False), scheduler)
+    for _ in range(2):
+        for index, batch in enumerate(data):
+            accelerator.backward(model(**batch).loss / 2)
+            if index % 2 == 0:
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+    return model, {"learning_rate": scheduler.get_last_lr()}
+
+
 class LanguageModel(lightning.LightningModule):
     def __init__(self) -> None:
         super().__init__()
@@ -244,8 +261,22 @@ class TwoOptimizers(lightning.LightningModule):
         return [torch.optim.SGD(layer.parameters(), lr=0.1, momentum=0.5) for layer in self.layers]
 
 
-def manual_script(worker: Any, out: Path, examples: int) -> tuple[Any, Any]:
-    model, strategy = TwoOptimizers(worker), PacelineStrategy(worker, split_batches=True) if worker else "auto"
+class ManualAccumulation(TwoOptimizers):
+    """The first optimizer steps after every batch, and the second accumulates two."""
+
+    def training_step(self, batch: Any, index: int) -> None:
+        errors = self.layers(batch["input_ids"])[batch["labels"] >= 0].square()
+        if self.worker:
+            self.worker.weight(len(errors))
+        self.manual_backward(errors.mean())
+        for optimizer in self.optimizers()[: 2 - index % 2]:
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def manual_script(worker: Any, out: Path, examples: int, accumulates: bool = False) -> tuple[Any, Any]:
+    model = ManualAccumulation(worker) if accumulates else TwoOptimizers(worker)
+    strategy = PacelineStrategy(worker, split_batches=True) if worker else "auto"
     trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=2, default_root_dir=out)
     trainer.fit(model, loader(6, examples, stream=False))
     return model, {"step": trainer.global_step}
@@ -255,6 +286,7 @@ SCRIPTS = {
     "manual": manual_script,
     "trainer": trainer_script,
     "accelerate": accelerate_script,
+    "accelerate_by_hand": accelerate_by_hand_script,
     "lightning": lightning_script,
 }
 

@@ -29,6 +29,8 @@ EXACT = [
     ("trainer", "servers", {"examples": 25, "optim": "schedule_free_adamw", "lr_scheduler_type": "constant"}),
     ("trainer", "servers", {"examples": 29, "dataloader_drop_last": True, "optim": "sgd"}),
     ("trainer", "servers", {"examples": 20, "label_smoothing_factor": 0.1, "dataloader_num_workers": 1}),
+    ("accelerate_by_hand", "servers", {"examples": 25}),
+    ("manual", "allreduce", {"examples": 25, "accumulates": True}),
     ("manual", "servers", {"examples": 25}),
     ("accelerate", "servers", {"examples": 20}),
     ("accelerate", "allreduce", {"examples": 25, "stream": True}),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -35,6 +36,7 @@ class Accelerator(accelerate.Accelerator):
         worker: The train function's argument. By default, `paceline.join()` is called.
         epochs: The number of epochs, from which `every="auto"` computes the length of the run.
         timeout_s: How long to wait for the other workers at a barrier.
+        split_batches: Treat the training loader's batch size as the global one. It overrides `dataloader_config`.
         **kwargs: The arguments of `accelerate.Accelerator`.
 
     Raises:
@@ -43,7 +45,13 @@ class Accelerator(accelerate.Accelerator):
     """
 
     def __init__(
-        self, worker: Worker | None = None, *, epochs: float = 0, timeout_s: float = TIMEOUT_S, **kwargs: Any
+        self,
+        worker: Worker | None = None,
+        *,
+        epochs: float = 0,
+        timeout_s: float = TIMEOUT_S,
+        split_batches: bool | None = None,
+        **kwargs: Any,
     ) -> None:
         process_state.refuse_sharding(kwargs)
         self._lockstep = Lockstep(worker, timeout_s)
@@ -51,7 +59,12 @@ class Accelerator(accelerate.Accelerator):
         self._epochs = epochs
         self._training_loader: TrainingLoader | None = None
         self._schedule_checks: list[Schedules] = []
+        self._watched_optimizers: list[torch.optim.Optimizer] = []
+        self._batches_in_step = 0
         self._has_run_backward = False
+        if split_batches is not None:  # accelerate accepts this keyword, but ignores it.
+            config = kwargs.get("dataloader_config") or accelerate.DataLoaderConfiguration()
+            kwargs["dataloader_config"] = dataclasses.replace(config, split_batches=split_batches)
         with process_state.launcher_hidden():
             process_state.configure_process(self._lockstep, kwargs.get("cpu", False))
             super().__init__(**kwargs)
@@ -63,13 +76,18 @@ class Accelerator(accelerate.Accelerator):
         wrappers = [wrapper for wrapper in self._optimizers if not getattr(wrapper.optimizer, "is_prepared", False)]
         trained = {p for wrapper in wrappers for group in wrapper.param_groups for p in group["params"]}
         if models := [model for model in self._models if not trained.isdisjoint(model.parameters())]:
-            if (loader := self._training_loader) is not None:
-                with contextlib.suppress(TypeError):  # The loader has no length.
-                    steps = self._steps_in(loader.unsharded), self._steps_in(loader)
-                    self._schedule_checks = [Schedules(wrapper.optimizer, *steps) for wrapper in wrappers]
+            self._watched_optimizers = [*wrappers, *(wrapper.optimizer for wrapper in wrappers)]
+            self._watch_schedulers()
             process_state.prepare_optimizers(self._lockstep, models, wrappers)
             wrappers[0].optimizer.register_step_pre_hook(self._check_step)
         return prepared
+
+    def _watch_schedulers(self) -> None:
+        """Check the schedulers that exist once both the optimizers and the training loader are prepared."""
+        if (loader := self._training_loader) is not None:
+            with contextlib.suppress(TypeError):  # The loader has no length.
+                batches = len(loader.unsharded), len(loader)
+                self._schedule_checks = [Schedules(optimizer, *batches) for optimizer in self._watched_optimizers]
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Split the first loader among the workers, and leave later ones whole."""
@@ -77,6 +95,7 @@ class Accelerator(accelerate.Accelerator):
         if self._training_loader is not None:
             return EvaluationLoader(loader, self._lockstep)
         self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches)
+        self._watch_schedulers()
         if self._epochs:
             with contextlib.suppress(TypeError):  # The loader has no length.
                 self.worker.expect_steps(math.ceil(self._epochs * self._steps_in(sharded)))
@@ -90,9 +109,11 @@ class Accelerator(accelerate.Accelerator):
         if not self._lockstep.is_prepared:
             raise ScriptError("backward() was called before prepare()", "pass the model and optimizer to prepare()")
         if self._training_loader is not None:
+            self._batches_in_step += bool(self._training_loader.pending)
             self._training_loader.begin_backward()
         self._has_run_backward = True
-        factor, _ = self._lockstep.weigh(loss, self.gradient_accumulation_steps)
+        accumulation = self.gradient_accumulation_steps
+        factor, _ = self._lockstep.weigh(loss, accumulation if accumulation > 1 else None)
         super().backward(loss * factor, **kwargs)
         if factor and self.sync_gradients:
             self.worker.log(loss=loss.detach().mean())
@@ -107,7 +128,8 @@ class Accelerator(accelerate.Accelerator):
                 "call accelerator.backward() once for each batch; to skip a batch, call worker.weight(0) before that",
             )
         for check in self._schedule_checks:
-            check.stepped()
+            check.stepped(self._batches_in_step)
+        self._batches_in_step = 0
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Tensor:
         """Clip the averaged gradient. After the step, the returned tensor holds that gradient's norm."""
