@@ -161,7 +161,8 @@ class Run:
             exchange: Exchange = AllReduce(self.job, client, meter, lambda _: MemoryMeets(self.network, self.rooms))
         else:
             exchange = servers.worker_side(self.job, client, meter)
-        own = Own(rank, client, Log(), Folder(Path()), False, None)  # type: ignore[arg-type]
+        Folder(Path()).attach(client)
+        own = Own(rank, client, Log(), client.folder, False, None)  # type: ignore[arg-type]
         worker = Worker(rank, self.job, client, exchange, Log(), meter, own)  # type: ignore[arg-type]
         script = Script(self, worker, client, random.Random(f"{self.seed} {rank} {incarnation}"))
         try:

@@ -50,7 +50,10 @@ def flat(tensor: Tensor) -> Tensor:
 def as_bytes(tensor: Tensor) -> memoryview:
     """The elements' bytes in logical order. For a contiguous tensor in CPU memory they are that memory, not a copy; the
     view keeps alive whatever it shows."""
-    return flat(tensor).cpu().view(torch.uint8).numpy().data
+    values = flat(tensor).cpu()
+    if values.stride(0) != 1:  # with fewer than two elements, any stride counts as contiguous
+        values = values.as_strided(values.shape, (1,))
+    return values.view(torch.uint8).numpy().data
 
 
 def same_bytes(one: Tensor, other: Tensor) -> bool:
