@@ -415,8 +415,9 @@ class Launcher:
             if not events and process.last_line.startswith(UNRECORDED):
                 kind, *said = process.last_line.removeprefix(UNRECORDED).split("\t")
                 return by_name(kind)(*said)
-        if not events:
-            first = failed[0]
+        first = failed[0]
+        was_killed_at_start = first.killed_by and handover.CONNECTED not in first.told
+        if not events or (was_killed_at_start and self.job.when_lost == "stop"):  # other errors follow from that
             return TrainError(f"{first.name}: {first.end}", f"see {self.folder / 'log' / first.name}.log")
         event = min(events, key=lambda item: item[:2])[2]
         what = event["message"]
