@@ -121,7 +121,10 @@ class OwnModel:
             left = self._left.pop(name, None)
             if mix != 1:
                 new = (mine if left is None else left).lerp(new, mix)
-            mine.copy_(new if left is None else merged(new, mine, left))
+            if left is None:
+                mine.copy_(new)
+            else:
+                _rebase(mine, left, new)
             is_taken = (left is None and mix == 1) or self._is_common(name)
             self.ahead = self.ahead - {name} if is_taken else self.ahead | {name}
         self._replica.note()
@@ -211,3 +214,11 @@ class OwnModel:
                 self._separate(name)
             own[name].copy_(value)
         self._replica.note()
+
+
+def _rebase(weights: Tensor, old: Tensor, new: Tensor) -> None:
+    """Move the steps that led from `old` to `weights` on top of `new`, in place."""
+    if old.sum().isfinite():
+        weights.sub_(old).add_(new)
+    else:  # for example a mask of -inf, for which the difference is NaN
+        weights.copy_(merged(new, weights, old))
