@@ -27,8 +27,8 @@ LOCAL_OVERHEAD = 0.1
 CPU_S_PER_ELEMENT = 2e-8
 """Roughly what a worker and a server spend on one parameter in a compressed exchange. Overlap cannot hide it."""
 ELEMENT_BYTES = {"int8": 1.02, "int4": 0.57}
-SHORT_INTERVAL, MAX_INTERVAL, MIN_EXCHANGES = 4, 500, 8
-SYNC_SAMPLES, LOCAL_SAMPLES, MAX_REVISIONS = 5, 3, 4
+SHORT_DELAY, MAX_INTERVAL, MIN_EXCHANGES = 2, 500, 8
+SYNC_SAMPLES, LOCAL_SAMPLES, MAX_REVISIONS = 5, 3, 6
 
 
 @dataclass(slots=True)
@@ -74,7 +74,7 @@ class Autotuner:
         if exchange_s > max(TRIAL_S, step_s):
             plan = self._local_plan(step_s, timing.run_steps, updates)
             return self._publish(plan, workers, self._evidence(step_s, exchange_s))
-        return self._publish(m.SyncPlan(), workers, f"{self._evidence(step_s, exchange_s)} Timing the next steps.")
+        return self._publish(m.SyncPlan(), workers, self._evidence(step_s, exchange_s))
 
     def revise(self, workers: Collection[int], updates: int) -> list[Out]:
         """Reconsider the plan at an update that every worker waits for, so that all of them change together."""
@@ -96,11 +96,10 @@ class Autotuner:
         return self._publish(plan, workers, self._evidence(step_s, exchange_s))
 
     def _local_plan(self, step_s: float, run_steps: int, updates: int) -> m.SyncPlan:
-        """Choose the mildest codec that keeps the interval short, or nearly as short as it can be."""
-        intervals = {codec: self._interval(codec, step_s) for codec in ("none", *ELEMENT_BYTES)}
-        enough = max(SHORT_INTERVAL, 1.25 * min(intervals.values()))
-        codec = next(codec for codec, every in intervals.items() if every <= enough)
-        return m.SyncPlan(_limited(intervals[codec], run_steps), codec, updates)
+        """Choose the mildest codec that delivers an update within a few steps, or nearly as soon as any."""
+        enough_s = max(SHORT_DELAY * step_s, 1.25 * self._predict_s("int4"))
+        codec = next(codec for codec in ("none", *ELEMENT_BYTES) if self._predict_s(codec) <= enough_s)
+        return m.SyncPlan(_limited(self._interval(codec, step_s), run_steps), codec, updates)
 
     def _revise_interval(
         self, plan: m.SyncPlan, workers: Collection[int], step_s: float, overhead: float, run_steps: int
@@ -154,6 +153,6 @@ def _limited(every: float, run_steps: int) -> int:
 
 def _choice(plan: m.SyncPlan) -> str:
     if not plan.is_local:
-        return "synchronous training without compression"
+        return "synchronous training without compression" if plan.is_final else "timing a few synchronous steps"
     codec = "no" if plan.codec == "none" else plan.codec
     return f"local steps, with an exchange every {plan.every} steps that overlaps compute, and {codec} compression"

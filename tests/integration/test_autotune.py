@@ -112,7 +112,7 @@ def test_a_slow_link_switches_to_local_steps_that_learn(tmp_path, link, bytes_pe
 
 
 def test_the_probe_finds_a_slow_link_and_the_switch_downloads_no_model(tmp_path, monkeypatch):
-    monkeypatch.setattr(Autotuner, "_interval", lambda _, codec, __: 6 if codec == "int4" else 100)
+    monkeypatch.setattr(Autotuner, "_interval", lambda *_: 6)
     report = Autotuner.report
     monkeypatch.setattr(Autotuner, "report", lambda t, rank, _, *rest: report(t, rank, m.Timing(1, 0.01, 0.0), *rest))
     run = launch_threads(lambda w: fit(w, 1), preset="auto", link_bits_per_s=2e6, runs=tmp_path)
