@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
+import sys
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -308,6 +309,18 @@ class Job:
     def over_tcp(self) -> bool:
         """Whether servers listen on TCP."""
         return self.link == "tcp" or bool(self.servers.hosts or self.listen)
+
+    @property
+    def shares_memory(self) -> bool:
+        """Whether processes of one host exchange tensors in shared memory. A codec rules that out, so that results do
+        not depend on the link."""
+        return (
+            (bool(self.listen) or not self.over_tcp)
+            and not self.pace("worker", 0)
+            and self.codec in ("none", "auto")
+            and self.codec_down == "none"
+            and (self.link == "shm" or (self.link == "auto" and sys.platform == "linux"))
+        )
 
     def place(self, index: int) -> tuple[str, int]:
         """The host and port that server `index` listens on, over TCP."""

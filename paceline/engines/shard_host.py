@@ -22,7 +22,7 @@ from paceline.errors import FrameError
 from paceline.exchange.servers.co_clipped import CoClippedStore
 from paceline.exchange.servers.coded import Coded
 from paceline.exchange.servers.difference import Differences
-from paceline.exchange.servers.sharing import gradient_offsets, shares_memory, slotted
+from paceline.exchange.servers.sharing import gradient_offsets, slotted
 from paceline.files import ARCHIVE
 from paceline.job import Job
 from paceline.members.roster import Member
@@ -82,7 +82,7 @@ class ShardHost:
         self._folder = folder
         self._layout = lay_out(setup.spec, setup.shards, setup.piece_bytes)
         self._offsets, _ = gradient_offsets(self._layout)
-        self._slots = Slots(slotted(self._layout, index, job.via == "shared"), shared=shares_memory(job))
+        self._slots = Slots(slotted(self._layout, index, job.via == "shared"), shared=job.shares_memory)
         updates, decode = job.via == "servers", Coded(parse(job.codec), setup.spec).decode
         combine = Radial(setup.spec).combine if job.merge == "radial" else sums.combine
         archive = TensorReader(folder / ARCHIVE) if setup.has_archive else None

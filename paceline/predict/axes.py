@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from paceline.exchange.servers.sharing import shares_memory
 from paceline.job import Job, label
 from paceline.via import AllReduce
 
@@ -12,7 +11,7 @@ from paceline.via import AllReduce
 def link_of(job: Job) -> str:
     """The kind of link that a job's processes use on one host: "shm", "unix" or "tcp"; so does Gloo."""
     over_gloo = isinstance(job.exchange, AllReduce) and job.exchange.over == "torch"
-    return "tcp" if job.over_tcp or over_gloo else "shm" if shares_memory(job) else "unix"
+    return "tcp" if job.over_tcp or over_gloo else "shm" if job.shares_memory else "unix"
 
 
 def axes(job: Job) -> dict[str, Any]:

@@ -14,18 +14,6 @@ from paceline.wire import Segment, place
 ELSEWHERE = "the server is on another host"
 
 
-def shares_memory(job: Job) -> bool:
-    """Whether processes of one host are to share memory: with link "shm", and "auto" where there is such memory. Not
-    with a codec: values are to be the same whatever the link."""
-    return (
-        (bool(job.listen) or not job.over_tcp)
-        and not job.pace("worker", 0)
-        and job.codec in ("none", "auto")
-        and job.codec_down == "none"
-        and (job.link == "shm" or (job.link == "auto" and sys.platform == "linux"))
-    )
-
-
 def slotted(layout: Layout, shard: int, whole_model: bool) -> list[Piece]:
     """Return the pieces in a server's shared memory: the trained ones, or the `whole_model` for `via="shared"`."""
     return [piece for piece in layout.of_shard(shard) if whole_model or piece.kind == "param"]
@@ -71,7 +59,7 @@ class Sharing:
 
 def share(job: Job, layout: Layout, client: Client) -> tuple[Sharing | None, set[int]]:
     """Share memory with the servers of this host: the segment, and which of them use it."""
-    if not shares_memory(job) or not any(map(client.is_near, range(layout.shards))):
+    if not job.shares_memory or not any(map(client.is_near, range(layout.shards))):
         return None, set()
     try:
         sharing = Sharing(layout)
