@@ -100,7 +100,7 @@ def say_how_to_join(launcher: Launcher) -> None:
     """Tell the user what to do on the other machines; with the invitation itself only where nobody records it."""
     job = launcher.job
     count = f"{job.workers} workers" if job.places == job.workers else f"{job.workers} to {job.places} workers"
-    script = os.path.relpath(launcher.script.file) if launcher.script.path else "script.py"
+    script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
     command = f"paceline join {script}:{launcher.script.name or 'train'}"
     if sys.stderr.isatty():
         how = f"paste this, beside the script:\n\n    {VARIABLE}={launcher.invitation} {command}\n"
