@@ -24,11 +24,11 @@ TRIAL_S = 1.0
 """An exchange that is predicted to take longer than this, and longer than a step, is not even tried."""
 LOCAL_OVERHEAD = 0.1
 """The interval grows while workers are blocked for more than this share of their compute time."""
-CPU_S_PER_ELEMENT = 2e-8
-"""Roughly what a worker and a server spend on one parameter in a compressed exchange. Overlap cannot hide it."""
+CPU_S_PER_EXCHANGE, CPU_S_PER_ELEMENT = 0.01, 2.5e-8
+"""Roughly the CPU time that a worker and a server spend on a compressed exchange. Overlap cannot hide it."""
 ELEMENT_BYTES = {"int8": 1.02, "int4": 0.57}
 SHORT_DELAY, MAX_INTERVAL, MIN_EXCHANGES = 2, 500, 8
-SYNC_SAMPLES, LOCAL_SAMPLES, MAX_REVISIONS = 5, 3, 6
+SYNC_SAMPLES, LOCAL_SAMPLES, MAX_REVISIONS = 5, 4, 6
 
 
 @dataclass(slots=True)
@@ -85,6 +85,8 @@ class Autotuner:
         samples = [self.timings.get(rank, [])[-count:] for rank in workers]
         if any(len(sample) < count for sample in samples):
             return []
+        if plan.is_local:  # the first timing includes the change of plan
+            samples = [sample[1:] for sample in samples]
         step_s = max(median(t.compute_s / t.steps for t in sample) for sample in samples)
         period_s = max(median((t.compute_s + t.blocked_s) / t.steps for t in sample) for sample in samples)
         run_steps = samples[0][-1].run_steps
@@ -115,7 +117,7 @@ class Autotuner:
 
     def _interval(self, codec: str, step_s: float) -> int:
         """Enough steps to hide a transfer behind them, and to make its CPU cost small."""
-        cpu_s = self._size()[0] * CPU_S_PER_ELEMENT
+        cpu_s = CPU_S_PER_EXCHANGE + self._size()[0] * CPU_S_PER_ELEMENT
         return math.ceil(max(self._predict_s(codec) + cpu_s, 2 * cpu_s / LOCAL_OVERHEAD) / step_s)
 
     def _size(self) -> tuple[int, int]:

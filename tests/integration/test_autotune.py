@@ -87,7 +87,7 @@ def test_the_optimizer_state_survives_the_switch(tmp_path, link, monkeypatch):
     link(1e7, 0.1)
     monkeypatch.setattr(autotuned, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
     run = launch_threads(fit, preset="auto", workers=1, servers=2, runs=tmp_path)
-    assert [(plan["every"], plan["since"]) for plan in events(run, "plan")][:2] == [(1, 0), (2, 6)]
+    assert [(plan["every"], plan["since"]) for plan in events(run, "plan")][:2] == [(1, 0), (3, 6)]
     assert difference(run.weights(), fit(None)[0]) < 1e-10
 
 
