@@ -36,7 +36,7 @@ lint: $(READY)
 
 ## make bench: run all benchmarks, or ONLY="tls small", and refresh their rows in docs/speed.md
 bench: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench]'
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench,huggingface]'
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1
 
 ## make docs: the tables of policies, codecs, presets and combinations in docs/, from their declarations

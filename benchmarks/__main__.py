@@ -13,6 +13,7 @@ from benchmarks import report
 from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
+    "scaling": "scaling",
     "startup": "startup",
     "start": "start",
     "join": "joining",

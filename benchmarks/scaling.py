@@ -1,0 +1,109 @@
+"""Two machines on a slow link against one plain PyTorch process: the time of whole commands to equal held-out loss."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from statistics import median
+from typing import Any
+
+from benchmarks.harness import Unavailable, row
+from benchmarks.scaling_jobs import POWERSGD_RANK, Recipe, task_of
+from benchmarks.scaling_runs import Result, ddp, plain, served
+from paceline.network import namespaces
+
+Rows = Iterator[dict[str, Any]]
+
+# One machine's recipe, then the first one that two machines try.
+LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
+GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
+MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 6_400, 16, 4e-4)
+GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
+
+TOLERANCE, GROWTH, ATTEMPTS = 1.005, 1.15, 6
+
+
+def _run(method: Callable[[Recipe], Result], recipe: Recipe) -> Result:
+    print(f"{method.__name__}: {recipe} ...", end=" ", file=sys.stderr, flush=True)
+    result = method(recipe)
+    print(f"{result.seconds:.1f} s, held-out loss {result.loss:.4f}. {result.choice}", file=sys.stderr, flush=True)
+    return result
+
+
+def _reach(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> Result:
+    """Train with more and more examples, each time with a whole schedule, until the loss is that of `goal`."""
+    for attempt in range(ATTEMPTS):
+        steps = round(recipe.examples * GROWTH**attempt / (2 * recipe.batch))
+        result = _run(method, recipe._replace(examples=2 * recipe.batch * steps, seed=goal.recipe.seed))
+        if result.loss <= TOLERANCE * goal.loss:
+            return result
+    raise Unavailable(f"{method.__name__} did not reach a loss of {goal.loss:.4f} with {result.recipe}")
+
+
+def _pairs(recipes: tuple[Recipe, Recipe], seeds: int) -> tuple[list[Result], list[Result]]:
+    task_of(recipes[0])  # downloads the model before anything is timed
+    alone, together = [], []
+    for seed in range(seeds):
+        alone.append(_run(plain, recipes[0]._replace(seed=seed)))
+        together.append(_reach(served, recipes[1], alone[-1]))
+    return alone, together
+
+
+def _described(results: Sequence[Result]) -> str:
+    recipe, examples = results[0].recipe, median(result.recipe.examples for result in results)
+    loss = median(result.loss for result in results)
+    return f"{examples:,.0f} examples, batch {recipe.batch}, learning rate {recipe.lr:g}, held-out loss {loss:.3f}"
+
+
+def _speedup(job: str, other: str, theirs: Sequence[Result], ours: Sequence[Result], target: float) -> dict[str, Any]:
+    return row(
+        f"scaling: {job}, {other} / ours",
+        ([result.seconds for result in theirs], [result.seconds for result in ours]),
+        target,
+        cases=(other, "ours"),
+        how=f"{other}: {_described(theirs)}. Ours: {_described(ours)}; {ours[0].choice}",
+        higher_is_better=True,
+    )
+
+
+def lora(long: bool) -> Rows:
+    alone, together = _pairs(LORA, 3 if long else 1)
+    yield _speedup("LoRA on distilgpt2", "one process", alone, together, 1.7)
+    yield row(
+        "scaling: LoRA, traffic at the start / 5 MB",
+        ([result.start_bytes / 1e6 for result in together], [5.0] * len(together)),
+        1.0,
+        unit="MB",
+        cases=("ours", "allowed"),
+        how="the remote worker's bytes in both directions, including the bandwidth probe and the whole first step",
+        higher_is_better=False,
+    )
+    pair = _run(plain, LORA[1]._replace(examples=10 * LORA[1].batch))
+    yield row(
+        "scaling: LoRA, peak memory, ours / two plain processes",
+        ([result.peak_bytes / 1e6 for result in together], [2 * pair.peak_bytes / 1e6] * len(together)),
+        1.15,
+        unit="MB",
+        cases=("ours", "two plain processes"),
+        how="the sum of the peak resident sizes of all processes, against twice that of 10 steps at a worker's batch",
+        higher_is_better=False,
+    )
+
+
+def minilm(long: bool) -> Rows:
+    yield _speedup("full fine-tuning of MiniLM", "one process", *_pairs(MINILM, 3 if long else 1), 1.4)
+
+
+def gpt(long: bool) -> Rows:
+    alone, together = _pairs(GPT, 3)
+    yield _speedup("GPT from scratch", "one process", alone, together, 1.6)
+    peers = [_reach(ddp, GPT_DDP, goal) for goal in alone[: 3 if long else 1]]
+    yield _speedup("GPT from scratch", f"DDP with PowerSGD of rank {POWERSGD_RANK}", peers, together[: len(peers)], 1.3)
+
+
+def scaling(long: bool = False) -> Rows:
+    """Two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process and DDP. Takes about half an hour."""
+    if lacking := namespaces.lacking():
+        raise Unavailable(lacking)
+    for rows in (lora, minilm, gpt):
+        yield from rows(long)

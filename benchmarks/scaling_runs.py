@@ -1,0 +1,128 @@
+"""Run a job of the `scaling` benchmark as whole commands, and measure their time, memory and held-out loss."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+from safetensors.torch import load_file
+
+import paceline
+from benchmarks.scaling_jobs import Recipe, held_out_loss
+from paceline.engines import allocator
+from paceline.network import namespaces
+from paceline.watch.events import stream
+
+BITS_PER_S, LATENCY_S = 100e6, 0.02
+LIMIT_S, MEMORY_EVERY_S = 3600.0, 2.0
+JOBS = "benchmarks.scaling_jobs"
+
+
+class Result(NamedTuple):
+    recipe: Recipe
+    seconds: float
+    loss: float
+    peak_bytes: int
+    start_bytes: int = 0
+    choice: str = ""
+
+
+class Commands:
+    """Python commands with one thread each, timed together. Their output goes to a log in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.processes: list[subprocess.Popen[bytes]] = []
+        self.peak_bytes = 0
+        self._began_s = self._sampled_s = time.monotonic()
+
+    def start(self, *words: str, host: str = "", **variables: str) -> None:
+        env = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"} | variables
+        env |= dict.fromkeys(allocator.SETTINGS[:2], str(allocator.LARGEST))  # baselines get our malloc tuning too
+        env["HF_HUB_OFFLINE"] = "1"  # the emulated hosts reach only each other
+        with namespaces.inside(host) if host else contextlib.nullcontext(), (self.folder / "log").open("ab") as log:
+            self.processes.append(subprocess.Popen([sys.executable, "-m", *words], env=env, stdout=log, stderr=log))
+
+    def wait(self, until: Callable[[], bool] = lambda: False) -> float:
+        """Wait for the condition or for all commands to end, and return the seconds since the start."""
+        while True:
+            codes, now_s = [process.poll() for process in self.processes], time.monotonic()
+            if any(codes) or now_s - self._began_s > LIMIT_S:
+                raise RuntimeError(f"a command failed or timed out:\n{(self.folder / 'log').read_text()[-3000:]}")
+            if None not in codes or until():
+                return now_s - self._began_s
+            if now_s - self._sampled_s > MEMORY_EVERY_S:
+                self._sampled_s, self.peak_bytes = now_s, max(self.peak_bytes, self._peak_bytes())
+            time.sleep(0.1)
+
+    def _peak_bytes(self) -> int:
+        """Add up the peak resident sizes of all processes. Pages that several of them map count several times."""
+        total = 0
+        for process in self.processes:
+            with contextlib.suppress(psutil.Error, OSError, IndexError):  # it has just ended
+                for each in [root := psutil.Process(process.pid), *root.children(recursive=True)]:
+                    total += 1024 * int(Path(f"/proc/{each.pid}/status").read_text().split("VmHWM:")[1].split()[0])
+        return total
+
+
+@contextlib.contextmanager
+def _commands() -> Iterator[Commands]:
+    with tempfile.TemporaryDirectory() as folder:
+        commands = Commands(Path(folder))
+        try:
+            yield commands
+        finally:
+            for process in commands.processes:
+                process.kill()
+                process.wait(10)
+
+
+def _two_hosts() -> contextlib.AbstractContextManager[list[str]]:
+    return namespaces.star(2, BITS_PER_S, [LATENCY_S] * 2)
+
+
+def plain(recipe: Recipe) -> Result:
+    """One PyTorch process."""
+    with _commands() as commands:
+        weights = commands.folder / "weights"
+        commands.start(JOBS, json.dumps(recipe), str(weights))
+        return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
+
+
+def ddp(recipe: Recipe) -> Result:
+    """DDP with PowerSGD on two hosts."""
+    with _two_hosts() as hosts, _commands() as commands:
+        weights = commands.folder / "weights"
+        gloo = {"DDP_STORE": f"file://{commands.folder}/store", "GLOO_SOCKET_IFNAME": "eth0"}
+        for rank, host in enumerate(hosts):
+            commands.start(JOBS, json.dumps(recipe), str(weights), host=host, RANK=str(rank), **gloo)
+        return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
+
+
+def served(recipe: Recipe) -> Result:
+    """The README's recipe: `paceline serve --preset auto` on the first of two hosts, and `paceline join` on each."""
+    with _two_hosts() as hosts, _commands() as commands:
+        run = paceline.Run(commands.folder / "run")
+        settings = {"preset": "auto", "listen": f"{namespaces.address(0)}:7000", "runs": commands.folder, "name": "run"}
+        settings |= {f"args.{key}": value for key, value in recipe._asdict().items()}
+        flags = [f"--{key}={value}" for key, value in settings.items()]
+        commands.start("paceline", "serve", f"{JOBS}:train", *flags, host=hosts[0])
+        invitation = run.folder / "invitation"
+        commands.wait(invitation.exists)
+        for rank, host in enumerate(hosts):
+            commands.start("paceline", "join", f"--rank={rank}", host=host, PACELINE_INVITATION=str(invitation))
+        seconds = commands.wait()
+        first = next(stream(run.folder / "events" / "worker-1.jsonl", "step"))
+        notices = [event["text"] for event in stream(run.folder / "events" / "server-0.jsonl", "notice")]
+        choice = [text for text in notices if text.startswith("auto: ")][-1].removeprefix("auto: ")
+        loss = held_out_loss(recipe, run.weights())
+        return Result(recipe, seconds, loss, commands.peak_bytes, first["bytes_in"] + first["bytes_out"], choice)
