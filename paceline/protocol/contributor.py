@@ -138,6 +138,11 @@ class Contributor:
         return None
 
     @property
+    def is_released(self) -> bool:
+        """Whether a step result that lets training continue is waiting to be read."""
+        return any(isinstance(message, m.Go) and not message.stop for message in self._inbox)
+
+    @property
     def has_new_group(self) -> bool:
         """Whether this worker is to sum with others than before, and has not taken notice."""
         return any(isinstance(message, m.Group) for message in self._inbox)

@@ -38,8 +38,8 @@ def fit(worker, epochs=2, dtype=torch.float64, examples=192, fail_at=None, split
         assert epoch != fail_at
         for x, y in loader:
             mse(model, x, y).backward()
+            (worker or nn.utils).clip_grad_norm_(model.parameters(), 1.0)
             for optimizer in optimizers:
-                nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 1.0)
                 optimizer.step()
                 optimizer.zero_grad()
     return values(model), int(optimizers[-1].state[model[4].weight]["step"])
@@ -82,13 +82,14 @@ def test_a_fast_link_gives_the_result_of_one_process(tmp_path, link, is_remote):
     assert "auto: synchronous" in events(run, "notice")[-1]["text"]
 
 
-def test_the_optimizer_state_survives_the_switch(tmp_path, link, monkeypatch):
+@pytest.mark.parametrize("split", [False, True])
+def test_the_optimizer_state_survives_the_switch(tmp_path, link, monkeypatch, split):
     """Without outer momentum, local steps of a single worker are exactly plain training."""
     link(1e7, 0.1)
     monkeypatch.setattr(autotuned, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
-    run = launch_threads(fit, preset="auto", workers=1, servers=2, runs=tmp_path)
+    run = launch_threads(lambda w: fit(w, split=split), preset="auto", workers=1, servers=2, runs=tmp_path)
     assert [(plan["every"], plan["since"]) for plan in events(run, "plan")][:2] == [(1, 0), (3, 6)]
-    assert difference(run.weights(), fit(None)[0]) < 1e-10
+    assert difference(run.weights(), fit(None, split=split)[0]) < 1e-10
 
 
 @pytest.mark.parametrize(
@@ -120,6 +121,27 @@ def test_the_probe_finds_a_slow_link_and_the_switch_downloads_no_model(tmp_path,
     assert run.metrics["updates"] == 4
     received = [event["bytes_in"] for event in read_all(run.folder)["worker-1"] if event["kind"] == "step"]
     assert received[-1] - received[0] < wide_model()[2].weight.nbytes / 2
+
+
+def test_all_workers_stop_at_the_same_step(tmp_path, link):
+    link(1e5, 0.5)
+    counts = []
+
+    def train(worker):
+        model = wide_model()
+        model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01))
+        for step in range(1, 1000):
+            mse(model, *regression(8 + worker.rank)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if (worker.rank, step) == (0, 2):
+                worker.stop()
+            if worker.stopped:
+                break
+        counts.append(step)
+
+    run = launch_threads(train, preset="auto", slow={1: 10}, runs=tmp_path)
+    assert counts == [2 * events(run, "plan")[0]["every"]] * 2
 
 
 def test_a_resumed_run_keeps_its_plan_and_optimizer_state(tmp_path, link):

@@ -212,8 +212,11 @@ class Servers(Exchange):
             self._client.wait_for(m.UseCodec)
 
     def has_arrived(self, part: int) -> bool:
-        """Whether the weights that answer the last `offer` are here, so that `collect` will not wait for them."""
-        return self._arrived.has_next(part)
+        """Whether the weights that answer the last `offer` are here, so that `collect` will not wait for them.
+
+        An answer that stops training does not count, because all workers must read it at the same step.
+        """
+        return self._client.place.is_released and self._arrived.has_next(part)
 
     # A step -----------------------------------------------------------------------------------------------------------
 
