@@ -16,6 +16,7 @@ Rows = Iterator[dict[str, Any]]
 
 # One machine's recipe, then the first one that two machines try.
 LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
+LORA_LARGER = Recipe("lora", 320, 8, 8e-3), Recipe("lora", 320, 4, 8e-3)
 GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
 MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 6_400, 16, 4e-4)
 GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
@@ -55,7 +56,9 @@ def _described(results: Sequence[Result]) -> str:
     return f"{examples:,.0f} examples, batch {recipe.batch}, learning rate {recipe.lr:g}, held-out loss {loss:.3f}"
 
 
-def _speedup(job: str, other: str, theirs: Sequence[Result], ours: Sequence[Result], target: float) -> dict[str, Any]:
+def _speedup(
+    job: str, other: str, theirs: Sequence[Result], ours: Sequence[Result], target: float | None
+) -> dict[str, Any]:
     return row(
         f"scaling: {job}, {other} / ours",
         ([result.seconds for result in theirs], [result.seconds for result in ours]),
@@ -78,14 +81,28 @@ def lora(long: bool) -> Rows:
         how="the remote worker's bytes in both directions, including the bandwidth probe and the whole first step",
         higher_is_better=False,
     )
-    pair = _run(plain, LORA[1]._replace(examples=10 * LORA[1].batch))
+
+
+def lora_larger_batch(long: bool) -> Rows:
+    alone, together = _pairs(LORA_LARGER, 3 if long else 1)
+    yield _speedup("LoRA with a global batch of 8", "one process", alone, together, None)
+    short = LORA_LARGER[1]._replace(examples=8 * LORA_LARGER[1].batch)
+    one, pair = plain(short), plain(short, copies=2)
+    yield row(
+        "scaling: this host's limit, two plain processes in turn / side by side",
+        ([2 * one.seconds], [pair.seconds]),
+        None,
+        cases=("in turn", "side by side"),
+        how="8 LoRA steps of batch 4 each, without communication; in turn is twice the time of one",
+        higher_is_better=True,
+    )
     yield row(
         "scaling: LoRA, peak memory, ours / two plain processes",
-        ([result.peak_bytes / 1e6 for result in together], [2 * pair.peak_bytes / 1e6] * len(together)),
+        ([result.peak_bytes / 1e6 for result in together], [pair.peak_bytes / 1e6] * len(together)),
         1.15,
         unit="MB",
         cases=("ours", "two plain processes"),
-        how="the sum of the peak resident sizes of all processes, against twice that of 10 steps at a worker's batch",
+        how="batch 4 in each process; summed peak resident sizes, and only the private memory of the forked server",
         higher_is_better=False,
     )
 
@@ -102,8 +119,8 @@ def gpt(long: bool) -> Rows:
 
 
 def scaling(long: bool = False) -> Rows:
-    """Two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process and DDP. Takes about half an hour."""
+    """Two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process and DDP. Takes about an hour."""
     if lacking := namespaces.lacking():
         raise Unavailable(lacking)
-    for rows in (lora, minilm, gpt):
+    for rows in (lora, lora_larger_batch, minilm, gpt):
         yield from rows(long)

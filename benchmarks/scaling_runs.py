@@ -65,12 +65,13 @@ class Commands:
             time.sleep(0.1)
 
     def _peak_bytes(self) -> int:
-        """Add up the peak resident sizes of all processes. Pages that several of them map count several times."""
+        """Add up the peak resident sizes of all processes. A forked server counts with its private memory only."""
         total = 0
         for process in self.processes:
             with contextlib.suppress(psutil.Error, OSError, IndexError):  # it has just ended
-                for each in [root := psutil.Process(process.pid), *root.children(recursive=True)]:
+                for each in [root := psutil.Process(process.pid), *root.children()]:
                     total += 1024 * int(Path(f"/proc/{each.pid}/status").read_text().split("VmHWM:")[1].split()[0])
+                total += sum(forked.memory_full_info().uss for each in root.children() for forked in each.children())
         return total
 
 
@@ -90,11 +91,12 @@ def _two_hosts() -> contextlib.AbstractContextManager[list[str]]:
     return namespaces.star(2, BITS_PER_S, [LATENCY_S] * 2)
 
 
-def plain(recipe: Recipe) -> Result:
-    """One PyTorch process."""
+def plain(recipe: Recipe, copies: int = 1) -> Result:
+    """One PyTorch process, or several that do the same work side by side."""
     with _commands() as commands:
-        weights = commands.folder / "weights"
-        commands.start(JOBS, json.dumps(recipe), str(weights))
+        for copy in range(copies):
+            weights = commands.folder / f"weights-{copy}"
+            commands.start(JOBS, json.dumps(recipe), str(weights))
         return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
 
 
