@@ -1,31 +1,58 @@
 PYTHON ?= python3.11
 BIN := .venv/bin
 READY := .venv/.ready
+# Tests start hundreds of processes, which should not each compile their imports.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test ray integrations lint bench docs clean
+.PHONY: demo quick test cluster ray spark integrations monitoring keras lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
 	$(BIN)/paceline compare examples/digits.toml --when bsp --when quorum:3 --when ssp:3 --when asp
 
-## make quick: lint, and the tests that start no process, in less than a minute
+## make quick: lint, and the tests that start no process
 quick: lint
-	$(BIN)/python -m pytest -n auto --quick tests/unit tests/conformance
+	$(BIN)/python -m pytest -n auto --quick
 
 ## make test: every check
 test: lint
 	$(BIN)/python -m pytest -n 3
 	$(BIN)/python -m pytest -n 2 tests/devices
 
+## make cluster: real SLURM, mpirun and torchrun in network namespaces; needs root, and installs Debian's packages
+cluster: $(READY)
+	tests/cluster/install.sh
+	$(BIN)/python -m pytest -n 3 -rsfE tests/cluster
+
 ## make ray: runs on a Ray cluster of several nodes, all on this host
 ray: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[ray]'
 	$(BIN)/python -m pytest tests/ray
 
+## make spark: runs on a Spark cluster of two executors on this host; installs Debian's Java if there is none
+spark: $(READY)
+	command -v java || { apt-get update -qq && apt-get install -qq --no-install-recommends default-jre-headless procps; }
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[spark]'
+	$(BIN)/python -m pytest tests/spark
+
 ## make integrations: Trainer, TRL, PEFT, accelerate and Lightning on two workers, compared with one process
 integrations: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]' trl
-	$(BIN)/python -m pytest tests/libraries paceline/integrations
+	$(BIN)/python -m pytest tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
+		--ignore=paceline/integrations/keras
+
+## make monitoring: `paceline watch` in headless Chromium, which it installs on Debian, Prometheus and trackers
+monitoring: $(READY)
+	tests/monitoring/install.sh
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[tensorboard,mlflow,wandb]' prometheus-client
+	$(BIN)/python -m pytest tests/monitoring
+
+## make keras: the Keras callback on TensorFlow, JAX and PyTorch, compared with one process
+keras: $(READY)
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[keras]' tensorflow-cpu jax
+	KERAS_BACKEND=tensorflow $(BIN)/python -m pytest -n 2 tests/keras
+	KERAS_BACKEND=jax $(BIN)/python -m pytest tests/keras/test_callback.py
+	KERAS_BACKEND=torch $(BIN)/python -m pytest tests/keras/test_callback.py
 
 lint: $(READY)
 	$(BIN)/ruff check .
@@ -39,7 +66,7 @@ bench: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench,huggingface]'
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1
 
-## make docs: the tables of policies, codecs, presets and combinations in docs/, from their declarations
+## make docs: regenerate docs/reference from the code
 docs: $(READY)
 	$(BIN)/python -m docs.make
 

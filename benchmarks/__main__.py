@@ -37,6 +37,7 @@ BENCHMARKS = {
     "killed_saves": "saving",
     "predictions": "predictions",
     "kills": "kills",
+    "faults": "faults",
     "replicas": "replicas",
     "far_apart": "far_apart",
     "delays": "delays",
@@ -47,6 +48,23 @@ BENCHMARKS = {
     "codecs": "codecs",
     "codec_bytes": "codecs",
     "torchft": "torchft",
+    "split_memory": "model_parallel",
+    "fsdp": "model_parallel",
+    "pipeline": "pipeline",
+    "federated_exact": "federated.exact",
+    "federated_hospitals": "federated.hospitals",
+    "federated_overhead": "federated.speed",
+    "federated_flower": "federated.speed",
+    "federated_memory": "federated.memory",
+    "federated_secagg": "federated.secure_aggregation",
+    "spark": "spark",
+    "keras": "keras_workers",
+    "watch": "watch",
+}
+GROUPS = {
+    "integrations": ["spark", "keras", "watch"],
+    "federated": [name for name in BENCHMARKS if name.startswith("federated_")],
+    "model_parallel": ["split_memory", "fsdp", "pipeline"],
 }
 
 
@@ -62,10 +80,12 @@ def main(argv: list[str]) -> int:
     if not names:
         for name in BENCHMARKS:
             print(f"{name}: {' '.join((find(name).__doc__ or '').split())}")
+        for name, members in GROUPS.items():
+            print(f"{name}: Runs {', '.join(members)}.")
         return 0
-    names = list(BENCHMARKS) if names == ["all"] else names
+    names = list(BENCHMARKS) if names == ["all"] else [each for name in names for each in GROUPS.get(name, [name])]
     if unknown := [name for name in names if name not in BENCHMARKS]:
-        print(f"unknown benchmark {unknown[0]!r}; known: {', '.join(BENCHMARKS)}", file=sys.stderr)
+        print(f"unknown benchmark {unknown[0]!r}; known: {', '.join(BENCHMARKS | GROUPS)}", file=sys.stderr)
         return 2
     passed = True
     for name in names:

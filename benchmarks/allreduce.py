@@ -1,4 +1,4 @@
-"""Sums over our own links, against Gloo's: each rank a process with one thread, both groups among the same ones."""
+"""Compare paceline's all-reduce with Gloo's, in the same single-threaded processes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.harness import Pair, answer, free_port, interleave, row
-from paceline import wire
+from paceline.comm import transport
+from paceline.comm.emulation import namespaces
 from paceline.costs.collectives import ring_all_reduce
 from paceline.costs.units import BitsPerSecond, Bytes, Count
-from paceline.exchange.allreduce.own_group import OwnGroup
-from paceline.exchange.allreduce.own_peers import Door
-from paceline.network import namespaces
+from paceline.exchange.groups.native.group import NativeGroup
+from paceline.exchange.groups.native.peer_links import PeerEndpoint
 
 TOKEN = b"benchmark" * 4
 PORT, STORE_PORT = 7000, 7001
@@ -77,12 +77,12 @@ def member(
     """One rank, in groups of ours and in one of Gloo's."""
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0" if is_far else "lo"
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=len(addresses))
-    door = Door(addresses[rank], TOKEN)
-    members = [Member(address, address if is_far else wire.host()) for address in addresses]
+    door = PeerEndpoint(addresses[rank], TOKEN)
+    members = [Member(address, address if is_far else transport.host()) for address in addresses]
     ways: dict[str, Callable[[torch.Tensor], object]] = {"gloo": dist.all_reduce}
     groups = []
     for generation, (way, where) in enumerate({"ours": "", "racks": racks}.items()):
-        groups.append(OwnGroup(door, generation, rank, members, where))
+        groups.append(NativeGroup(door, generation, rank, members, where))
         ways[way] = partial(add, groups[-1])
         add(groups[-1], torch.zeros(1))  # all are there, before they turn to the next one
     memory: dict[int, torch.Tensor] = {}
@@ -100,13 +100,13 @@ def member(
     answer(pipe, time_sums=time_sums)
 
 
-def add(group: OwnGroup, values: torch.Tensor) -> None:
+def add(group: NativeGroup, values: torch.Tensor) -> None:
     group.begin(values)
     group.finish()
 
 
 def allreduce(long: bool = False) -> Iterator[dict[str, Any]]:
-    """A sum of 100 MB and one of 400 B over 2 and 4 ranks of one host, against Gloo's all-reduce."""
+    """All-reduce of 100 MB and 400 B over 2 and 4 ranks of one host, compared with Gloo."""
     for count in (2, 4):
         with tempfile.TemporaryDirectory(prefix="ours-") as folder:
             addresses = [f"unix:{folder}/{rank}" for rank in range(count)]
@@ -126,9 +126,8 @@ def allreduce(long: bool = False) -> Iterator[dict[str, Any]]:
 
 
 def allreduce_hosts(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Sums between hosts (network namespaces): a ring against its closed form and Gloo's, and two racks with a slower
-    link between them."""
-    if lacking := namespaces.lacking():
+    """All-reduce between network namespaces: a ring compared with its formula and Gloo, and two racks."""
+    if lacking := namespaces.why_unavailable():
         raise ImportError(lacking)
     addresses = [f"tcp:{namespaces.address(rank)}:{PORT}" for rank in range(4)]
     store = f"tcp://{namespaces.address(0)}:{STORE_PORT}"

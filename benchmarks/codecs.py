@@ -1,4 +1,4 @@
-"""What is sent in place of gradients: how fast it is made, and how many bytes it is."""
+"""Speed and compressed size of the gradient codecs."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import torch
 from torch import Tensor
 
 from benchmarks.harness import Unavailable, interleave, row
+from paceline.artifacts.events.event_log import read
 from paceline.codecs import Form, Int8, TopK, kernels
 from paceline.codecs.core import Codec
-from paceline.codecs.feedback import Kept, encode
+from paceline.codecs.error_feedback import FeedbackState, encode
 from paceline.costs import codecs as costs
 from paceline.costs.units import Count, Share
-from paceline.engines.allocator import keep_freed_memory
-from paceline.engines.threads import launch_threads
-from paceline.watch.events import read
+from paceline.runtime.launch.threads import launch_threads
+from paceline.runtime.process.allocator import keep_freed_memory
 
 ELEMENTS = 25_000_000
 ROWS, COLUMNS, STEPS = 1024, 4096, 10
@@ -69,7 +69,7 @@ def moved_bytes(way: str, **settings: str) -> int:
 
 
 def codec_bytes(long: bool = False) -> Iterator[dict[str, Any]]:
-    """What a worker sends over TCP for ten steps with each codec, against the closed forms."""
+    """Bytes that a worker sends over TCP in ten steps with each codec, compared with the formulas."""
     for codec, nbytes in CLOSED.items():
         ratio = [moved_bytes("bytes_out", codec=codec)], [4 * MATRIX + STEPS * nbytes]
         how = f"{STEPS} gradients of {ROWS} x {COLUMNS} numbers, and their first values whole"
@@ -88,12 +88,12 @@ def codecs(long: bool = False) -> Iterator[dict[str, Any]]:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     gradient = torch.randn(ELEMENTS)
-    kept: dict[str, Kept] = {}
+    kept: dict[str, FeedbackState] = {}
 
     def ours(codec: Codec) -> Callable[[], float]:
         def once() -> float:
             began_s = time.thread_time()
-            _, kept[codec.kind] = encode(codec, gradient, Form(ELEMENTS), kept.get(codec.kind, Kept()))
+            _, kept[codec.kind] = encode(codec, gradient, Form(ELEMENTS), kept.get(codec.kind, FeedbackState()))
             return time.thread_time() - began_s
 
         return once

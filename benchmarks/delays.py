@@ -1,4 +1,4 @@
-"""What a long way to the others costs a worker whose steps take less time than an answer."""
+"""The cost of network latency when a step is shorter than a round trip."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness import interleave, row
-from paceline.network import namespaces
-from paceline.watch.events import read
+from paceline.artifacts.events.event_log import read
+from paceline.comm.emulation import namespaces
 
 RATE, DELAYS = "100mbit", ("10ms", "40ms")
 EVERY, STEP_S, STEPS = 16, 0.01, 200
@@ -44,8 +44,8 @@ def step_s(network: str) -> float:
 
 
 def delays(long: bool = False) -> Iterator[dict[str, Any]]:
-    """A local step on hosts that are far from each other, against one on hosts that are near."""
-    if lacking := namespaces.lacking():
+    """Local SGD step time on high-latency links, compared with low-latency links."""
+    if lacking := namespaces.why_unavailable():
         raise ImportError(lacking)
     networks = [RATE, *(f"{RATE} {delay}" for delay in DELAYS)]
     seen = interleave({network: lambda network=network: step_s(network) for network in networks}, 9 if long else 3)

@@ -1,4 +1,4 @@
-"""Moving dense parameters and gradients: push, update, pull, and whole synchronous steps without any computing."""
+"""Transport of dense gradients and weights: push, update, pull and synchronous steps without compute."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from benchmarks.harness import Pair, interleave, row
 from benchmarks.ours import Ours, answer, timed
 from benchmarks.peers import BareCopy, BareSocket, GlooDDP, RayActors, Rpc
 from benchmarks.peers.base import Peer
-from paceline import wire
+from paceline.comm import transport
 from paceline.protocol import messages as m
 from paceline.protocol.messages import DECODER
 
@@ -128,7 +128,7 @@ def dense_shm(long: bool = False) -> Iterator[dict[str, Any]]:
 
 
 class Links(Peer):
-    """Our links alone: this process pushes a piece to a helper, which answers with values."""
+    """Our links alone: this process pushes a chunk to a helper, which answers with values."""
 
     def __init__(self, nbytes: int) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="ours-")
@@ -136,11 +136,11 @@ class Links(Peer):
         self._pair = Pair(_answering, address, nbytes).start()
         self._payload = memoryview(bytearray(nbytes))
         self._arrived = 0
-        self._loop = wire.Loop()
-        sock = wire.connect(address, TOKEN, 10.0)
+        self._loop = transport.EventLoop()
+        sock = transport.connect(address, TOKEN, 10.0)
         self._link = self._loop.attach(sock, DECODER, self._on_values, lambda *_: None)
 
-    def _on_values(self, link: wire.Link, message: m.Message, payload: memoryview | None) -> None:
+    def _on_values(self, link: transport.Link, message: m.Message, payload: memoryview | None) -> None:
         self._arrived += 1
 
     def p50(self, rounds: int) -> float:
@@ -162,11 +162,11 @@ TOKEN = b"benchmark" * 4
 
 
 def _answering(pipe: Connection, _index: int, address: str, nbytes: int) -> None:
-    values, loop = memoryview(bytearray(nbytes)), wire.Loop()
-    listener, _ = wire.bind(address)
+    values, loop = memoryview(bytearray(nbytes)), transport.EventLoop()
+    listener, _ = transport.bind(address)
 
-    def on_push(link: wire.Link, push: m.Push, payload: memoryview | None) -> None:
-        link.send(m.Values(push.step, push.piece), (values,))
+    def on_push(link: transport.Link, push: m.Push, payload: memoryview | None) -> None:
+        link.send(m.Weights(push.step, push.chunk), (values,))
 
     loop.listen(listener, TOKEN, lambda sock: loop.attach(sock, DECODER, on_push, lambda *_: None))
     threading.Thread(target=loop.run, daemon=True).start()

@@ -1,4 +1,4 @@
-"""Steps of models on GPUs."""
+"""Training step time on GPUs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two machines on a slow path, against DDP: how soon a model has learnt as much."""
+"""Time to a target loss for two machines on a slow link, compared with DDP."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from benchmarks.harness import Pair, answer, row
 from benchmarks.models import SEQUENCE, build, gpt
 from benchmarks.ours import timed
 from examples.bytes_lm import data, loss_of
-from paceline.network import namespaces
-from paceline.watch.curves import curve
+from paceline.artifacts.report.loss_curves import curve
+from paceline.comm.emulation import namespaces
 
 RATE, SLOWER = "100mbit", "25mbit"
 BATCH, WARMUP = 4, 50
@@ -138,7 +138,7 @@ def ddp_steps(count: int) -> dict[str, list[float]]:
 
 def far_apart(long: bool = False) -> Iterator[dict[str, Any]]:
     """Time to the loss of N synchronous steps on two workers at 100 Mbit/s, against DDP's extrapolated time."""
-    if lacking := namespaces.lacking():
+    if lacking := namespaces.why_unavailable():
         raise ImportError(lacking)
     steps, seeds = (2000, 3) if long else (200, 1)
     ddp_s = {hook: mean(seen) for hook, seen in ddp_steps(3).items()}

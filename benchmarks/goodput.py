@@ -1,5 +1,4 @@
-"""Workers that never wait for each other, of which one is slow and one dies. Computing is a sleep: cores are not
-what is measured."""
+"""Asynchronous throughput with one straggler and one failure. Sleeps replace compute."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness import row
-from paceline.watch.events import read
+from paceline.artifacts.events.event_log import read
 
 COMPUTE_S, SLOWER, GRACE_S, EVERY = 0.05, 4, 0.3, 8
 SHARE = 1 + 1 + 1 / SLOWER
@@ -51,7 +50,7 @@ def rate(workers: int, examples: int, **settings: Any) -> tuple[float, float]:
 
 
 def goodput(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Three workers that never wait for each other, one 4 times slower, one that is killed and started again."""
+    """Throughput of three asynchronous workers: one is 4 times slower, and one is killed and restarted."""
     settings = {"when": f"quorum:1,{GRACE_S},inverse", "every": EVERY, "on_loss": "restart"}
     alone = [rate(1, 200, every=EVERY)[0] * SHARE for _ in range(3 if long else 1)]
     seen = [rate(3, 1800, **settings) for _ in alone]

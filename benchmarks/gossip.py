@@ -1,4 +1,4 @@
-"""What gossip sends, and what it gains where workers are slow now and then. Computing is a sleep."""
+"""Gossip's traffic and its tolerance of transient stragglers. Sleeps replace compute."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from torch import nn
 
 import paceline
 from benchmarks.harness import Unavailable, interleave, row
-from paceline.collectives.gossip import degree, parse
+from paceline.artifacts.events.event_log import read
+from paceline.comm.collectives.gossip_graphs import degree, parse
+from paceline.comm.emulation import namespaces
 from paceline.costs.codecs import dense
 from paceline.costs.gossip import sent
 from paceline.costs.units import Count
-from paceline.network import namespaces
-from paceline.watch.events import read
 
 WORKERS = 4
 WIDTH, STEPS = 1400, 25
@@ -70,8 +70,7 @@ def sent_bytes(graph: str, codec: str = "none") -> float:
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Bytes on the interfaces against the closed form; and steps of workers that are slow now and then, each by itself,
-    against those of an all-reduce."""
+    """Gossip traffic compared with its formula, and step time with random stragglers compared with all-reduce."""
     cases = {"allreduce": "bsp", "gossip:ring": "bsp", "gossip:exponential": "bsp", "gossip:complete": "asp"}
     steps = 400 if long else 100
     ways = {via: partial(step_s, via, when, steps) for via, when in cases.items()}
@@ -85,7 +84,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
             how=f"seconds a step, mean of {WORKERS} workers and {steps} steps, interleaved",
             higher_is_better=True,
         )
-    if lacking := namespaces.lacking():
+    if lacking := namespaces.why_unavailable():
         raise Unavailable(lacking)
     for graph, codec in (("ring", "none"), ("exponential", "none"), ("ring", "int8")):
         values = dense(Count(WIDTH * WIDTH), codec)

@@ -1,4 +1,4 @@
-"""What the benchmarks share: cases run in turn, rows with paired ratios, and helper processes that surely end."""
+"""Shared benchmark tools: interleaved cases, result rows with paired ratios, and helper process cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A worker joins a running job of 100 MB of parameters: `python -m benchmarks.joining` is such a worker."""
+"""Time for a worker to join a running 100 MB job. Running this module starts that worker."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from torch import nn  # noqa: E402
 
 import paceline  # noqa: E402
 from benchmarks.harness import row  # noqa: E402
-from paceline.engines.invitation import VARIABLE  # noqa: E402
-from paceline.watch.events import Event, read  # noqa: E402
+from paceline.artifacts.events.event_log import Event, read  # noqa: E402
+from paceline.runtime.cluster.invitation import VARIABLE  # noqa: E402
 
 WIDTH, LAYERS = 1000, 25
 BATCH = 256

@@ -1,5 +1,4 @@
-"""What the trials of `benchmarks.kills` train: a script that draws random numbers, and whose schedule and momentum must
-be as they were where a run goes on."""
+"""The workload of `benchmarks.kills`, whose RNG, schedule and momentum must survive a resume."""
 
 from __future__ import annotations
 

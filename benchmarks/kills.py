@@ -1,4 +1,4 @@
-"""SIGKILL of a process at a random moment of a run, over policies: whether the run goes on as it should."""
+"""Fault tolerance: SIGKILL a process at a random moment under each policy, and check recovery."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks import killed
 from benchmarks.harness import row
-from paceline.watch.events import stream
+from paceline.artifacts.events.event_log import stream
 
 TRIALS, LONG = 15, 50
 HANGS_S = 180.0
@@ -85,8 +85,8 @@ class Trial:
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Runs of which a process is killed at a random moment: none hangs, every example counts once, and with bsp a lost
-    server or a resumed run changes no bit of the weights."""
+    """Kill a process at random: no run hangs, each example counts once, and under bsp the weights are bitwise identical
+    after a server failure or a resume."""
     results: defaultdict[str, list[float]] = defaultdict(list)
     began_s = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="paceline-kills-") as place:

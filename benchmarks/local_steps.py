@@ -1,4 +1,4 @@
-"""What a model learns when its workers exchange seldom."""
+"""Convergence of local SGD compared with synchronizing in every step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import paceline
 from benchmarks.harness import row
 from examples import bytes_lm
-from paceline.watch.events import read
+from paceline.artifacts.events.event_log import read
 
 ARGS = {"megabytes": 0.5, "context": 64, "width": 128, "layers": 2, "heads": 4, "epochs": 1, "lr": 3e-3, "warmup": 50}
 EXAMPLES = 16

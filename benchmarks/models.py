@@ -1,4 +1,4 @@
-"""Whole training steps of a real model, and how much of the exchange hides behind computing."""
+"""Step time of a real model, and the overlap of communication with compute."""
 
 from __future__ import annotations
 
@@ -144,8 +144,7 @@ def train_tower(worker: Any) -> None:
 
 
 def overlap(long: bool = False) -> Iterator[dict[str, Any]]:
-    """A step of which computing (sleep: a third forward, two thirds backward) and communication (a link shaped to the
-    rate at which it takes as long) overlap, against the longer of the two alone."""
+    """Step time with equally long compute (sleeps) and communication (a shaped link), relative to either alone."""
     numel, layers, compute_s = 4_000_000, 16, 0.6
     # Both directions are shaped, so that pushing and pulling take half of the time each.
     rate = 2 * numel * 4 * 8 / compute_s

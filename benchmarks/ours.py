@@ -1,4 +1,4 @@
-"""A run of ours that waits for requests, so that it can be timed in turn with its peers."""
+"""A paceline run that executes timed requests, so that it can be interleaved with the baselines."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from typing import Any, Self
 
 import paceline
 from benchmarks import harness
-from paceline.watch.events import read
+from paceline.artifacts.events.event_log import read
+from paceline.config import parallel
 
 LIMIT_S = 120.0
 
@@ -46,7 +47,7 @@ class Ours:
         self._thread = threading.Thread(target=body, daemon=True)
         self._thread.start()
         self._pipes: dict[int, Connection] = {}
-        while len(self._pipes) < settings.get("workers", 2):
+        while len(self._pipes) < settings.get("workers", 2) * parallel.parse(settings.get("parallel")).ranks:
             pipe = self._listener.accept()
             rank = pipe.recv()
             if rank is None:
@@ -103,7 +104,7 @@ class Ours:
 def answer(worker: Any, **handlers: Callable[..., Any]) -> None:
     """In a train function: answer requests by name until the benchmark has done."""
     with Client(worker.args["address"], "AF_UNIX", authkey=worker.args["key"].encode()) as pipe:
-        pipe.send(worker.rank)
+        pipe.send(worker.rank * worker.job.parallel.ranks + worker.process_rank)
         while True:
             try:
                 request = pipe.recv()

@@ -1,4 +1,4 @@
-"""What `predictions` trains: a perceptron on one batch."""
+"""The workload of `benchmarks.predictions`: a perceptron on one batch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Live runs against what a hardware profile, made just before, says of them: seconds of a step, and peak memory."""
+"""Accuracy of step-time and peak-memory predictions from a fresh hardware profile."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from typing import Any
 from benchmarks import perceptron
 from benchmarks.perceptron import BATCH, MODELS, STEPS
 from paceline import job as jobs
+from paceline.artifacts.events.cpu_steal import describe_steal
+from paceline.artifacts.events.event_log import Event
+from paceline.artifacts.report.prediction_error import Calibration, compare, measured
+from paceline.atomic_files import write_private
+from paceline.comm.emulation import namespaces
 from paceline.costs import hardware
-from paceline.files import write_private
 from paceline.job import Job
-from paceline.measure import bench, host, peer, script
-from paceline.measure.abreast import together
-from paceline.measure.in_run import in_run
-from paceline.measure.short_run import short_run
-from paceline.network import namespaces
-from paceline.predict import record
-from paceline.watch.calibration import Calibration, compare, measured
-from paceline.watch.events import Event
-from paceline.watch.stolen import said
+from paceline.plan.measure import host_info, host_profile, model_step, remote_link
+from paceline.plan.measure.parallel_compute import contended_speed
+from paceline.plan.measure.run_overhead import in_run
+from paceline.plan.measure.short_run import short_run
+from paceline.simulate.prediction import prediction_log
 
 SECONDS = 2.0
 LINK_S, LINK_LIMIT_S = 3.0, 30.0
@@ -90,15 +90,14 @@ def _pairs(case: dict[str, Any]) -> set[Any]:
 
 
 def predictions(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Steps and peak memory of live runs over policies, placements, links and workers, of a small model and one of
-    10 million parameters, against what this host's profile says of them."""
+    """Predicted and measured step time and peak memory over policies, placements, links and two model sizes."""
     cases = covering() if long else list(SHORT)
-    if lacking := namespaces.lacking():
+    if lacking := namespaces.why_unavailable():
         print(f"predictions over a network are left out: {lacking}", file=sys.stderr)
         cases = [case for case in cases if "network_bits_per_s" not in case]
     calibrations = []
     with tempfile.TemporaryDirectory(prefix="predictions-") as folder, contextlib.chdir(folder):
-        profile = bench.measure("here")
+        profile = host_profile.measure("here")
         models = tuple(in_run(BUILDS[name], _model(name), profile, SECONDS) for name in MODELS)
         profile = dataclasses.replace(profile, models=models)
         for case in cases:
@@ -125,15 +124,15 @@ class Live:
 
 def _model(name: str) -> hardware.Model:
     """A model with one thread, alone and beside others."""
-    built = script.build(BUILDS[name])
-    busy = together(BUILDS[name], built, host.cores(), bench.ABREAST_S)
-    return dataclasses.replace(script.measure(built, 1, SECONDS), name=name, together=busy)
+    built = model_step.build(BUILDS[name])
+    busy = contended_speed(BUILDS[name], built, host_info.cores(), host_profile.CONTENTION_S)
+    return dataclasses.replace(model_step.measure(built, 1, SECONDS), name=name, together=busy)
 
 
 def _calibration(profile: hardware.Profile, live: Live) -> Calibration:
     """What was predicted beside what was measured."""
     known = dataclasses.replace(profile, links=(*profile.links, *live.links))
-    found, step = record.predicted(live.job, known, live.events["worker-0"]), measured(live.events)
+    found, step = prediction_log.predict_from_events(live.job, known, live.events["worker-0"]), measured(live.events)
     assert found is not None
     assert step is not None
     return compare(*found, step)
@@ -156,7 +155,7 @@ def link_between(servers: str, other: str, budget_s: float) -> hardware.Link:
 
     def serve() -> None:
         namespaces.enter(servers)
-        peer.serve(f"{namespaces.address(0)}:0", LINK_LIMIT_S, said.put, said.put)
+        remote_link.serve(f"{namespaces.address(0)}:0", LINK_LIMIT_S, said.put)
 
     thread = threading.Thread(target=serve)
     thread.start()
@@ -164,7 +163,7 @@ def link_between(servers: str, other: str, budget_s: float) -> hardware.Link:
     token, place = lines[1].split()[3].rstrip(")"), lines[2].split()[3]
     write_private(Path("bench.token"), token)
     with namespaces.inside(other):
-        found = peer.link(place, "bench.token", budget_s)
+        found = remote_link.link(place, "bench.token", budget_s)
     thread.join(LINK_LIMIT_S)
     return found
 
@@ -177,7 +176,7 @@ def _of_case(case: dict[str, Any], live: Live, calibration: Calibration) -> dict
     """A case's error, with the times and what may have disturbed them."""
     end = next(event for event in live.events["launcher"] if event["kind"] == "end")
     predicted, took = (f"{1e3 * account.step_s:.3g} ms" for account in (calibration.predicted, calibration.measured))
-    how = f"predicted {predicted}, measured {took}; {said(end['stolen'])}"
+    how = f"predicted {predicted}, measured {took}; {describe_steal(end['stolen'])}"
     return _row(str(case), [calibration.errors["step_s"]], None, how)
 
 

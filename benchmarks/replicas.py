@@ -1,4 +1,4 @@
-"""What it costs a step that the whole run is in memory once more after each update (`replicas = 1`)."""
+"""Step overhead of keeping an in-memory replica of the run after each update (`replicas = 1`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What moving data costs besides time: CPU seconds, and memory that must not grow."""
+"""CPU cost of the transport, and memory growth over long runs."""
 
 from __future__ import annotations
 

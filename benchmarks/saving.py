@@ -1,4 +1,4 @@
-"""What it costs to save a run while it trains, and that a save which is cut off does no harm."""
+"""Checkpoint overhead during training, and the safety of interrupted checkpoints."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from torch import nn
 from benchmarks.harness import interleave, row
 from benchmarks.ours import Ours, answer, timed
 from benchmarks.perceptron import build
-from paceline import cuts
-from paceline.client.folder import Folder
-from paceline.members import ledger
-from paceline.protocol.cuts import Manifest
-from paceline.state.plain import Plain
-from paceline.state.spec import ModelSpec
+from paceline.artifacts import checkpoint_folder
+from paceline.exchange.client.run_files import RunFolder
+from paceline.model.serialization.state_dicts import EncodedState
+from paceline.model.spec import ModelSpec
+from paceline.protocol.dispatch import batch_dispatcher
+from paceline.protocol.manifest import Manifest
 
 EVERY_S = 10
 EMPTY = ModelSpec((), (), ())
@@ -62,7 +62,7 @@ def saving(long: bool = False) -> Iterator[dict[str, Any]]:
 
 
 def killed_saves(long: bool = False) -> Iterator[dict[str, Any]]:
-    """A process that writes cuts is killed at random moments: how often the newest one is whole, and none is lost."""
+    """Kill a checkpoint writer at random moments, and check that the newest checkpoint is intact and none is lost."""
     trials, whole = 1000 if long else 100, 0
     torch.set_num_threads(1)  # forks have none of a pool
     rng = random.Random(0)
@@ -75,17 +75,17 @@ def killed_saves(long: bool = False) -> Iterator[dict[str, Any]]:
             time.sleep(rng.uniform(0.0, 4 * took_s))
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
-            found = cuts.newest(run)
+            found = checkpoint_folder.newest(run)
             number = -1 if found is None else found.manifest.number
             whole += number >= last
             last = max(last, number)
     yield row(
-        f"killed_saves: of {trials} kills in the middle of a save, those after which the newest cut was whole",
+        f"killed_saves: of {trials} kills during a save, those that left the latest checkpoint intact",
         ([float(whole)], [float(trials)]),
         1.0,
         unit="kills",
         cases=("whole", "kills"),
-        how=f"SIGKILL after up to the time of 4 cuts of 4 MB, written one after the other; {last - 9} became whole",
+        how=f"SIGKILL within the time of 4 consecutive checkpoints of 4 MB; {last - 9} were completed",
         higher_is_better=True,
     )
 
@@ -93,6 +93,10 @@ def killed_saves(long: bool = False) -> Iterator[dict[str, Any]]:
 def _write_cuts(run: Path, numbers: Iterable[int]) -> None:
     state = torch.zeros(1_000_000)
     for number in numbers:
-        saved = cuts.save(Folder(run), number, {cuts.own_file(0): Plain({"state": state}, "it")})
-        manifest = Manifest(number, (number,), EMPTY, ledger.position(ledger.Ledger(1)), None, saved.parts)
-        cuts.seal(run, manifest, keep=2)
+        saved = checkpoint_folder.save(
+            RunFolder(run), number, {checkpoint_folder.worker_state_file(0): EncodedState({"state": state}, "it")}
+        )
+        manifest = Manifest(
+            number, (number,), EMPTY, batch_dispatcher.position(batch_dispatcher.BatchDispatcher(1)), None, saved.parts
+        )
+        checkpoint_folder.commit(run, manifest, keep=2)

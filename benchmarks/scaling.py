@@ -10,7 +10,7 @@ from typing import Any
 from benchmarks.harness import Unavailable, row
 from benchmarks.scaling_jobs import POWERSGD_RANK, Recipe, task_of
 from benchmarks.scaling_runs import Result, ddp, plain, served
-from paceline.network import namespaces
+from paceline.comm.emulation import namespaces
 
 Rows = Iterator[dict[str, Any]]
 
@@ -120,7 +120,7 @@ def gpt(long: bool) -> Rows:
 
 def scaling(long: bool = False) -> Rows:
     """Two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process and DDP. Takes about an hour."""
-    if lacking := namespaces.lacking():
+    if lacking := namespaces.why_unavailable():
         raise Unavailable(lacking)
     for rows in (lora, lora_larger_batch, minilm, gpt):
         yield from rows(long)

@@ -1,4 +1,4 @@
-"""What the sequencer has to do for a step of colocated workers, on virtual time."""
+"""Coordinator load per step with colocated workers, in the simulator."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from typing import Any
 import msgspec
 
 from benchmarks.harness import row
+from paceline.config.server_placement import Servers
 from paceline.job import Job
-from paceline.members.roster import Member
-from paceline.placement import Servers
+from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.protocol import messages as m
-from paceline.protocol.sequencer import Out, Sequencer
+from paceline.protocol.actions import Action
+from paceline.protocol.coordinator.coordinator import Coordinator
+from paceline.protocol.membership.leases import Member
 from paceline.simulate.driver import Driver, Frame, Process
-from paceline.state.spec import ModelSpec, OptimizerSpec, TensorSpec
 
 STEPS = 10
 PIECE_BYTES = 1 << 18
@@ -26,27 +27,27 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class Watched:
-    """A sequencer that counts `messages`, and the CPU seconds in which it decodes and takes them."""
+    """A coordinator that counts `messages`, and the CPU seconds in which it decodes and takes them."""
 
-    def __init__(self, sequencer: Sequencer) -> None:
-        self._sequencer = sequencer
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
         self.messages = 0
         self.cpu_s = 0.0
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._sequencer, name)
+        return getattr(self._coordinator, name)
 
-    def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> list[Out]:
+    def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> list[Action]:
         came = encode(message)
         began_s = time.thread_time()
-        outs = self._sequencer.receive(member, incarnation, m.DECODER.decode(came), now_s)
+        outs = self._coordinator.receive(member, incarnation, m.DECODER.decode(came), now_s)
         self.cpu_s += time.thread_time() - began_s
         self.messages += 1
         return outs
 
 
 class Watching(Driver):
-    """Counts what the sequencer says, and the CPU seconds in which that is encoded."""
+    """Counts what the coordinator says, and the CPU seconds in which that is encoded."""
 
     def __init__(self, workers: int, steps: int) -> None:
         sgd = OptimizerSpec("torch.optim.sgd:SGD", ({},), elementwise=True)
@@ -55,8 +56,8 @@ class Watching(Driver):
         rng = random.Random(0)
         register = m.Register(spec, m.DataSpec(workers * steps, 1))
         super().__init__(job, register, 1, lambda _, __: rng.uniform(1.0, 1.01), 1e9, 50e-6, ())
-        self.watched = Watched(self.sequencer)
-        self.sequencer = self.watched  # type: ignore[assignment]
+        self.watched = Watched(self.coordinator)
+        self.coordinator = self.watched  # type: ignore[assignment]
 
     def _send(self, source: Process, target: Process, message: Frame, nbytes: int = 0) -> None:
         if isinstance(message, list):
@@ -77,13 +78,12 @@ def step(workers: int) -> tuple[float, float]:
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Messages to and from the sequencer in a bsp step of 2, 16 and 64 colocated workers, which grow as the workers do,
-    and the CPU milliseconds that it takes."""
+    """Coordinator messages and CPU time per bsp step with 2, 16 and 64 colocated workers."""
     for workers in (2, 16, 64):
         seen = [step(workers) for _ in range(9 if long else 3)]
         yield {
             **row(
-                f"messages of the sequencer a step / {workers} colocated workers",
+                f"messages of the coordinator a step / {workers} colocated workers",
                 ([messages for messages, _ in seen], [workers] * len(seen)),
                 6.0,
                 unit="messages",

@@ -49,14 +49,14 @@ def train(worker: Any) -> None:
     def step() -> None:
         keys = torch.unique(ids).numpy()
         model.table.home.read(keys)
-        model.table._arrived.append((keys, gradients[: len(keys)]))
+        model.table._gradients.append((keys, gradients[: len(keys)]))
         optimizer.step()
 
     answer(worker, p50=lambda count: statistics.median(timed(step) for _ in range(count)))
 
 
 def touch(model: Model, keys: np.ndarray) -> None:
-    model.table._arrived.append((keys, torch.full((len(keys), DIM), 1e-3)))
+    model.table._gradients.append((keys, torch.full((len(keys), DIM), 1e-3)))
 
 
 def sparse(long: bool = False) -> Iterator[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""How long a run takes to get going, and a killed worker to be replaced."""
+"""Time to start a run and to replace a killed worker."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness import interleave, row
-from paceline.engines.prepared import prepare
-from paceline.watch.events import Event, read
+from paceline.artifacts.events.event_log import Event, read
+from paceline.runtime.process.fork_client import ensure_fork_server
 
 DIGITS = Path(__file__).parents[1] / "examples" / "digits.toml"
 
@@ -54,10 +54,10 @@ def first_update() -> float:
 
 def all_ready() -> float:
     """Seconds from a prepared process to six that have started."""
-    server = prepare()
+    server = ensure_fork_server()
     if server is None:
         raise ImportError("no process is forked on this system")
-    server.ask("code", 0)  # answered once it is ready
+    server.request("code", 0)  # answered once it is ready
     with tempfile.TemporaryDirectory() as runs:
         began_s = time.time()
         run = paceline.launch(train, workers=4, servers=2, runs=runs, progress=False)

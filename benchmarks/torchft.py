@@ -1,4 +1,4 @@
-"""Local steps against torchft's DiLoCo on Gloo: the same model, steps and links, two workers on hosts of their own."""
+"""Compare local SGD with torchft's DiLoCo on Gloo, using the same model, steps and links on two hosts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from torch import nn
 
 import paceline
 from benchmarks.harness import Pair, Unavailable, answer, interleave, row
-from paceline.network import namespaces
+from paceline.comm.emulation import namespaces
 
 WIDTH, LAYERS, BATCH = 900, 3, 32
 """Of a model with 2.4 million parameters."""
@@ -55,7 +55,7 @@ def measure(rank: int, folder: str, model: nn.Module, optimizer: torch.optim.Opt
             optimizer.zero_grad()
 
     rounds(2)
-    interface, began_s = namespaces.Interface(), time.monotonic()
+    interface, began_s = namespaces.TrafficCounter(), time.monotonic()
     rounds(ROUNDS)
     taken_s, passed_bytes = time.monotonic() - began_s, sum(interface.traffic())
     killed = Path(folder, "killed")
@@ -151,12 +151,11 @@ def theirs(folder: str) -> None:
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Local steps against torchft's DiLoCo at 100 Mbit/s: bytes and seconds of a step, and how soon the other goes on
-    when a worker is killed."""
-    if lacking := namespaces.lacking():
+    """Local SGD compared with torchft's DiLoCo at 100 Mbit/s: traffic, step time and recovery from a worker failure."""
+    if lacking := namespaces.why_unavailable():
         raise Unavailable(lacking)
     if not find_spec("torchft"):
-        raise Unavailable("torchft is not installed: pip install 'paceline[bench]'")
+        raise Unavailable("torchft is not installed: pip install '.[bench]' in paceline's clone")
     seen: dict[str, list[dict[str, float]]] = {"torchft": [], "ours": []}
 
     def once(name: str, train: Callable[[str], None]) -> float:
@@ -187,7 +186,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         ("DiLoCo on Gloo", values("torchft", "lost_s"), None),
     ):
         yield row(
-            f"torchft: seconds until the survivor goes on when a worker is killed, ours / {other}",
+            f"torchft: seconds until the survivor continues after a worker is killed, ours / {other}",
             (lost_s, bottom),
             target,
             cases=("ours", "allowed" if target else "torchft"),

@@ -4,7 +4,7 @@
     python examples/amp.py --alone           # the same in one process, with plain torch
     paceline train examples/amp.toml
 
-Under `bsp` two workers learn what one process learns from both their batches. Settings (`args`): see DEFAULTS.
+Under `bsp`, two workers match one process with twice the batch size. Settings (`args`): see DEFAULTS.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 
 DEFAULTS = {
-    "batch": 32,  # images a worker takes at a time
+    "batch": 32,  # images per worker and step
     "epochs": 5,
     "lr": 0.05,
 }
@@ -30,7 +30,7 @@ HELD_OUT = 360
 
 
 class Residual(nn.Module):
-    """Of what its blocks compute, only their inputs are kept for backward; the rest is computed again there."""
+    """A residual MLP whose blocks recompute their activations in the backward pass."""
 
     def __init__(self, width: int = 64, blocks: int = 2) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class Residual(nn.Module):
 
 
 def build(args: dict, batch: int) -> tuple[nn.Module, torch.optim.Optimizer, DataLoader, TensorDataset]:
-    """The same model, order of images and held-out ones in every process."""
+    """Build the same model, data order and held-out split in every process."""
     torch.manual_seed(0)
     digits = load_digits()
     images, labels = torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target)
@@ -64,7 +64,7 @@ def build(args: dict, batch: int) -> tuple[nn.Module, torch.optim.Optimizer, Dat
 def step(
     model: nn.Module, optimizer: torch.optim.Optimizer, scaler: torch.amp.GradScaler, x: torch.Tensor, y: torch.Tensor
 ) -> torch.Tensor:
-    """Products in 16 bits; the loss is scaled up, so that small gradients do not vanish in them."""
+    """Take one float16 step. Loss scaling keeps small gradients from underflowing."""
     with torch.autocast("cpu", dtype=torch.float16):
         loss = F.cross_entropy(model(x), y)
     scaler.scale(loss).backward()
@@ -95,7 +95,7 @@ def train(worker: paceline.Worker) -> None:
 
 
 def alone(args: dict, workers: int) -> nn.Module:
-    """One process, whose batches are those of all workers together."""
+    """Train in one process, with the combined batch size of all workers."""
     model, optimizer, loader, held_out = build(args, workers * args["batch"])
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     for epoch in range(args["epochs"]):

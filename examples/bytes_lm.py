@@ -3,8 +3,8 @@
     python examples/bytes_lm.py
     paceline train examples/bytes_lm.toml --set args.epochs=8
 
-Shows what a language model needs beyond the plain loop: batches weighted by their tokens, micro-batches, a warm-up with
-cosine decay, and clipping. Settings (`args`): see DEFAULTS.
+It shows token weights, gradient accumulation, warm-up with cosine decay, and clipping.
+Settings (`args`): see DEFAULTS.
 
 Letters after an underscore in a tensor's name are its shape: B batch, T time, C width, V vocabulary.
 """
@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 
 DEFAULTS = {
-    "megabytes": 0.4,  # of source, of which about a tenth is held out
-    "context": 64,  # bytes that the model sees at most
+    "megabytes": 0.4,  # amount of source code; about a tenth is held out
+    "context": 64,  # context length in bytes
     "width": 128,
     "layers": 2,
     "heads": 4,
@@ -34,11 +34,11 @@ DEFAULTS = {
     "warmup": 50,  # steps
 }
 VOCABULARY = 256
-NOTHING = -100  # the target after a file's last byte, which counts for nothing
+NOTHING = -100  # the padding target, which the loss ignores
 
 
 class Block(nn.Module):
-    """Causal self-attention and a two-layer network, each on normalised input and added to it."""
+    """A pre-norm transformer block with causal self-attention."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class GPT(nn.Module):
         for module in self.modules():
             if isinstance(module, nn.Linear | nn.Embedding):
                 nn.init.normal_(module.weight, std=0.02)
-        self.head.weight = self.byte.weight  # one matrix for both
+        self.head.weight = self.byte.weight  # tied weights
 
     def forward(self, bytes_BT: torch.Tensor) -> torch.Tensor:
         places_T = torch.arange(bytes_BT.shape[1], device=bytes_BT.device)
@@ -76,8 +76,10 @@ class GPT(nn.Module):
 
 
 def data(megabytes: float, context: int) -> tuple[TensorDataset, TensorDataset]:
-    """Sequences to train on and held-out ones, as (bytes, next bytes), from the first files in the order of their
-    paths; every tenth file is held out. A file's last sequence is filled up, and the filling has no target."""
+    """Return training and held-out sequences as (bytes, next bytes).
+
+    Every tenth file is held out. A file's last sequence is padded.
+    """
     library = Path(sysconfig.get_path("stdlib"))
     paths = sorted(path for path in library.rglob("*.py") if "-packages" not in str(path.relative_to(library)))
     rows: tuple[list[torch.Tensor], list[torch.Tensor]] = ([], [])
@@ -90,12 +92,14 @@ def data(megabytes: float, context: int) -> tuple[TensorDataset, TensorDataset]:
             row = torch.full((context + 1,), NOTHING)
             row[: len(part)] = part
             rows[number % 10 == 9].append(row)
+    if not rows[True]:
+        raise ValueError(f"megabytes = {megabytes} ends before the first held-out file; give 0.2 or more")
     train, held_out = (torch.stack(part) for part in rows)
     return tuple(TensorDataset(rows_BT[:, :-1].clamp(min=0), rows_BT[:, 1:]) for rows_BT in (train, held_out))
 
 
 def loss_of(model: nn.Module, bytes_BT: torch.Tensor, next_BT: torch.Tensor) -> torch.Tensor:
-    """The mean cross-entropy in nats over the targets that count."""
+    """Return the mean cross-entropy over the unpadded targets, in nats."""
     logits_BTV = model(bytes_BT)
     return F.cross_entropy(logits_BTV.flatten(0, 1), next_BT.flatten(), ignore_index=NOTHING)
 
@@ -118,7 +122,7 @@ def train(worker: paceline.Worker) -> None:
     steps = args["epochs"] * math.ceil(len(loader) / (worker.world * worker.job.accumulate))
 
     def schedule(step: int) -> float:
-        """Up in a straight line, then down along a cosine; a fast worker makes more than its share of `steps`."""
+        """Linear warm-up and cosine decay, clamped because a fast worker may exceed `steps`."""
         decay = 0.5 * (1 + math.cos(math.pi * min(1.0, step / steps)))
         return min(1.0, (step + 1) / args["warmup"]) * max(0.05, decay)
 
@@ -136,7 +140,7 @@ def train(worker: paceline.Worker) -> None:
     validate(0)
     for epoch in worker.epochs(args["epochs"]):
         for bytes_BT, next_BT in loader:
-            with worker.accumulate():  # the job's `accumulate` says how many of these make one step
+            with worker.accumulate():  # the job's `accumulate` sets the micro-batches per step
                 worker.weight(int((next_BT != NOTHING).sum()))
                 loss = loss_of(model, bytes_BT, next_BT)
                 loss.backward()

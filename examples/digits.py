@@ -4,7 +4,7 @@
     paceline train examples/digits.py:train --workers 4 --when ssp:3
     paceline compare examples/digits.toml --when bsp --when quorum:3 --when ssp:3 --when asp
 
-Settings (`args`): epochs, batch (examples a worker takes at a time), lr.
+Settings (`args`): epochs, batch (examples per worker and step), lr.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ HELD_OUT = 360
 
 
 def data() -> tuple[TensorDataset, torch.Tensor, torch.Tensor]:
-    """The examples to train on, and the held-out images and labels: the same split on every worker, in every run."""
+    """Return the training set and the held-out images and labels, with a fixed split."""
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
     labels = torch.tensor(digits.target)

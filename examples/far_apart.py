@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 import paceline
 from examples.bytes_lm import GPT, NOTHING, data, loss_of
 from paceline import job
-from paceline.engines.compare import compare_methods
+from paceline.runtime.compare.runner import compare_methods
 
 DEFAULTS = {
     "megabytes": 0.15,
@@ -34,7 +34,7 @@ DEFAULTS = {
     "lr": 2e-3,
 }
 
-NETWORK = {"network": "50mbit, 2: 25mbit", "workers": 3, "on_loss": "restart"}
+NETWORK = {"network": "50mbit, 2: 25mbit", "workers": 3, "on_failure": "restart"}
 
 METHODS = {
     "all-reduce": {"via": "allreduce"},
@@ -62,7 +62,7 @@ def train(worker: paceline.Worker) -> None:
 
 
 def leave_once(mark: Path) -> None:
-    """This machine goes away without a word, as a spot instance does; the next one in its place stays."""
+    """Exit abruptly, like a preempted spot instance. The marker file keeps the replacement alive."""
     if not mark.exists():
         mark.touch()
         os._exit(1)

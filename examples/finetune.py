@@ -27,7 +27,7 @@ DEFAULTS = {"steps": 30, "batch": 4, "length": 128, "lr": 3e-3, "held_out": 16}
 
 
 def source_tokens(length: int, train: int, held_out: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return so many training and held-out sequences of `length` tokens. Every fifth module is held out."""
+    """Return the requested training and held-out sequences of `length` tokens. Every fifth module is held out."""
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     size = 12 * length  # characters, nearly always enough for `length` tokens
     passages: tuple[list[str], list[str]] = ([], [])

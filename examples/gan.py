@@ -1,11 +1,11 @@
-"""Two models that take turns: a generator learns to draw points on a ring, a critic to tell them from real ones.
+"""A GAN with two alternating optimizers, which learns to generate points on a ring.
 
     python examples/gan.py
     python examples/gan.py --alone           # the same in one process, with plain torch
     paceline train examples/gan.toml
 
-Each optimizer's step is an exchange of its own. Under `bsp` two workers learn what one process learns from both their
-batches. Settings (`args`): see DEFAULTS.
+Each optimizer's step is a separate exchange. Under `bsp`, two workers match one process with twice the batch size.
+Settings (`args`): see DEFAULTS.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 
 DEFAULTS = {
-    "batch": 64,  # points a worker takes at a time
+    "batch": 64,  # points per worker and step
     "epochs": 10,
     "lr": 2e-3,
 }
@@ -49,38 +49,38 @@ def mlp(inputs: int, outputs: int, width: int = 64) -> nn.Module:
 def build(
     args: dict, batch: int
 ) -> tuple[nn.Module, nn.Module, torch.optim.Optimizer, torch.optim.Optimizer, DataLoader]:
-    """The same in every process. The noise comes with the data, so that one process draws what several do."""
+    """Build identical objects in every process. The noise is in the dataset, so any number of workers sees the same."""
     torch.manual_seed(0)
     generator, critic = mlp(NOISE, 2), mlp(2, 1)
-    ours, theirs = (torch.optim.Adam(m.parameters(), lr=args["lr"], betas=(0.5, 0.9)) for m in (generator, critic))
+    opt_g, opt_c = (torch.optim.Adam(m.parameters(), lr=args["lr"], betas=(0.5, 0.9)) for m in (generator, critic))
     random = torch.Generator().manual_seed(0)
     points = TensorDataset(ring(POINTS, random), torch.randn(POINTS, NOISE, generator=random))
-    return generator, critic, ours, theirs, DataLoader(points, batch_size=batch, shuffle=True, generator=random)
+    return generator, critic, opt_g, opt_c, DataLoader(points, batch_size=batch, shuffle=True, generator=random)
 
 
 def step(
     generator: nn.Module,
     critic: nn.Module,
-    ours: torch.optim.Optimizer,
-    theirs: torch.optim.Optimizer,
+    opt_g: torch.optim.Optimizer,
+    opt_c: torch.optim.Optimizer,
     real: torch.Tensor,
     noise: torch.Tensor,
 ) -> torch.Tensor:
-    """The critic learns to tell the generator's points from real ones, then the generator to be taken for real."""
+    """Update the critic, then the generator."""
     fake = generator(noise)
-    theirs.zero_grad()
+    opt_c.zero_grad()
     (F.softplus(critic(fake.detach())) + F.softplus(-critic(real))).mean().backward()
-    theirs.step()
-    ours.zero_grad()
+    opt_c.step()
+    opt_g.zero_grad()
     loss = F.softplus(-critic(fake)).mean()
     loss.backward()
-    ours.step()
+    opt_g.step()
     return loss
 
 
 @torch.no_grad()
 def distance(generator: nn.Module) -> float:
-    """The energy distance between drawn points and new real ones: 0 where they are spread alike."""
+    """Return the energy distance between generated and real points, which is 0 for equal distributions."""
     random = torch.Generator().manual_seed(1)
     real, fake = ring(1000, random), generator(torch.randn(1000, NOISE, generator=random))
     between, among = torch.cdist(real, fake), torch.cdist(real, real) + torch.cdist(fake, fake)
@@ -89,10 +89,10 @@ def distance(generator: nn.Module) -> float:
 
 def train(worker: paceline.Worker) -> None:
     args = DEFAULTS | worker.args
-    generator, critic, ours, theirs, loader = worker.prepare(*build(args, args["batch"]))
+    generator, critic, opt_g, opt_c, loader = worker.prepare(*build(args, args["batch"]))
     for epoch in range(args["epochs"]):
         for real, noise in loader:
-            worker.log(loss=step(generator, critic, ours, theirs, real, noise))
+            worker.log(loss=step(generator, critic, opt_g, opt_c, real, noise))
         if worker.rank == 0:
             with worker.evaluate():
                 found = distance(generator)
@@ -101,12 +101,12 @@ def train(worker: paceline.Worker) -> None:
 
 
 def alone(args: dict, workers: int) -> tuple[nn.Module, nn.Module]:
-    """One process, whose batches are those of all workers together."""
-    torch.set_num_threads(1)  # more would wait for each other in such small products
-    generator, critic, ours, theirs, loader = build(args, workers * args["batch"])
+    """Train in one process, with the combined batch size of all workers."""
+    torch.set_num_threads(1)  # more threads only add overhead for such small matrices
+    generator, critic, opt_g, opt_c, loader = build(args, workers * args["batch"])
     for epoch in range(args["epochs"]):
         for real, noise in loader:
-            step(generator, critic, ours, theirs, real, noise)
+            step(generator, critic, opt_g, opt_c, real, noise)
         print(f"epoch {epoch + 1}: the drawn points are {distance(generator):.3f} from the ring")
     return generator, critic
 

@@ -4,8 +4,8 @@
     python examples/identifiers.py --alone       # the same model in one process, with plain torch
     paceline train examples/identifiers.toml --set args.files=100
 
-An identifier's row is found by a 64-bit hash of its name, so nobody needs to number the vocabulary, and new names may
-come at any time. After Mikolov et al. 2013, arXiv 1310.4546. Settings (`args`): see DEFAULTS.
+An identifier's row is found by a 64-bit hash of its name, so the table needs no fixed vocabulary and accepts new
+names at any time. After Mikolov et al. 2013, arXiv 1310.4546. Settings (`args`): see DEFAULTS.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline.nn
 
 DEFAULTS = {
-    "files": 700,  # of source at most, of which a tenth is held out
+    "files": 700,  # maximum number of source files; a tenth is held out
     "window": 3,  # identifiers on either side that count as context
-    "negatives": 5,  # drawn contexts for each true one
+    "negatives": 5,  # negative samples per pair
     "dim": 32,
     "batch": 4096,  # pairs
     "epochs": 3,
-    "lr": 0.05,  # of the tables
+    "lr": 0.05,  # learning rate of the tables
 }
-LEAST = 5  # rarer identifiers are left out
-OFTEN = 1e-3  # identifiers that make up more than this share of the text are thinned out
-ASIDE = {"test", "tests", "idle_test", "site-packages", "dist-packages"}
+MIN_COUNT = 5  # rarer identifiers are left out
+SUBSAMPLE = 1e-3  # identifiers that make up more than this share of the text are subsampled
+SKIPPED = {"test", "tests", "idle_test", "site-packages", "dist-packages"}
 SHOWN = ["os", "int", "append", "True", "isinstance", "ValueError", "i", "read", "lock", "self"]
-# Comments and strings are matched so that they are stepped over; the one group is an identifier or a keyword.
+# Comments and strings are matched only to skip them; the capture group is an identifier or a keyword.
 WORD = re.compile(
     r"""
     \#[^\n]* | (?:\b(?i:[bfru]{1,2}))?
@@ -53,7 +53,7 @@ WORD = re.compile(
 
 
 class SkipGram(nn.Module):
-    """How likely `contexts_BK` are to stand near `center_B`, as logits. `embedding(rows, dim, name)` makes a table."""
+    """Score context words for a center word. `embedding(rows, dim, name)` creates a table."""
 
     def __init__(self, embedding: Callable[..., nn.Module], rows: int | None, dim: int) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class SkipGram(nn.Module):
 
 
 class Pairs(TensorDataset):
-    """Identifiers and their neighbours, as ids. A batch's rows are taken in one piece: there are a million pairs."""
+    """Pairs of (center, context) ids. A whole batch is indexed at once, for speed."""
 
     __getitems__ = TensorDataset.__getitem__
 
@@ -74,40 +74,40 @@ class Pairs(TensorDataset):
 @dataclass
 class Corpus:
     words: list[str]  # the most frequent first
-    ids: torch.Tensor  # of the words
-    cumulative: torch.Tensor  # the distribution that negatives come from
+    ids: torch.Tensor  # one id per word
+    cumulative: torch.Tensor  # cumulative distribution for negative sampling
     train: Pairs
     held_out: Pairs
 
     def draw(self, *shape: int) -> torch.Tensor:
-        """Ids of words, by their frequency to the power of 3/4."""
+        """Sample word ids in proportion to their frequency to the power of 3/4."""
         drawn = torch.searchsorted(self.cumulative, torch.rand(shape, dtype=torch.float64) * self.cumulative[-1])
         return self.ids[drawn]
 
 
 def name_id(word: str) -> int:
-    """The same 64 bits in every process, which Python's own hash is not."""
+    """Hash a word to 64 bits. Unlike `hash()`, the result is the same in every process."""
     return int.from_bytes(hashlib.blake2b(word.encode(), digest_size=8).digest(), "little", signed=True)
 
 
 def read(files: int) -> list[list[str]]:
-    """The identifiers of each of `files` files, spread evenly over the library; keywords other than constants go."""
+    """Return the identifiers of up to `files` source files, without keywords other than constants."""
     library = Path(sysconfig.get_paths()["stdlib"])
-    paths = sorted(path for path in library.rglob("*.py") if not ASIDE & set(path.relative_to(library).parts))
+    paths = sorted(path for path in library.rglob("*.py") if not SKIPPED & set(path.relative_to(library).parts))
     paths = paths[:: max(1, len(paths) // files)][:files]
     dropped = {"", *keyword.kwlist} - {"True", "False", "None"}
     return [[w for w in WORD.findall(path.read_text("utf-8", "replace")) if w not in dropped] for path in paths]
 
 
 def data(files: int, window: int, dense: bool = False) -> Corpus:
-    """The same on every worker. Ids are hashes, or, for a plain `nn.Embedding`, `dense`: 0, 1, 2 and so on."""
+    """Build the same corpus on every worker. Ids are hashes, or consecutive numbers if `dense` is set."""
     texts = read(files)
     held_out, train = texts[9::10], [text for number, text in enumerate(texts) if number % 10 != 9]
-    known = [(word, n) for word, n in Counter(word for text in train for word in text).most_common() if n >= LEAST]
+    known = [(word, n) for word, n in Counter(word for text in train for word in text).most_common() if n >= MIN_COUNT]
     words, counts = [word for word, _ in known], torch.tensor([n for _, n in known], dtype=torch.float64)
     ids = torch.arange(len(words)) if dense else torch.tensor([name_id(word) for word in words])
     place = {word: number for number, word in enumerate(words)}
-    kept = (OFTEN / (counts / counts.sum())).sqrt()  # the probability to keep an occurrence
+    kept = (SUBSAMPLE / (counts / counts.sum())).sqrt()  # the probability to keep an occurrence
     generator = torch.Generator().manual_seed(0)
 
     def pairs(texts: list[list[str]]) -> Pairs:
@@ -136,7 +136,7 @@ def loss_of(model: nn.Module, corpus: Corpus, pairs: tuple[torch.Tensor, ...], n
 
 
 def score(model: nn.Module, corpus: Corpus) -> float:
-    """How often the true context of a held-out pair is found likelier than that of another pair: 0.5 is chance."""
+    """Return how often a held-out pair's true context outscores a random one. Chance is 0.5."""
     generator = torch.Generator().manual_seed(0)
     first, other = torch.randint(len(corpus.held_out), (2, 20_000), generator=generator)
     center, context = corpus.held_out.tensors
@@ -146,7 +146,7 @@ def score(model: nn.Module, corpus: Corpus) -> float:
 
 
 def neighbours(model: nn.Module, corpus: Corpus, count: int = 5) -> str:
-    """For each of SHOWN, the words of the least angle to it, among the 1,500 most frequent ones."""
+    """List the nearest neighbours of each word in SHOWN, by cosine similarity among the 1,500 most frequent."""
     words = corpus.words[:1500]
     vectors = F.normalize(model.center(corpus.ids[: len(words)]), dim=1)
     lines = []
@@ -166,7 +166,7 @@ def train(worker: paceline.Worker) -> None:
         return paceline.nn.Embedding(rows, dim, name=name, scale=0.01, rule=paceline.nn.Adagrad(lr=args["lr"]))
 
     model = SkipGram(embedding, None, args["dim"])  # None: any 64-bit id
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)  # of the bias; the tables have their rule
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)  # trains the bias; the tables use `rule`
     loader = DataLoader(corpus.train, batch_size=args["batch"], shuffle=True, collate_fn=tuple)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
     for epoch in range(args["epochs"]):
@@ -187,9 +187,9 @@ def train(worker: paceline.Worker) -> None:
 
 
 def alone(args: dict) -> None:
-    """The same model and loop in one process, with plain torch: tables with sparse gradients, over dense indices."""
+    """Train the same model in plain PyTorch, with sparse gradients and consecutive ids."""
     torch.manual_seed(0)
-    torch.sparse.check_sparse_tensor_invariants.disable()  # the default, but said aloud it does not warn
+    torch.sparse.check_sparse_tensor_invariants.disable()  # setting the default explicitly avoids a warning
     corpus = data(args["files"], args["window"], dense=True)
 
     def embedding(rows: int, dim: int, name: str) -> nn.Module:

@@ -1,41 +1,52 @@
-"""Plain PyTorch training on machines that do not keep pace: how workers synchronise is a setting."""
+"""Distributed training for plain PyTorch loops. Start with `launch`, `Worker` and `Job`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.1.0"
+from paceline import _aliases, log
+from paceline._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from paceline import nn
-    from paceline.engines.compare import compare
-    from paceline.engines.joining import join
-    from paceline.engines.local import launch
-    from paceline.engines.run import Run
-    from paceline.engines.serving import serve
+    from paceline.artifacts.run import Run
+    from paceline.config.server_placement import Servers, servers
     from paceline.errors import PacelineError
     from paceline.job import Job
-    from paceline.placement import Servers, servers
+    from paceline.parallel.file_backed import file_backed_parameters
     from paceline.policies import ASP, BSP, SSP, Quorum
-    from paceline.train import batch
+    from paceline.runtime.api.join import join
+    from paceline.runtime.api.launch import launch
+    from paceline.runtime.api.serve import serve
+    from paceline.runtime.compare.runner import compare
+    from paceline.train import lr_scaling as batch
     from paceline.train.worker import Worker
 
+log.configure()
+
 _HOMES = {
-    "compare": "paceline.engines.compare",
-    "join": "paceline.engines.joining",
-    "launch": "paceline.engines.local",
-    "serve": "paceline.engines.serving",
-    "Run": "paceline.engines.run",
+    "compare": "paceline.runtime.compare.runner",
+    "file_backed_parameters": "paceline.parallel.file_backed",
+    "join": "paceline.runtime.api.join",
+    "launch": "paceline.runtime.api.launch",
+    "serve": "paceline.runtime.api.serve",
+    "Run": "paceline.artifacts.run",
     "PacelineError": "paceline.errors",
     "Job": "paceline.job",
     "ASP": "paceline.policies",
     "BSP": "paceline.policies",
     "SSP": "paceline.policies",
     "Quorum": "paceline.policies",
-    "batch": "paceline.train",
-    "Servers": "paceline.placement",
+    "Servers": "paceline.config.server_placement",
     "Worker": "paceline.train.worker",
-    "servers": "paceline.placement",
+    "servers": "paceline.config.server_placement",
+}
+_MODULES = {
+    "batch": "paceline.train.lr_scaling",
+    "federated": "paceline.federated",
+    "nn": "paceline.nn",
+    "ray": "paceline.integrations.ray",
+    "spark": "paceline.integrations.spark",
 }
 
 __all__ = [
@@ -50,6 +61,7 @@ __all__ = [
     "Worker",
     "batch",
     "compare",
+    "file_backed_parameters",
     "join",
     "launch",
     "nn",
@@ -62,13 +74,12 @@ def __getattr__(name: str) -> Any:
     """Import public names when they are first used, so that `import paceline` is quick and does not import torch."""
     import importlib
 
-    if name in ("nn", "ray"):
-        return importlib.import_module(f"paceline.{name}")
+    if name in _MODULES:
+        return importlib.import_module(_MODULES[name])
     if name not in _HOMES:
-        raise AttributeError(f"module 'paceline' has no attribute {name!r}")
-    home = importlib.import_module(_HOMES[name])
-    return getattr(home, name) if hasattr(home, name) else importlib.import_module(f"{_HOMES[name]}.{name}")
+        return _aliases.resolve(__name__, name)
+    return getattr(importlib.import_module(_HOMES[name]), name)
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_HOMES])
+    return sorted([*globals(), *_HOMES, *_MODULES])

@@ -1,8 +1,4 @@
-"""The command line: train, serve, join, invite, compare, show, policies, presets, simulate.
-
-Every setting of a job is a flag of its name, as in `--workers 4`, `--when ssp:3` or `--when.slack 3`, which is short
-for `--set workers=4` and so on. Exit codes are those of `paceline.errors`.
-"""
+"""The command line. Every job setting is a flag: `--workers 4` is short for `--set workers=4`."""
 
 from __future__ import annotations
 
@@ -12,74 +8,88 @@ import inspect
 import io
 import json
 import os
+import re
 import sys
+import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, CycloptsError, Parameter
 from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
-from paceline.errors import JobError, PacelineError
+from paceline.cli_settings import OWN_FLAGS, settings_as_sets
+from paceline.errors import JobError, PacelineError, SettingWarning, Suspended
+from paceline.user_input import canonical
 
 if TYPE_CHECKING:
-    from paceline.engines.run import Run
+    from paceline.artifacts.run import Run
     from paceline.job import Job
 
 app = App(
     name="paceline",
-    help="Plain PyTorch training on machines that do not keep pace.",
+    help="Distributed training for plain PyTorch loops.",
     version_flags=["--version"],
     suppress_keyboard_interrupt=False,
 )
 
-OWN_FLAGS = {
-    "train": ["--set", "--resume", "--json", "--help", "-h"],
-    "serve": ["--set", "--resume", "--json", "--help", "-h"],
-    "compare": ["--set", "--json", "--when", "--preset", "--grid", "--baseline", "--seeds", "--target", "--help", "-h"],
-}
+MAX_SIMULATED_PUSHES = 10_000_000
 
 Sets = Annotated[list[str] | None, Parameter(name="--set", negative=(), help="A setting, as path=value; repeatable.")]
 Json = Annotated[bool, Parameter(name="--json", negative=(), help="Print JSON instead of tables.")]
 
-Resume = Annotated[str, Parameter(negative=(), help="Go on with this run, runs/NAME, from where it was saved.")]
+Resume = Annotated[str, Parameter(negative=(), help="Resume this run, runs/NAME, from its newest checkpoint.")]
 
 
 @app.command
 def train(target: str = "", /, *, resume: Resume = "", set_: Sets = None, json_: Json = False) -> int:
-    """Train once: TARGET is a job file (JOB.toml) or a train function (script.py:function). With --resume, it is the
-    run's own where none is given."""
-    from paceline.engines.local import launch
+    """Train on this machine.
+
+    TARGET is a job file (JOB.toml) or a train function (script.py:function). With --resume it can be omitted.
+    """
+    from paceline.runtime.api.launch import launch
 
     _show(launch(_job(target, set_, resume), progress=True, resume=resume), json_)
     return 0
 
 
 def _show(run: Run, as_json: bool) -> None:
-    """What became of a run that has ended."""
-    from paceline.watch import tables
-    from paceline.watch.records import to_json
-    from paceline.watch.summary import load_summary
+    from paceline.artifacts.events.best_effort_file import to_json
+    from paceline.artifacts.report import summary_tables
+    from paceline.artifacts.report.summary import load_summary
 
     summary = load_summary(run.folder)
     if as_json:
         print(to_json(summary))
         return
     console = _console()
-    tables.show(summary, console)
+    summary_tables.show(summary, console)
     console.print(f"run folder: {run.folder}", highlight=False, soft_wrap=True)
 
 
 @app.command
-def serve(target: str = "", /, *, resume: Resume = "", set_: Sets = None, json_: Json = False) -> int:
-    """Hold the model and the data's ledger for workers that join from anywhere: TARGET is as for `train`, and may be
-    left out where they bring scripts of their own. With --listen HOST:PORT, as in --listen 0.0.0.0:7000, from other
-    hosts too."""
+def serve(
+    target: str = "",
+    /,
+    *,
+    resume: Resume = "",
+    new_invitation: Annotated[bool, Parameter(negative=(), help="With --resume, revoke the old invitation.")] = False,
+    set_: Sets = None,
+    json_: Json = False,
+) -> int:
+    """Start the servers of a run, and wait for workers to join.
+
+    TARGET is as for `train`, and can be omitted if workers bring their own script. To admit other machines, add
+    --listen 0.0.0.0:7000.
+    """
     from paceline import job as jobs
-    from paceline.engines import serving
+    from paceline.runtime.api import serve as serving
 
     job = _job(target, set_, resume) if target or resume else jobs.job(**jobs.with_sets({}, tuple(set_ or ())))
-    _show(serving.server_of(job, on_ready=serving.say_how_to_join, resume=resume).run(), json_)
+    launcher = serving.server_launcher(
+        job, on_ready=serving.print_join_command, resume=resume, new_invitation=new_invitation
+    )
+    _show(launcher.run(), json_)
     return 0
 
 
@@ -89,26 +99,55 @@ def join(
     target: str = "",
     /,
     *argv: str,
-    rank: Annotated[int, Parameter(help="The place to take, whoever has it; default: any that is free.")] = -1,
+    rank: Annotated[int, Parameter(help="The rank to take, replacing its holder; default: any free rank.")] = -1,
+    parallel: Annotated[str | None, Parameter(help="This worker's own split, as pipeline=2,micro_batches=8.")] = None,
+    fsdp: Annotated[int | None, Parameter(help="This worker's FSDP ranks; default: the job's.")] = None,
+    pipeline: Annotated[int | None, Parameter(help="This worker's pipeline ranks; default: the job's.")] = None,
+    micro_batches: Annotated[int | None, Parameter(help="This worker's micro-batches; default: the job's.")] = None,
 ) -> int:
-    """Be a worker of a run that is served elsewhere: `paceline join HOST:PORT script.py:train`.
+    """Join a served run as a worker: `paceline join HOST:PORT script.py:train`.
 
-    The invitation is in PACELINE_INVITATION, or asked for; HOST:PORT may be left out then, or be a file that holds the
-    invitation. Without a script, the job's own is run. What stands behind `--` is the script's command line.
+    The invitation is read from PACELINE_INVITATION or a prompt. HOST:PORT can be omitted, or replaced by a file that
+    holds the invitation. The script defaults to the job's. Arguments after `--` go to the script.
     """
-    from paceline.engines import joining
+    from paceline.runtime.api import join as joining
 
-    return joining.run([word for word in (where, target, *argv) if word], rank)
+    flags = {"parallel": parallel, "fsdp": fsdp, "pipeline": pipeline, "micro_batches": micro_batches}
+    split = {key: value for key, value in flags.items() if value is not None}
+    return joining.run([word for word in (where, target, *argv) if word], rank, split)
 
 
 @app.command
 def invite(folder: str = "", /) -> int:
-    """Print the invitation to a run that is served here, for `paceline join` elsewhere: FOLDER is runs/NAME, the newest
-    where none is given. Whoever has it can join: keep it secret."""
-    from paceline.engines import invitation
+    """Print the invitation to a run that this machine serves.
+
+    FOLDER is runs/NAME, by default the newest. Keep the invitation secret: anyone who has it can join.
+    """
+    from paceline.runtime.cluster import invitation
 
     print(invitation.of_run(folder))
     return 0
+
+
+@app.command
+def check(
+    target: str,
+    /,
+    *,
+    steps: Annotated[int, Parameter(help="The number of updates to compare.")] = 8,
+    set_: Sets = None,
+    json_: Json = False,
+) -> int:
+    """Verify that a script trains on two workers as in one process, and that it resumes correctly.
+
+    TARGET is as for `train`. A difference is shown with its step, parameter and likely cause, and the exit code is 1.
+    """
+    from paceline.runtime.check import runner
+
+    with Console(stderr=True).status("checking"):
+        report = runner.check(_job(target, set_), steps)
+    print(report.to_json() if json_ else report)
+    return report.exit_code
 
 
 @app.command
@@ -118,21 +157,20 @@ def compare(
     *,
     when: Annotated[list[str] | None, Parameter(negative=(), help="A policy, as ssp:3; repeatable.")] = None,
     preset: Annotated[
-        list[str] | None, Parameter(negative=(), help="A method of `paceline presets`; repeatable.")
+        list[str] | None, Parameter(negative=(), help="A name from `paceline presets`; repeatable.")
     ] = None,
     grid: Annotated[
         list[str] | None, Parameter(negative=(), help="A setting and its values, as every=1,16; repeatable.")
     ] = None,
     baseline: Annotated[bool, Parameter(negative=(), help="Add one worker alone, at the same global batch.")] = False,
-    seeds: Annotated[int, Parameter(help="Run each method under so many seeds.")] = 1,
-    goal: Annotated[float | None, Parameter(name="--target", help="The loss to time; default: one all reach.")] = None,
+    seeds: Annotated[int, Parameter(help="The number of seeds for each method.")] = 1,
+    goal: Annotated[float | None, Parameter(name="--target", help="Target loss; default: one that all reach.")] = None,
     set_: Sets = None,
     json_: Json = False,
 ) -> int:
-    """Run the same job by several methods, every combination of the values given, and show what each did to time, loss
-    and bytes."""
-    from paceline.engines import grid as grids
-    from paceline.engines.compare import compare_methods
+    """Run a job with every combination of the given settings, and compare time, loss and traffic."""
+    from paceline.runtime.compare import grid as grids
+    from paceline.runtime.compare.runner import compare_methods
 
     axes = {key: values for key, values in (("preset", preset), ("when", when)) if values}
     for key, values in grids.axes(grid or []).items():
@@ -157,21 +195,26 @@ def compare(
 
 @app.command
 def show(folder: str, /, *, json_: Json = False) -> int:
-    """Show where the time of a run went: FOLDER is runs/NAME."""
+    """Summarise and plot a run. FOLDER is runs/NAME."""
     from pathlib import Path
 
-    from paceline.watch import plots, tables
-    from paceline.watch.records import to_json
-    from paceline.watch.summary import load_summary
+    from paceline.artifacts.events.best_effort_file import to_json
+    from paceline.artifacts.report import plots, summary_tables
+    from paceline.artifacts.report.summary import load_summary
 
     if not (Path(folder) / "events").is_dir():
-        raise JobError(f"{folder!r} is no run folder", "give runs/NAME, a folder with events in it")
+        raise JobError(f"{folder!r} is not a run folder", "give runs/NAME, a folder with events in it")
+    if run := _federated_run(folder):
+        print(to_json(run.summary()) if json_ else run)
+        if not json_:
+            print(f"picture: {run.plot()}")
+        return 0
     summary = load_summary(Path(folder))
     if json_:
         print(to_json(summary))
         return 0
     console = _console()
-    tables.show(summary, console)
+    summary_tables.show(summary, console)
     picture = Path(folder) / "run.png"
     plots.draw_run(Path(folder), picture)
     console.print(f"picture: {picture}", highlight=False, soft_wrap=True)
@@ -186,10 +229,22 @@ def export(folder: str, out: str, /) -> int:
     """
     from pathlib import Path
 
-    from paceline.engines.export import export as write
+    from paceline.artifacts.export import export as write
 
-    print(f"{out}: {write(Path(folder), Path(out))}")
+    run = _federated_run(folder)
+    print(f"{out}: {run.export(out) if run else write(Path(folder), Path(out))}")
     return 0
+
+
+def _federated_run(folder: str) -> Any:
+    """Open a federation's run folder. For any other folder, return None without importing PyTorch."""
+    from pathlib import Path
+
+    if not Path(folder, "federation.toml").is_file():
+        return None
+    from paceline.federated.report import FederatedRun
+
+    return FederatedRun(folder)
 
 
 @app.command
@@ -205,7 +260,7 @@ def policies(*, json_: Json = False, markdown: Annotated[bool, Parameter(negativ
 
         table = Table("policy", "settings", "what it does", box=None, pad_edge=False)
         for row in rows:
-            table.add_row(row["kind"], escape(row["settings"]), escape(row["summary"]))
+            table.add_row(row["kind"], row["settings"], row["summary"])
         _console().print(table)
     return 0
 
@@ -230,12 +285,18 @@ def _policy_rows() -> list[dict[str, str]]:
     return rows
 
 
-app.command("paceline.measure.command:bench", name="bench", help="Measure this host, for plans and simulations.")
-app.command("paceline.calc.command:app", name="calc", help="Answer a textbook question with its formula.")
-app.command("paceline.plan.command:hardware", name="hardware", help="List the hardware profiles, or show one.")
-app.command("paceline.plan.plan_command:plan", name="plan", help="Say which strategy to use for a model on a cluster.")
-app.command("paceline.plan.presets:presets", name="presets", help="List named algorithms, for --preset NAME.")
-app.command("paceline.plan.command:describe", name="describe", help="Say what a model is made of, without running it.")
+app.command("paceline.plan.measure.command:bench", name="bench", help="Measure this host, for plans and simulations.")
+app.command("paceline.cli_watch:watch", name="watch", help="Monitor a live or finished run, and name its bottleneck.")
+app.command("paceline.cli_federate:app", name="federate", help="Federated learning: simulate, serve or join.")
+app.command("paceline.plan.calc.command:app", name="calc", help="Answer a textbook question with its formula.")
+app.command(
+    "paceline.plan.commands.describe:hardware", name="hardware", help="List the hardware profiles, or show one."
+)
+app.command("paceline.plan.commands.plan:plan", name="plan", help="Recommend a parallelism strategy for a cluster.")
+app.command("paceline.plan.commands.presets:presets", name="presets", help="List named algorithms, for --preset NAME.")
+app.command(
+    "paceline.plan.commands.describe:describe", name="describe", help="Show a model's parameters, FLOPs and memory."
+)
 
 
 @app.command
@@ -243,7 +304,7 @@ def simulate(
     *,
     workers: int = 4,
     servers: int = 1,
-    via: Annotated[str, Parameter(help="Where updates meet: servers, or allreduce, which goes with bsp.")] = "servers",
+    via: Annotated[str, Parameter(help="The backend: servers, or allreduce (bsp only).")] = "servers",
     when: Annotated[list[str] | None, Parameter(negative=(), help="A policy, as ssp:3; repeatable.")] = None,
     examples: Annotated[
         int | None, Parameter(help="Examples in an epoch; default: 10,000, or 25 batches of each worker.")
@@ -251,32 +312,37 @@ def simulate(
     batch: Annotated[int, Parameter(help="Examples in a worker's batch.")] = 32,
     epochs: int = 1,
     every: Annotated[str, Parameter(help="Steps between two exchanges, as in a job.")] = "1",
-    compute_s: Annotated[float, Parameter(help="Seconds that a batch takes.")] = 0.1,
+    compute_s: Annotated[str, Parameter(help="Compute time of a batch, as 0.1 or 100ms.")] = "0.1",
     slow: Annotated[dict[str, float] | None, Parameter(help="Slower workers, as --slow.3 5.0.")] = None,
-    parameters_bytes: int = 4_000_000,
-    bandwidth_bits_per_s: float = 1e9,
-    latency_s: float = 0.0005,
+    parameters_bytes: Annotated[str, Parameter(help="Size of the model, in bytes or with a unit.")] = "4MB",
+    bandwidth_bits_per_s: Annotated[str, Parameter(help="Bandwidth of each link.")] = "1Gbit/s",
+    latency_s: Annotated[str, Parameter(help="One-way latency of each link.")] = "0.5ms",
     json_: Json = False,
 ) -> int:
-    """Predict, on virtual time and by the same protocol code, what each policy does to the pace."""
+    """Predict the throughput and staleness of each policy by running the protocol on virtual time."""
     from rich.table import Table
 
     from paceline import job as jobs
+    from paceline.config.values import convert
     from paceline.simulate import simulate as run
 
+    examples = max(10_000, 25 * batch * workers) if examples is None else examples
+    if (pushes := max(workers, examples // max(1, batch)) * epochs * servers) > MAX_SIMULATED_PUSHES:
+        what = f"the simulation has {pushes:,} batches times servers, and the limit is {MAX_SIMULATED_PUSHES:,}"
+        raise JobError(what, "reduce --workers, --servers, --examples or --epochs")
     rows = []
     policies = ["bsp", f"quorum:{max(1, workers - 1)}", "ssp:3", "asp"]
-    for text in when or (policies if via == "servers" else ["bsp"]):
+    for text in when or (policies if convert("via", str, via) == "servers" else ["bsp"]):
         job = jobs.job(when=text, workers=workers, servers=servers, via=via, slow=slow or {}, every=every)
         result = run(
             job,
-            examples=max(10_000, 25 * batch * workers) if examples is None else examples,
+            examples=examples,
             batch=batch,
             epochs=epochs,
-            compute_s=compute_s,
-            parameters_bytes=parameters_bytes,
-            bandwidth_bits_per_s=bandwidth_bits_per_s,
-            latency_s=latency_s,
+            compute_s=convert("compute_s", float, compute_s),
+            parameters_bytes=convert("parameters_bytes", int, parameters_bytes),
+            bandwidth_bits_per_s=convert("bandwidth_bits_per_s", float, bandwidth_bits_per_s),
+            latency_s=convert("latency_s", float, latency_s),
         )
         count = sum(result.staleness.values())
         mean = sum(tau * n for tau, n in result.staleness.items()) / count if count else 0.0
@@ -301,114 +367,101 @@ def simulate(
 
 
 def _console() -> Console:
-    """Standard output; where that is no terminal, wide enough for every table."""
-    console = Console()
-    return console if console.is_terminal else Console(width=140)
+    """Return a console that prints text literally, and is wide enough for every table when redirected."""
+    return Console(markup=False, emoji=False, width=None if Console().is_terminal else 140)
 
 
 def _job(target: str, sets: list[str] | None, resume: str = "") -> Job:
-    """The job that TARGET and the settings describe; a script alone goes on with those of the run `resume`. Raises
-    JobError."""
+    """Build the job from TARGET and the flags. A resumed run keeps its settings unless TARGET is a job file."""
     from paceline import job as jobs
 
     if not (target or resume):
-        raise JobError("there is no target", "give a job file, script.py:function, or --resume runs/NAME")
-    if resume and not target.endswith(".toml"):
+        raise JobError(
+            "no training script or job file was given", "give a job file, script.py:function, or --resume runs/NAME"
+        )
+    if resume and not target.lower().endswith(".toml"):
         return jobs.load(f"{resume}/job.toml", (*([f"script={target}"] if target else []), *(sets or ())))
-    if target.endswith(".toml"):
+    if target.lower().endswith(".toml"):
         return jobs.load(target, tuple(sets or ()))
     return jobs.job(**jobs.with_sets({"script": target}, tuple(sets or ())))
 
 
-def settings_as_sets(argv: Sequence[str]) -> list[str]:
-    """Write a job's settings among the flags of `train`, `serve` and `compare` as `--set path=value`; what stands
-    behind `--` is the script's command line.
-
-    >>> settings_as_sets(["train", "a.py:fit", "--workers", "4", "--when.slack=2", "--json"])
-    ['train', 'a.py:fit', '--set', 'workers=4', '--set', 'when.slack=2', '--json']
-    >>> settings_as_sets(["train", "a.py:fit", "--", "--lr", "0.5"])
-    ['train', 'a.py:fit', '--set', 'argv=["--lr", "0.5"]']
-    """
-    own = OWN_FLAGS.get(argv[0] if argv else "")
-    if own is None:
-        return list(argv)
-    out: list[str] = []
-    rest = iter(argv)
-    for word in rest:
-        if word == "--":
-            return [*out, "--set", f"argv={json.dumps([*rest], ensure_ascii=False)}"]
-        flag, equals, value = word.partition("=")
-        if not flag.startswith("--") or flag in own:
-            out.append(word)
-            if flag in own and flag not in ("--json", "--help", "--baseline") and not equals:
-                out.extend([value] if (value := next(rest, "")) else [])
-            continue
-        path = flag[2:].replace("-", "_")
-        if not equals:
-            value = next(rest, "")
-            if not value or value.startswith("--"):
-                raise JobError(f"{flag} has no value", f"write it as {flag} VALUE")
-        out += ["--set", f"{path}={value}"]
-    return out
+def _canonical_flags(argv: Sequence[str]) -> list[str]:
+    """Write flag names in lower case with hyphens. Values, nested keys and the script's arguments stay as typed."""
+    end = argv.index("--") if "--" in argv else len(argv)
+    ours = [re.sub(r"^--[\w-]+", lambda flag: flag[0].lower().replace("_", "-"), word) for word in argv[:end]]
+    if ours[:1] == ["calc"] and ours[1:]:
+        ours[1] = canonical(ours[1], app["calc"])
+    return [*ours, *argv[end:]]
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Run the command line and exit with its code; without a word where nobody reads the output any more, as `head`
-    does when it has enough."""
+    """Run the command line and exit. A closed output pipe, as with `head`, ends it quietly."""
     if argv is None:
         _use_utf8()
         argv = sys.argv[1:]
+        warnings.formatwarning = _format_warning  # type: ignore[assignment]
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="replace")  # what a console cannot show ends no run
+            stream.reconfigure(errors="replace")  # An unprintable character must not end a run.
     if set(argv[:1]) & OWN_FLAGS.keys() and not {"--help", "-h"} & set(argv):
-        from paceline.engines import environment, prepared
+        from paceline.runtime.cluster import launcher_environment
+        from paceline.runtime.process import fork_client
 
-        if environment.is_alone(os.environ):
-            prepared.prepare()  # gets ready while the job is read
+        if launcher_environment.is_standalone(os.environ):
+            fork_client.ensure_fork_server()  # It imports PyTorch while the job is parsed.
     try:
         code = run(argv)
         sys.stdout.flush()
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for what is still to be flushed
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes again at exit.
         code = 1
     sys.exit(code)
 
 
 def _use_utf8() -> None:
-    """Start anew in Python's UTF-8 mode where the machine's language is another, or none: in arguments, names of files
-    and output, text is text."""
+    """Restart Python in UTF-8 mode if the locale has another encoding."""
     if codecs.lookup(sys.getfilesystemencoding()).name != "utf-8":
         os.environ["PYTHONUTF8"] = "1"
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def run(argv: Sequence[str]) -> int:
-    """Run one command; its exit code."""
-    errors = Console(stderr=True)
+    """Run one command and return its exit code."""
     try:
-        words = settings_as_sets(argv)
+        words = settings_as_sets(_canonical_flags(argv))
         result: Any = app(words, exit_on_error=False, print_error=False, result_action="return_value")
         if set(words[:1]) & OWN_FLAGS.keys() and {"--help", "-h"} & set(words):
-            from paceline import settings
+            from paceline import cli_help
 
-            Console().print(settings.shown())
+            Console().print(cli_help.shown())
         return result if isinstance(result, int) else 0
+    except Suspended as saved:
+        Console(stderr=True).print(Text(f"paceline: {saved}"), soft_wrap=True)
+        return saved.exit_code
     except PacelineError as error:
-        errors.print(f"[bold red]error:[/] {escape(error.what)}", highlight=False, soft_wrap=True)
-        if error.fix:
-            errors.print(f"  [bold]fix:[/] {escape(error.fix)}", highlight=False, soft_wrap=True)
+        _print_error(error.what, error.fix)
         return error.exit_code
     except CycloptsError as error:
-        errors.print(f"[bold red]error:[/] {escape(str(error))}", highlight=False, soft_wrap=True)
         command = " ".join(["paceline", *(error.command_chain or ())])
         shows = "shows its options" if error.command_chain else "lists the commands"
-        errors.print(f"  [bold]fix:[/] {command} --help {shows}", highlight=False, soft_wrap=True)
+        _print_error(str(error), f"{command} --help {shows}")
         return 2
     except KeyboardInterrupt as interrupted:
         kept = f"; {interrupted}" if interrupted.args else ""
-        errors.print(f"interrupted: all processes have ended{kept}", highlight=False, markup=False, soft_wrap=True)
+        Console(stderr=True).print(Text(f"interrupted: all processes have ended{kept}"), soft_wrap=True)
         return 130
+
+
+def _print_error(what: str, fix: str) -> None:
+    text = Text.assemble(("error: ", "bold red"), what, ("\n  fix: " if fix else "", "bold"), fix)
+    Console(stderr=True).print(text, soft_wrap=True)
+
+
+def _format_warning(
+    message: Any, category: type[Warning], *location: Any, default: Any = warnings.formatwarning
+) -> str:
+    return f"warning: {message}\n" if category is SettingWarning else default(message, category, *location)
 
 
 if __name__ == "__main__":

@@ -1,25 +1,30 @@
-"""The exception tree: what was wrong (with the value), the fix, and the exit code the command line ends with.
+"""Exceptions, each with the problem, its fix and the exit code of the command line.
 
 | code | meaning |
 |---|---|
 | 0 | the run finished |
 | 1 | the user's script raised |
 | 2 | a setting, path or model is wrong; nothing was trained |
-| 3 | a worker was lost and `on_loss` is "stop", or no worker is left |
-| 4 | a server was lost |
-| 5 | something did not happen in time |
+| 3 | a worker failed and `on_failure` is "stop", or no worker is left |
+| 4 | a server failed |
+| 5 | a timeout expired |
 | 6 | a loss or gradient was not finite and `on_nan` is "stop" |
-| 7 | the network: an address, a token, a broken frame |
-| 8 | the end of the run could not be saved: a full disk, say |
-| 75 | ended by SIGTERM, and saved: `paceline train --resume RUN` goes on (the code by which many tools try again) |
-| 130, 143 | ended by Ctrl-C, by SIGTERM |
+| 7 | a network error: a bad address, token or frame |
+| 8 | the final weights could not be saved |
+| 75 | preempted by SIGTERM after saving a checkpoint; continue with `paceline train --resume RUN` |
+| 130, 143 | ended by Ctrl-C, or by SIGTERM without a checkpoint |
 """
 
 from __future__ import annotations
 
 
 class PacelineError(Exception):
-    """Base of every error a user may see: `what` was wrong, with the value, and the `fix`."""
+    """The base of all paceline errors.
+
+    Args:
+        what: The problem, with the offending value.
+        fix: What the user can do about it.
+    """
 
     exit_code = 2
 
@@ -45,11 +50,11 @@ class ModelError(PacelineError):
 
 
 class OptimizerError(PacelineError):
-    """The optimizer has no server form, or does not match the model."""
+    """The optimizer cannot run with these settings, or does not match the model."""
 
 
 class DataError(PacelineError):
-    """The loader cannot be shared out among the workers."""
+    """The loader cannot be split among the workers."""
 
 
 class TrainError(PacelineError):
@@ -59,27 +64,27 @@ class TrainError(PacelineError):
 
 
 class NoPlace(PacelineError):
-    """A run does not take a worker in: it is full, or over."""
+    """A worker cannot join, because the run is full or has ended."""
 
 
 class RunOver(NoPlace):
-    """A run takes nobody in any more."""
+    """A worker cannot join, because the run has ended."""
 
 
 class WorkerLost(PacelineError):
-    """A worker died, or was silent for longer than the lease."""
+    """A worker died, or its heartbeat timed out."""
 
     exit_code = 3
 
 
 class ServerLost(PacelineError):
-    """A server died, or was silent for longer than the lease."""
+    """A server died, or its heartbeat timed out."""
 
     exit_code = 4
 
 
 class TimedOut(PacelineError):
-    """Something that must happen within a time did not."""
+    """A wait exceeded its time limit."""
 
     exit_code = 5
 
@@ -121,18 +126,21 @@ class Interrupted(PacelineError):
 
 
 class Suspended(PacelineError):
-    """The run was saved and ended, as its machines are taken away. It can go on."""
+    """The run was preempted, and saved a checkpoint from which it can resume."""
 
     exit_code = 75
 
 
 class Stopped(SystemExit):
-    """Training has ended for all workers, and this one went on: it leaves the train function here, or else the script,
-    as a good end."""
+    """Ends a script, with exit code 0, that keeps stepping after training has stopped for all workers."""
+
+
+class SettingWarning(UserWarning):
+    """A setting has no effect, because another one overrides it."""
 
 
 def by_name(name: str) -> type[PacelineError]:
-    """The error class called `name`, or `TrainError`: how an error crosses from a process to its launcher.
+    """Return the error class of this name, or TrainError. Errors cross the wire under their public class names.
 
     >>> by_name("WorkerLost").exit_code
     3
@@ -144,7 +152,7 @@ def by_name(name: str) -> type[PacelineError]:
 
 
 def nearest(word: str, choices: list[str]) -> str:
-    """A fix that offers the nearest known name.
+    """Return a fix that suggests the closest choice.
 
     >>> nearest("qourum", ["bsp", "quorum"])
     "did you mean 'quorum'? Known: bsp, quorum"

@@ -3,9 +3,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,7 @@ import torch
 from hypothesis import settings
 
 import paceline
+from paceline.runtime.process import fork_client
 
 torch.set_num_threads(1)
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -25,6 +28,11 @@ settings.load_profile("paceline")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="skip tests that start processes")
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported libraries from garbage collection. Scanning them dominates every full collection."""
+    gc.freeze()
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -39,6 +47,14 @@ def _quick(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
         starts = ((subprocess.Popen, "__init__"), (BaseProcess, "start"), (os, "fork"), (paceline, "serve"))
         for place, name in starts:
             monkeypatch.setattr(place, name, _skip)
+
+
+@pytest.fixture(autouse=True)
+def _keep_fork_server() -> Iterator[None]:
+    """A test that changes the environment evicts the usual fork server. Restore it, since a new one takes seconds."""
+    usual = {key: server for key, server in fork_client._cached.items() if key == fork_client._inherited()}
+    yield
+    fork_client._cached.update(usual | fork_client._cached)
 
 
 def _skip(*_: Any, **__: Any) -> None:

@@ -29,7 +29,7 @@ class RayActors(Peer):
 
     def __init__(self, limit_s: float = 120.0) -> None:
         if importlib.util.find_spec("ray") is None:
-            raise ImportError("this comparison needs ray: pip install 'paceline[bench]'")
+            raise ImportError("this comparison needs ray: pip install '.[bench]' in paceline's clone")
         self._folder = tempfile.mkdtemp(prefix="ray-")
         try:
             self._pair = Pair(_driver, self._folder, limit_s, limit_s=limit_s).start()

@@ -1,4 +1,4 @@
-"""The floor: bytes over a bare socket, and memory copied by one thread."""
+"""Lower bounds: a bare socket and a single-thread memory copy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every peer with helper processes has: it starts when made, and ends with its `with` block or `close()`."""
+"""Base class for baselines whose helper processes run from construction until `close()`."""
 
 from __future__ import annotations
 

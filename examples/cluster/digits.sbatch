@@ -1,5 +1,5 @@
 #!/bin/bash
-# SLURM: four workers on two nodes train examples/digits.py, whose launch() finds itself started by srun.
+# SLURM: four workers on two nodes train examples/digits.py. The job survives preemption and its time limit.
 #
 #   sbatch examples/cluster/digits.sbatch
 
@@ -8,11 +8,25 @@
 #SBATCH --ntasks-per-node=2
 #SBATCH --cpus-per-task=4
 #SBATCH --time=00:10:00
+#SBATCH --signal=TERM@120
+#SBATCH --requeue
+#SBATCH --open-mode=append
 
 set -euo pipefail
 
-# By it the job's processes know each other. It is no argument of any command: those are for all to see.
+# The tasks authenticate with this token. Keep it off command lines, which other users can read.
 PACELINE_TOKEN=$(head -c 32 /dev/urandom | base64)
 export PACELINE_TOKEN
 
-srun python examples/digits.py
+# Some SLURM versions do not pass --cpus-per-task on to srun.
+export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+
+# On SIGTERM the tasks save a checkpoint and exit with 75. The folder runs/ must be on a shared file system.
+code=0
+srun paceline train examples/digits.py:train --save-every 60s || code=$?
+
+# SLURM itself requeues after preemption or a node failure, but not at the time limit.
+if [ "$code" = 75 ]; then
+  scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$code"

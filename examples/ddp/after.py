@@ -21,9 +21,9 @@ import paceline
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--epochs", type=int, default=10)
-    parser.add_argument("--batch", type=int, default=32, help="examples that each process takes at a time")
+    parser.add_argument("--batch", type=int, default=32, help="batch size per process")
     parser.add_argument("--compile", metavar="BACKEND", help="with torch.compile, as in --compile inductor")
-    parser.add_argument("--save", metavar="FILE", help="where the weights go")
+    parser.add_argument("--save", metavar="FILE", help="save the weights to this file")
     args = parser.parse_args()
 
     dist.init_process_group("gloo")

@@ -1,11 +1,11 @@
-"""The values of the setting `codec`: what travels in place of what workers give."""
+"""Compression for gradients and model updates: the values of the `codec` and `codec_down` settings."""
 
-from paceline.codecs.allowed import check
-from paceline.codecs.blocks import Int4, Int8, Sign
+from paceline.codecs.compatibility import check
 from paceline.codecs.core import REGISTRY, Codec, Form, Plain, label, parse, share
 from paceline.codecs.half import Half
 from paceline.codecs.low_rank import PowerSGD
-from paceline.codecs.sparse import RandK, TopK
+from paceline.codecs.quantization import Int4, Int8, Sign
+from paceline.codecs.sparsification import RandK, TopK
 
 __all__ = [
     "REGISTRY",

@@ -1,4 +1,4 @@
-"""What every codec shares: its settings, the bytes that it makes of a tensor, and the registry."""
+"""The `Codec` base class, the codec registry, and the parser for settings such as "topk:1%"."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from paceline.costs.units import Share
 from paceline.errors import JobError, nearest
 
 BLOCK = 65_536
-"""Tensors are cut between blocks of so many elements only, and none is coded with regard to another, so that where they
-are cut makes no odds. A place in a block takes 16 bits."""
+"""Codecs compress blocks of this many elements independently, and tensors are split only between blocks. The result
+therefore does not depend on the sharding. An index within a block takes 16 bits."""
 
 FLOATS = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2}
 
 
 class Form(NamedTuple):
-    """A tensor, or whole blocks of one: its elements, and how many rows they make."""
+    """The element count and row count of a tensor, or of a range of its blocks."""
 
     numel: int
     rows: int = 1
@@ -30,40 +30,71 @@ class Form(NamedTuple):
 
 @dataclass(frozen=True)
 class Codec:
-    """Another form of a tensor for its way. Its fields are its settings, in the order of the short form
-    `kind:first,second`. Tensors travel as they are where this makes them no smaller, and vectors of less than a
-    block, as biases and norms: they are few bytes, and matter much."""
+    """Base class for lossy tensor compression.
+
+    To add a codec:
+
+    1. Write a frozen dataclass that inherits from `Codec`, sets `kind`, and is decorated with `register`. Its fields
+       are its settings, in the order of the short form `kind:first,second`.
+    2. Implement `nbytes`, `encode` and `decode`. Compress each `block` of elements independently of the others.
+    3. Import its module in `paceline/codecs/__init__.py`, so that the launcher, servers and workers all know it.
+
+    One instance serves all tensors, so keep per-tensor state in the `own` value of `encode`. A tensor is sent
+    uncompressed if the codec would not shrink it. So are vectors shorter than a block, such as biases and norm weights,
+    which are small and sensitive to error.
+    """
 
     kind: ClassVar[str]
     feedback: ClassVar[bool] = True
-    """What coding leaves out is kept, and added to what comes next (Seide et al. 2014; Karimireddy et al. 2019, arXiv
-    1901.09847)."""
+    """Use error feedback: add the compression error to the next gradient (Seide et al. 2014; Karimireddy et al. 2019,
+    arXiv 1901.09847)."""
     vectors: ClassVar[bool] = False
-    """Short vectors are coded too."""
+    """Compress short vectors too."""
     rough: ClassVar[bool] = False
-    """Much is left out of each tensor, and comes later."""
+    """The error of a single message is large. Gossip rejects such codecs."""
     exact: ClassVar[bool] = True
-    """The same values come of the same bytes on all machines."""
+    """Decoding is bitwise identical on all machines, which `codec_down` and gossip require."""
     block: ClassVar[int] = BLOCK
-    """Tensors may be cut at multiples of so many elements."""
+    """Tensors may be split at multiples of this many elements."""
 
     def nbytes(self, form: Form) -> int:
-        """The bytes that travel, exactly."""
+        """Return the exact size of the payload that `encode` produces for `form`."""
         raise NotImplementedError
 
     def encode(
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
-        """What travels of `values + error`, flat; `left` gets what does not. `own` is what the codec itself has kept,
-        None at first; it comes back as it is to be kept now."""
+        """Compress `values + error`.
+
+        Args:
+            values: The flat CPU tensor to send. It must not be modified.
+            error: The residual of the previous call, or None. It must not be modified.
+            left: Receives the new residual: the input minus its decoded value. Without `feedback`, do not write to it.
+            form: The size of `values`.
+            own: The state that the previous call returned for this tensor. None at first, and without `feedback`.
+
+        Returns:
+            The tensors whose concatenated bytes are the payload, and the state for the next call.
+        """
         raise NotImplementedError
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
-        """The values of so many bytes, flat. Raises FrameError for bytes that cannot be any."""
+        """Decompress a payload.
+
+        Args:
+            payload: The `nbytes(form)` bytes from `encode`, as a uint8 tensor.
+            form: The size of the original values.
+
+        Returns:
+            A flat tensor of `form.numel` elements.
+
+        Raises:
+            FrameError: The payload is invalid.
+        """
         raise NotImplementedError
 
     def form(self, shape: tuple[int, ...], dtype: str, numel: int) -> Form | None:
-        """In which `numel` elements of such a tensor travel; None: as they are."""
+        """Return the form in which to compress `numel` elements of a tensor, or None to send them uncompressed."""
         whole = Form(prod(shape), shape[0] if shape else 1)
         if dtype not in FLOATS or not whole.numel or not (self.vectors or len(shape) > 1 or whole.numel >= BLOCK):
             return None
@@ -74,7 +105,7 @@ class Codec:
 
 @dataclass(frozen=True)
 class Plain(Codec):
-    """Tensors as they are."""
+    """No compression."""
 
     kind: ClassVar[str] = "none"
     block: ClassVar[int] = 1
@@ -86,17 +117,26 @@ class Plain(Codec):
 REGISTRY: dict[str, type[Codec]] = {Plain.kind: Plain}
 
 AUTO = "int8"
-"""What "auto" takes where coding pays: of those that save much, it changes values least."""
+"""The codec that "auto" selects when compression pays off. It has the least error of those that save much."""
 
 
 def register(cls: type[Codec]) -> type[Codec]:
-    """Make a codec known by its `kind`."""
+    """Class decorator that makes a codec available under its `kind`."""
     REGISTRY[cls.kind] = cls
     return cls
 
 
 def parse(text: str) -> Codec:
-    """The codec that a short form means: its kind, and behind a colon its settings; "auto" is one too. Raises JobError.
+    """Build a codec from its short form.
+
+    Args:
+        text: "auto", a kind, or a kind followed by a colon and comma-separated settings.
+
+    Returns:
+        The configured codec.
+
+    Raises:
+        JobError: The kind is unknown or a setting is invalid.
 
     >>> parse("topk:1%")
     TopK(share=0.01, values='fp32')
@@ -123,7 +163,7 @@ def parse(text: str) -> Codec:
 
 @functools.cache
 def share(text: str) -> float:
-    """The part of its bytes in which a matrix of 1,024 by 1,024 float32 numbers travels; of "auto", all.
+    """Return the compressed size of a 1,024 by 1,024 float32 matrix relative to its full size (1.0 for "auto").
 
     >>> share("half")
     0.5
@@ -134,7 +174,7 @@ def share(text: str) -> float:
 
 
 def label(codec: Codec) -> str:
-    """The short form, which `parse` reads back.
+    """Return the codec's short form, which `parse` accepts.
 
     >>> label(parse("topk:1%"))
     'topk:0.01,fp32'

@@ -1,4 +1,4 @@
-"""Numbers of half the width."""
+"""The half-precision codec."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ DTYPES = {"fp16": torch.float16, "bf16": torch.bfloat16}
 @register
 @dataclass(frozen=True)
 class Half(Codec):
-    """Each number in 16 bits: `fp16` has 11 of them for its digits, `bf16` 8 and the range of float32. What is beyond
-    the range of `fp16` becomes its greatest number. Nothing is kept."""
+    """Cast to 16-bit floats, without error feedback. `fp16` has 11 bits of precision and clamps values beyond its
+    range; `bf16` has 8 and the range of float32."""
 
     dtype: Literal["fp16", "bf16"] = "fp16"
     kind: ClassVar[str] = "half"
@@ -31,8 +31,8 @@ class Half(Codec):
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
         dtype = DTYPES[self.dtype]
-        most = torch.finfo(dtype).max
-        return [values.clamp(-most, most).to(dtype)], None
+        limit = torch.finfo(dtype).max
+        return [values.clamp(-limit, limit).to(dtype)], None
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
         return payload.view(DTYPES[self.dtype]).float()

@@ -1,5 +1,5 @@
-// Coding in one pass over memory: a block is in the processor's cache when it is gone through again.
-// Magnitudes are compared as the bits of the numbers, in which what is not finite is greatest.
+// Single-pass codec kernels: each block stays in the CPU cache while it is processed.
+// Magnitudes are compared by their bit patterns, so non-finite values rank highest.
 
 #include <stdint.h>
 #include <string.h>
@@ -7,7 +7,7 @@
 #define BLOCK 65536
 #define SAMPLE 1024
 #define GROUP 32
-#define NEAR (1 << 17)  // of a number's bits: less than 2%
+#define NEAR (1 << 17)  // as a difference of float bit patterns: less than 2%
 
 static inline int32_t magnitude(float value) {
     int32_t bits;
@@ -61,12 +61,12 @@ void dequantize(const int8_t *restrict steps, const float *restrict scales, floa
     }
 }
 
-// A magnitude, and behind it the place: of equal ones, the first is greatest.
+// A sort key of magnitude and index. Ties go to the lower index.
 static inline int64_t key(float value, int64_t place) {
     return (int64_t)magnitude(value) << 16 | (BLOCK - 1 - place);
 }
 
-// The k-th greatest of n keys, which are put in another order.
+// Return the k-th largest of n keys, reordering them.
 static int64_t greatest(int64_t *x, int64_t n, int64_t k) {
     int64_t low = 0, high = n - 1;
     while (low < high) {
@@ -90,7 +90,7 @@ static int64_t greatest(int64_t *x, int64_t n, int64_t k) {
     return x[k - 1];
 }
 
-// Add a block up, and find the keys in it whose magnitude reaches `least`, in order.
+// Add the error to a block, and collect the keys with a magnitude of at least `least`, in order.
 static int64_t reaching(const float *restrict values, const float *restrict error, float *restrict left, int64_t n,
                         int64_t least, int64_t *restrict keys) {
     int64_t found = 0;
@@ -112,7 +112,7 @@ static int64_t reaching(const float *restrict values, const float *restrict erro
     return found;
 }
 
-// About the k-th greatest magnitude of a block, rather less.
+// Estimate a block's k-th largest magnitude, erring low.
 static int64_t guess(const float *values, const float *error, int64_t n, int64_t k) {
     int64_t sample[SAMPLE], rank = k * SAMPLE / n + k * SAMPLE / n / 4 + 8;
     if (n < 4 * SAMPLE || rank > SAMPLE) return 0;
@@ -120,8 +120,8 @@ static int64_t guess(const float *values, const float *error, int64_t n, int64_t
     return greatest(sample, SAMPLE, rank) >> 16;
 }
 
-// The k of each block that are greatest in magnitude. The last block tells about which they are; if that is wrong, a
-// sample does; if that is too, all are looked at.
+// Select the k largest magnitudes of each block. Try the previous block's threshold first, then one from a sample,
+// and finally consider all elements.
 void top(const float *values, const float *error, float *left, int64_t n, int64_t k, int64_t k_of_rest, float *top,
          uint16_t *places) {
     int64_t keys[BLOCK], ordered[BLOCK], last = 0;

@@ -1,5 +1,5 @@
-"""Coding in one pass over memory, in C. It is compiled when it is first wanted, and kept for the next time; where there
-is no compiler, codecs do the same in torch operations, several times slower."""
+"""Single-pass C kernels for the codecs, compiled on first use and cached. Without a compiler, the codecs fall back to
+PyTorch operations, which are several times slower."""
 
 from __future__ import annotations
 
@@ -18,35 +18,34 @@ from torch import Tensor
 
 SOURCE = Path(__file__).with_name("kernels.c")
 FLAGS = ("-O3", "-march=native", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", "-fPIC", "-shared")
-MOST_S = 60
-"""A compiler that takes longer hangs."""
+COMPILE_TIMEOUT_S = 60
 
 
 @functools.cache
 def library() -> ctypes.CDLL | None:
-    """The compiled functions; None where they cannot be had."""
+    """Return the compiled library, or None if it cannot be built."""
     compiler = shutil.which("cc")
     if compiler is None:
         return None
     try:
         folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "paceline"
-        built = folder / f"kernels-{_sign()}.so"
+        built = folder / f"kernels-{_cache_key()}.so"
         if not built.exists():
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=folder) as aside:
-                made = Path(aside) / built.name
-                command = [compiler, *FLAGS, "-o", str(made), str(SOURCE)]
-                subprocess.run(command, check=True, capture_output=True, timeout=MOST_S)
-                made.replace(built)
+            with tempfile.TemporaryDirectory(dir=folder) as temporary:
+                output = Path(temporary) / built.name
+                command = [compiler, *FLAGS, "-o", str(output), str(SOURCE)]
+                subprocess.run(command, check=True, capture_output=True, timeout=COMPILE_TIMEOUT_S)
+                output.replace(built)
         return ctypes.CDLL(str(built))
     except (OSError, RuntimeError, subprocess.SubprocessError):
         return None
 
 
-def _sign() -> str:
-    """Of the source and of this processor: hosts may share a home."""
-    known = Path("/proc/cpuinfo")
-    lines = known.read_text().splitlines() if known.exists() else []
+def _cache_key() -> str:
+    """Hash the source and the CPU features, because different hosts may share a home directory."""
+    cpuinfo = Path("/proc/cpuinfo")
+    lines = cpuinfo.read_text().splitlines() if cpuinfo.exists() else []
     flags = next((line for line in lines if line.startswith(("flags", "Features"))), "")
     return hashlib.sha256(SOURCE.read_bytes() + f"{FLAGS} {platform.machine()} {flags}".encode()).hexdigest()[:16]
 
@@ -61,12 +60,12 @@ def quantize(
     scales: Tensor,
     steps: Tensor,
 ) -> bool:
-    """Fill `scales` and `steps` with `values + error`, each `size` elements in whole steps of a scale, and `left` with
-    what that leaves out. False, and nothing is done, where there is no kernel for these."""
-    if not _fit(values, left) or (found := library()) is None:
+    """Quantize `values + error` into integer `steps`, with one of `scales` per `size` elements, and write the residual
+    to `left`. Return False, without writing anything, if no kernel applies."""
+    if not _is_supported(values, left) or (compiled := library()) is None:
         return False
     numbers = (ctypes.c_int64(left.numel()), ctypes.c_int64(size), ctypes.c_float(levels), ctypes.c_float(tiny))
-    found.quantize(*_at(values, error, left), *numbers, *_at(scales, steps))
+    compiled.quantize(*_pointers(values, error, left), *numbers, *_pointers(scales, steps))
     return True
 
 
@@ -78,26 +77,25 @@ def dequantize(payload: Tensor, numel: int, size: int, bits: int) -> Tensor | No
     if not (is_whole and payload.is_cpu and payload.is_contiguous()) or (compiled := library()) is None:
         return None
     values = torch.empty(numel, dtype=torch.float32, device="cpu")
-    compiled.dequantize(*_at(payload[scale_bytes:], payload, values), *map(ctypes.c_int64, (numel, size, bits)))
+    compiled.dequantize(*_pointers(payload[scale_bytes:], payload, values), *map(ctypes.c_int64, (numel, size, bits)))
     return values
 
 
-def top(
-    values: Tensor, error: Tensor | None, left: Tensor, kept: int, kept_last: int, found: Tensor, places: Tensor
+def top_k(
+    values: Tensor, error: Tensor | None, left: Tensor, kept: int, kept_last: int, found: Tensor, indices: Tensor
 ) -> bool:
-    """Fill `found` and `places` with the `kept` greatest elements of each block of `values + error`, `kept_last` of the
-    last one where that is shorter, and `left` with the others, 0 in their place. False, and nothing is done, where
-    there is no kernel for these."""
-    if not _fit(values, left) or (compiled := library()) is None:
+    """Select the `kept` largest magnitudes in each block of `values + error` (`kept_last` in a shorter last block), and
+    write the residual to `left`. Return False, without writing anything, if no kernel applies."""
+    if not _is_supported(values, left) or (compiled := library()) is None:
         return False
     numbers = map(ctypes.c_int64, (left.numel(), kept, kept_last))
-    compiled.top(*_at(values, error, left), *numbers, *_at(found, places))
+    compiled.top(*_pointers(values, error, left), *numbers, *_pointers(found, indices))
     return True
 
 
-def _fit(values: Tensor, left: Tensor) -> bool:
+def _is_supported(values: Tensor, left: Tensor) -> bool:
     return values.dtype == left.dtype == torch.float32 and values.is_cpu and values.is_contiguous()
 
 
-def _at(*tensors: Tensor | None) -> list[ctypes.c_void_p]:
+def _pointers(*tensors: Tensor | None) -> list[ctypes.c_void_p]:
     return [ctypes.c_void_p(None if tensor is None else tensor.data_ptr()) for tensor in tensors]

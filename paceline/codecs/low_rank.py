@@ -1,4 +1,4 @@
-"""Matrices as products of two thin ones."""
+"""The PowerSGD codec: low-rank approximation of gradient matrices."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from paceline.codecs.blocks import add
 from paceline.codecs.core import Codec, Form, register
+from paceline.codecs.quantization import add_error
+from paceline.config.backends import WHOLE_TENSORS
 from paceline.errors import JobError
-from paceline.via import WHOLE_TENSORS
 
 NOISE = 1e-4
 """The size of the random part of a warm start, relative to the largest element of each column."""
@@ -20,9 +20,9 @@ NOISE = 1e-4
 @register
 @dataclass(frozen=True)
 class PowerSGD(Codec):
-    """Each matrix as the product of two with `rank` columns, by one step of power iteration that begins where the last
-    one ended (Vogels et al. 2019, arXiv 1905.13727, algorithm 1). Each worker sends factors of its own, and servers sum
-    the products. Further dimensions of a tensor count as columns."""
+    """Approximate each matrix by two factors with `rank` columns, using one warm-started power iteration (Vogels et al.
+    2019, arXiv 1905.13727, algorithm 1). Each worker sends its own factors, and servers sum the products. Trailing
+    dimensions are flattened into columns."""
 
     rank: int = 4
     kind: ClassVar[str] = "powersgd"
@@ -37,17 +37,16 @@ class PowerSGD(Codec):
         return 4 * self._columns(form) * (form.rows + form.numel // form.rows)
 
     def _columns(self, form: Form) -> int:
-        """Of the thin matrices."""
         return min(self.rank, form.rows, form.numel // form.rows)
 
     def encode(
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
-        rest = add(values, error, left).view(form.rows, -1)
-        matrix = rest.float()
+        residual = add_error(values, error, left).view(form.rows, -1)
+        matrix = residual.float()
         p = torch.linalg.qr(matrix @ _warm_start(own, matrix.shape[1], self._columns(form))).Q
         q = matrix.T @ p
-        rest -= p @ q.T
+        residual -= p @ q.T
         return [p, q], q
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:

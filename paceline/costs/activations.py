@@ -50,9 +50,10 @@ def first_stage(
     chunks: Count = Count(1),  # noqa: B008
     micro_batches: Count | None = None,
 ) -> Bytes:
-    """Bytes on the first pipeline stage, which holds the most under 1F1B: `stages` micro-batches in flight, each of
-    layers/stages layers, so `layers` layers' worth; interleaved over `chunks` a device, 1 + (p − 1)/(p v) times that.
-    With fewer micro-batches than stages, only those are in flight. Source: Korthikanti et al. 2022, section 4.2.3.
+    """Activation memory of the first pipeline stage, which is the fullest under 1F1B.
+
+    It holds p micro-batches (or all, if there are fewer) of L/p layers. Interleaving over v `chunks` multiplies this by
+    1 + (p − 1)/(p v). Source: Korthikanti et al. 2022, section 4.2.3.
 
     >>> first_stage("20 MB", 48)
     Bytes('960 MB')
@@ -69,7 +70,7 @@ def first_stage(
 
 @checked
 def kept(per_layer: Bytes, layers: Count, checkpoints: Count | None = None) -> Bytes:
-    """Bytes from forward to backward: of all layers, or of `checkpoints` kept ones, taken at a layer's size each.
+    """Activations saved for backward: those of all layers, or one layer's worth per checkpoint.
 
     >>> kept("20 MB", 48), kept("20 MB", 48, 8)
     (Bytes('960 MB'), Bytes('160 MB'))
@@ -81,8 +82,8 @@ def kept(per_layer: Bytes, layers: Count, checkpoints: Count | None = None) -> B
 
 @checked
 def peak(per_layer: Bytes, layers: Count, checkpoints: Count) -> Bytes:
-    """Bytes at the worst moment of backward: the kept checkpoints and one whole segment, recomputed: c + ⌈L/c⌉ layers.
-    The least is near c = √L. Source: Chen et al. 2016, arXiv 1604.06174.
+    """Peak memory during backward: c checkpoints plus one recomputed segment of ⌈L/c⌉ layers. The minimum is near c =
+    √L. Source: Chen et al. 2016, arXiv 1604.06174.
 
     >>> peak("20 MB", 48, 8)
     Bytes('280 MB')
@@ -97,8 +98,8 @@ def logits(
     vocabulary: Count,
     tensor: Count = Count(1),  # noqa: B008
 ) -> Bytes:
-    """Bytes of the logits and what the loss keeps of them, in 32 bits: 4 s b V / t. Source: Korthikanti et al. 2022,
-    section 4.3. Another as much is needed for a moment while their gradient is made.
+    """Size of the 32-bit logits: 4 s b V / t. Their gradient briefly doubles it. Source: Korthikanti et al. 2022,
+    section 4.3.
 
     >>> logits(1, 2048, 51200)
     Bytes('419.4 MB')
@@ -115,7 +116,7 @@ def attention_buffer(
     heads: Count,
     tensor: Count = Count(1),  # noqa: B008
 ) -> Bytes:
-    """Bytes of one layer's score matrices in 16 bits, for a moment, where attention is not fused: 2 a s² b / t.
+    """Temporary 16-bit score matrices of one layer with unfused attention: 2 a s² b / t.
 
     >>> attention_buffer(1, 2048, 96, 8)
     Bytes('100.7 MB')

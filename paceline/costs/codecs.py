@@ -1,4 +1,4 @@
-"""Gradient compression: the bytes of a coded tensor, and below which bandwidth coding pays."""
+"""Gradient compression: compressed sizes and break-even bandwidth."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Codec = Literal["none", "fp16", "bf16", "int8", "int4", "sign", "ternary"]
 BITS: dict[str, float] = {"none": 32, "fp16": 16, "bf16": 16, "int8": 8, "int4": 4, "sign": 1, "ternary": 2}
 
 BLOCKS: dict[str, int] = {"int8": 256, "int4": 64, "sign": 1024, "ternary": 1024}
-"""How many elements share a scale, where there are any, as in `paceline.codecs`."""
+"""Elements per quantization scale, as in `paceline.codecs`."""
 
 
 @checked
@@ -59,7 +59,7 @@ def low_rank(rows: Count, columns: Count, rank: Count) -> Bytes:
 
 @checked
 def ratio(whole: Bytes, coded: Bytes) -> Ratio:
-    """How many times fewer bytes: S/S′.
+    """Compression ratio: S/S′.
 
     >>> ratio("100 MB", "25 MB")
     Ratio('4.00 ×')
@@ -71,8 +71,8 @@ def ratio(whole: Bytes, coded: Bytes) -> Ratio:
 
 @checked
 def break_even(whole: Bytes, coded: Bytes, coding: Seconds) -> BitsPerSecond:
-    """The bandwidth below which coding pays, when it takes `coding` seconds to code and decode: 8 (S − S′)/t. Raises
-    JobError where it never or always does.
+    """The bandwidth below which compression saves time: 8 (S − S′)/t, where `coding` is the encode plus decode time.
+    Raises JobError if compression never or always saves time.
 
     >>> break_even("100 MB", "25 MB", "20 ms")
     BitsPerSecond('30 Gbit/s')
@@ -86,7 +86,7 @@ def break_even(whole: Bytes, coded: Bytes, coding: Seconds) -> BitsPerSecond:
 
 @checked
 def coded_time(coded: Bytes, link: BitsPerSecond, coding: Seconds) -> Seconds:
-    """Seconds to code, send and decode, one after the other.
+    """Time to encode, send and decode, without overlap.
 
     >>> coded_time("25 MB", "1 Gbit/s", "20 ms")
     Seconds('220 ms')

@@ -1,4 +1,4 @@
-"""Collective operations in the latency-bandwidth model: n ranks, latency a a message, S bytes, full-duplex links."""
+"""Collectives in the latency-bandwidth model: n ranks, latency a, payload S, full-duplex bandwidth B."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def halving_all_reduce(payload: Bytes, ranks: Count, link: BitsPerSecond, latenc
 
 @checked
 def direct_all_reduce(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Seconds = NO_TIME) -> Seconds:
-    """2 a + 2 (n − 1)/n S/B: each rank sums a part of all others' values, and they take the sums; n − 1 messages go
-    side by side. Source: the pairwise exchange of Thakur, Rabenseifner and Gropp 2005.
+    """2 a + 2 (n − 1)/n S/B: each rank reduces one shard, with n − 1 concurrent messages per phase. Source: the
+    pairwise exchange of Thakur, Rabenseifner and Gropp 2005.
 
     >>> direct_all_reduce("1 GB", 4, "80 Gbit/s", "1 ms")
     Seconds('152 ms')
@@ -54,8 +54,7 @@ def direct_all_reduce(payload: Bytes, ranks: Count, link: BitsPerSecond, latency
 
 @checked
 def sent(payload: Bytes, ranks: Count) -> Bytes:
-    """What each rank sends in an all-reduce: 2 (n − 1)/n S, which is the least there is. Source: Patarasuk and Yuan
-    2009.
+    """Bytes per rank in a bandwidth-optimal all-reduce: 2 (n − 1)/n S. Source: Patarasuk and Yuan 2009.
 
     >>> sent("1 GB", 4)
     Bytes('1.5 GB')
@@ -66,8 +65,8 @@ def sent(payload: Bytes, ranks: Count) -> Bytes:
 
 @checked
 def summing(payload: Bytes, ranks: Count, sums: BytesPerSecond) -> Seconds:
-    """What adding costs each rank in an all-reduce, where it does not go on beside sending: (n − 1)/n S/γ, at γ bytes
-    of sums a second; the same over hosts. Source: Thakur, Rabenseifner and Gropp 2005.
+    """Non-overlapped reduction time per rank in a flat or hierarchical all-reduce: (n − 1)/n S/γ, where γ is `sums`.
+    Source: Thakur, Rabenseifner and Gropp 2005.
 
     >>> summing("1 GB", 4, "10 GB/s")
     Seconds('75 ms')
@@ -118,21 +117,20 @@ def ring_over_groups(
     crossings: Count = Count(1),  # noqa: B008
     latency: Seconds = NO_TIME,
 ) -> Seconds:
-    """2 (n − 1) (a + c S/(n B)): one ring over groups of ranks, each group of which has one link to the others, that c
-    neighbours share: 1 where the ranks of a group stand side by side, and up to all of a group's. Source: Patarasuk and
-    Yuan 2009, on the order of a ring.
+    """2 (n − 1) (a + c S/(n B)): a ring that crosses each group's single uplink c times. c is 1 if a group's ranks are
+    adjacent, and at worst the group size. Source: Patarasuk and Yuan 2009.
 
     >>> ring_over_groups("1 GB", 8, "80 Gbit/s"), ring_over_groups("1 GB", 8, "80 Gbit/s", 4)
     (Seconds('175 ms'), Seconds('700 ms'))
     """
     if crossings < 1:
-        raise JobError(f"{crossings} crossings", "a ring over groups leaves each once or more")
+        raise JobError(f"{crossings} crossings", "give 1 or more")
     return ring_all_reduce(Bytes(crossings * payload), ranks, link, latency)
 
 
 @checked
 def all_gather(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Seconds = NO_TIME) -> Seconds:
-    """(n − 1) (a + S/(n B)), where S is what each rank has in the end. Source: Chan et al. 2007.
+    """(n − 1) (a + S/(n B)), where S is the gathered size. Source: Chan et al. 2007.
 
     >>> all_gather("1 GB", 4, "80 Gbit/s")
     Seconds('75 ms')
@@ -143,7 +141,7 @@ def all_gather(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Secon
 
 @checked
 def reduce_scatter(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Seconds = NO_TIME) -> Seconds:
-    """(n − 1) (a + S/(n B)), where S is what each rank has at first. Source: Chan et al. 2007.
+    """(n − 1) (a + S/(n B)), where S is each rank's input size. Source: Chan et al. 2007.
 
     >>> reduce_scatter("1 GB", 4, "80 Gbit/s")
     Seconds('75 ms')
@@ -153,7 +151,7 @@ def reduce_scatter(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: S
 
 @checked
 def broadcast(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Seconds = NO_TIME) -> Seconds:
-    """⌈log₂ n⌉ a + S/B: the least there is (Chan et al. 2007), which two pipelined trees come near (Sanders, Speck and
+    """⌈log₂ n⌉ a + S/B: the lower bound (Chan et al. 2007), which two pipelined trees approach (Sanders, Speck and
     Träff 2009).
 
     >>> broadcast("1 GB", 8, "80 Gbit/s", "1 ms")
@@ -165,7 +163,7 @@ def broadcast(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Second
 
 @checked
 def all_to_all(payload: Bytes, ranks: Count, link: BitsPerSecond, latency: Seconds = NO_TIME) -> Seconds:
-    """(n − 1) (a + S/(n B)), with S on each rank, an n-th of it for each other. Source: Thakur et al. 2005.
+    """(n − 1) (a + S/(n B)), where S is each rank's input size. Source: Thakur et al. 2005.
 
     >>> all_to_all("1 GB", 8, "80 Gbit/s")
     Seconds('87.5 ms')
@@ -187,3 +185,28 @@ def bus_bandwidth(payload: Bytes, time: Seconds, ranks: Count, operation: Operat
     part = (ranks - 1) / ranks
     factor = {"all-reduce": 2 * part, "broadcast": 1.0, "reduce": 1.0}.get(operation, part)
     return BytesPerSecond(payload / time * factor)
+
+
+@checked
+def matmul_sent(
+    layout: Literal["column", "row", "summa"],
+    rows: Count,
+    inner: Count,
+    columns: Count,
+    ranks: Count,
+    element: Bytes = Bytes(4),  # noqa: B008
+) -> Bytes:
+    """Bytes per rank to multiply R × K by K × C. The column layout all-gathers the result, and the row layout
+    all-reduces it. SUMMA sends a tile of each factor to √n − 1 ranks, and leaves the result in tiles. Source: Shoeybi
+    et al. 2019; van de Geijn and Watts 1997.
+
+    >>> matmul_sent("summa", 1000, 1000, 1000, 4)
+    Bytes('2 MB')
+    """
+    _check(ranks)
+    if layout != "summa":
+        return Bytes(sent(Bytes(rows * columns * element), ranks) / (2 if layout == "column" else 1))
+    side = math.isqrt(int(ranks))
+    if side**2 != ranks:
+        raise JobError(f"{ranks} ranks form no square grid", f"give {side**2} or {(side + 1) ** 2}")
+    return Bytes((side - 1) * (rows + columns) * inner * element / ranks)

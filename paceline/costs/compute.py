@@ -1,4 +1,4 @@
-"""Parameters and floating-point operations of transformers; what part of the peak a measured time reaches."""
+"""Parameter counts, FLOPs and hardware utilisation of transformers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def gpt_flops(
 
 @checked
 def training_flops(parameters: Count, tokens: Count) -> Flops:
-    """6 N D: two operations a parameter and token forward, four backward. Source: Kaplan et al. 2020, arXiv 2001.08361.
+    """6 N D: 2 forward and 4 backward FLOPs per parameter and token. Source: Kaplan et al. 2020, arXiv 2001.08361.
 
     >>> training_flops("70B", "1.4T")
     Flops('588 ZFLOP')
@@ -72,8 +72,7 @@ def token_flops(parameters: Count, layers: Count, hidden: Count, sequence: Count
 
 @checked
 def utilisation(work: Flops, time: Seconds, peak: FlopsPerSecond, devices: Count = Count(1)) -> Share:  # noqa: B008
-    """MFU when `work` is the model's own operations, HFU when it is all that ran: work / (n t peak). Raises JobError
-    when it comes out above 100%: then a unit or the peak is wrong.
+    """work / (n t peak): MFU for model FLOPs, or HFU for executed FLOPs. Raises JobError above 100%.
 
     >>> utilisation("1 PFLOP", "10 s", "312 TFLOP/s")
     Share('32.1%')
@@ -92,7 +91,7 @@ def compute_time(work: Flops, peak: FlopsPerSecond, devices: Count, reached: Sha
     Seconds('28.17 s')
     """
     if not devices * peak * reached:
-        raise JobError("no device computes", "give devices, a peak and a share above 0")
+        raise JobError("total throughput is 0", "give devices, a peak and a share above 0")
     return Seconds(work / (devices * peak * reached))
 
 
@@ -104,7 +103,7 @@ def roofline(work: Flops, moved: Bytes, peak: FlopsPerSecond, bandwidth: BytesPe
     Seconds('10 ms')
     """
     if not peak * bandwidth:
-        raise JobError("peak and bandwidth", "give both above 0")
+        raise JobError("peak or bandwidth is 0", "give both above 0")
     return Seconds(max(work / peak, moved / bandwidth))
 
 
@@ -116,5 +115,5 @@ def days(total: Flops, per_device: FlopsPerSecond, devices: Count) -> Seconds:
     Seconds('7.535 d')
     """
     if not per_device * devices:
-        raise JobError("no device computes", "give devices and a rate above 0")
+        raise JobError("total throughput is 0", "give devices and a rate above 0")
     return Seconds(total / (per_device * devices))

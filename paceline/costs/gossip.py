@@ -1,4 +1,4 @@
-"""Gossip: each worker sends its whole model to its neighbours, and to nobody else."""
+"""Cost of gossip averaging, in which each worker sends its whole model to d neighbours."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paceline.errors import JobError
 
 @checked
 def sent(payload: Bytes, neighbours: Count) -> Bytes:
-    """What a worker sends a step: d S. Source: Lian et al. 2017, arXiv 1705.09056.
+    """Bytes per worker and step: d S. Source: Lian et al. 2017, arXiv 1705.09056.
 
     >>> sent("1 GB", 2)
     Bytes('2 GB')
@@ -31,8 +31,8 @@ def time_s(payload: Bytes, neighbours: Count, link: BitsPerSecond, latency: Seco
 
 @checked
 def ring_gap(workers: Count) -> Share:
-    """The spectral gap of a ring whose members average evenly with both neighbours: 1 − (1 + 2 cos(2π/n))/3 from four
-    on, which falls with n²; 1 below. Source: the eigenvalues of a circulant matrix.
+    """Spectral gap of a ring with uniform weights: 1 − (1 + 2 cos(2π/n))/3 for n ≥ 4, otherwise 1. Source: the
+    eigenvalues of a circulant matrix.
 
     >>> ring_gap(4), ring_gap(32)
     (Share('66.7%'), Share('1.3%'))

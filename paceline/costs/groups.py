@@ -1,4 +1,4 @@
-"""Groups of hosts: racks, pods or sites, with less between them than within."""
+"""Host groups (racks, pods or sites) with limited bandwidth between them."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from paceline.errors import JobError
 
 @dataclass(frozen=True)
 class Groups:
-    """`hosts` in each group. What leaves a group shares either its hosts' network cards, of which all together have
-    1/`oversubscription` of their rate between groups (a fat tree of 2:1 has 2), or one `link`, by its name in the
-    profile `links`, for all of the group. Raises JobError where a figure is out of range, or both are given.
-    """
+    """Groups of `hosts` hosts. Traffic between groups either gets 1/`oversubscription` of the network cards' bandwidth
+    (2 for a 2:1 fat tree), or shares one `link` from the `links` profile. Raises JobError for an invalid value or if
+    both are given."""
 
     hosts: int
     oversubscription: float = 1.0
@@ -25,7 +24,7 @@ class Groups:
         if not 1 <= self.oversubscription < math.inf:
             raise JobError(f"oversubscription = {self.oversubscription}", "it is 1 (none) or more, as 2 for 2:1")
         if self.link and self.oversubscription != 1:
-            fix = "give one: the cards' rate is divided, or there is a link of its own"
+            fix = "give either an oversubscription or a link"
             raise JobError(f"oversubscription = {self.oversubscription} of the link {self.link!r}", fix)
 
 
@@ -38,10 +37,10 @@ def parse(text: str) -> Groups:
     Groups(hosts=32, oversubscription=1.0, link='between regions')
     """
     hosts, _, how = text.partition(":")
-    if not hosts.strip().isdecimal() or not how.strip():
-        fix = "give the hosts of one and what joins them, as 16:2 (a 2:1 tree) or '32:between regions'"
+    if not hosts.strip().isdecimal() or len(hosts) > 20 or not how.strip():
+        fix = "give hosts per group and their uplink, such as 16:2 (a 2:1 tree) or '32:between regions'"
         raise JobError(f"groups = {text!r}", fix)
     try:
-        return Groups(int(hosts), float(how))
+        return Groups(int(hosts), float(how.strip().removesuffix(":1")))
     except ValueError:
         return Groups(int(hosts), link=how.strip())

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import datetime
 import math
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal, TypeVar, get_args
@@ -20,17 +21,18 @@ Spread = dict[str, tuple[float, float]]
 T = TypeVar("T")
 
 Kind = Literal["shm", "unix", "tcp", "nvlink", "fabric", "pcie", "rdma", "ethernet", "wan"]
-"""What a link is made of; `fabric` joins accelerators of makers that have no NVLink."""
+"""Link technology. `fabric` is any accelerator interconnect other than NVLink."""
+
+DTYPES = {"fp64": "float64", "fp32": "float32", "tf32": "tfloat32", "fp16": "float16", "bf16": "bfloat16"}
 
 REACHED = 0.8
-"""The part of a peak that large matrix products are taken to reach where nobody has measured it."""
+"""The assumed fraction of peak for large matmuls when no measurement exists."""
 
 
 @dataclass(frozen=True)
 class Host:
-    """What was measured: the processor's name, its cores and memory, the software; `load` is the mean number of
-    processes that ran or waited for a core in the minute before, `stolen` the part of the processors' time that others
-    on the same physical machine took meanwhile: both make the figures lower than they could be."""
+    """The measured machine. `load` is the load average before measuring, and `stolen` is the fraction of CPU steal
+    during it. High values of either make the measurements too low."""
 
     cpu: str = ""
     cores: int = 0
@@ -48,14 +50,16 @@ class Host:
 
 @dataclass(frozen=True)
 class Device:
-    """Something that computes. Raises JobError when a figure is out of range.
+    """A CPU or GPU. Raises JobError if a value is out of range.
 
-    `cores` is 0 where that says nothing, as of a GPU; `copy_bytes_per_s` counts each byte copied once;
-    `matmul_flops` is by dtype, as in `{"float32": 1e11, "bfloat16": 2e11}`, of all cores together, as matrix products
-    reach it; `peak_flops` is what the maker states, of dense products; `price_per_hour` is in whatever currency the
-    reader of the profile uses throughout; `source` says where the figures are from. `attention_flops` is what fused
-    attention reaches forward and backward, by kernel, counting what a causal mask leaves; `sustained` the part of
-    `matmul_flops` that products keep up in whole training steps, where that is known.
+    Attributes:
+        cores: CPU cores; 0 for a GPU.
+        copy_bytes_per_s: Copy bandwidth, counting each byte once.
+        matmul_flops: Achieved throughput of the whole device by dtype, such as `{"float32": 1e11}`.
+        peak_flops: The vendor's dense peak by dtype.
+        price_per_hour: The price in any consistent currency.
+        attention_flops: Causal fused-attention throughput by kernel, over forward and backward.
+        sustained: The fraction of `matmul_flops` sustained in training, if known.
     """
 
     name: str
@@ -86,31 +90,29 @@ class Device:
             _above_zero(f"peak_flops.{dtype}", flops)
             if self.matmul_flops.get(dtype, 0.0) > flops:
                 what = f"matmul_flops.{dtype} = {self.matmul_flops[dtype]:g} is above the peak of {flops:g}"
-                raise JobError(what, "a peak without sparsity is meant, and no product is faster")
+                raise JobError(what, "give the dense peak, and a measured throughput below it")
         for kernel, flops in self.attention_flops.items():
             _above_zero(f"attention_flops.{kernel}", flops)
         if self.sustained is not None and not 0 < self.sustained <= 1:
-            raise JobError(f"sustained = {self.sustained}", "it is a part of the rate: more than 0, at most 1")
+            raise JobError(f"sustained = {self.sustained}", "give a fraction above 0 and at most 1")
         for key in ("memory_bytes_per_s", "power_w"):
             if getattr(self, key) is not None:
                 _above_zero(key, getattr(self, key))
         _check_spread(self.spread)
 
     def reached_flops(self, dtype: str, share: float = REACHED) -> float:
-        """What matrix products of a dtype reach: as measured, or else `share` of the peak. Raises JobError where
-        neither is known."""
+        """Return measured matmul throughput, or else `share` of the peak. Raises JobError if neither is known."""
         if dtype in self.matmul_flops:
             return self.matmul_flops[dtype]
         if dtype in self.peak_flops:
             return share * self.peak_flops[dtype]
         known = sorted({*self.matmul_flops, *self.peak_flops})
-        raise JobError(f"{self.name} has no rate of {dtype} products", nearest(dtype, known))
+        raise JobError(f"{self.name} has no rate of {dtype} matmuls", nearest(dtype, known))
 
 
 @dataclass(frozen=True)
 class Switch:
-    """Switches that add up what devices send, as NVSwitch does: an all-reduce takes `setup_s`, then the payload once up
-    and once down at `bits_per_s`, however many devices there are. Raises JobError when a figure is out of range."""
+    """In-switch reduction, as in NVSwitch, whose all-reduce time is independent of the device count."""
 
     setup_s: float
     bits_per_s: float
@@ -130,12 +132,10 @@ class Switch:
 
 @dataclass(frozen=True)
 class Link:
-    """A way between two processes. Raises JobError when a figure is out of range.
+    """A communication link. Raises JobError if a value is out of range.
 
-    `latency_s` is one way, half of the median ping-pong of one byte. `curve` holds (payload bytes, bits per second) of
-    payloads sent one after another, without the latency, so that what each payload costs shows as a lower rate of
-    small ones. A larger payload never takes less time than a smaller one. `source` says where the figures are from,
-    `switch` what the link's switches reach when they add up.
+    `latency_s` is half the median one-byte round trip. `curve` holds (payload bytes, bits per second) for back-to-back
+    payloads, excluding latency. A larger payload must not take less time than a smaller one.
     """
 
     name: str
@@ -162,7 +162,7 @@ class Link:
                 what = (
                     f"curve: {payload_bytes} bytes take {taken_s:.3g} s, less than the {last_s:.3g} s of {last_bytes}"
                 )
-                raise JobError(what, "a rate grows by no more than the payload does: mend the rates")
+                raise JobError(what, "correct the rates so that larger payloads take longer")
             last_bytes, last_s = payload_bytes, taken_s
         _check_spread(self.spread)
 
@@ -196,10 +196,9 @@ class Link:
 
 @dataclass(frozen=True)
 class InRun:
-    """How many times as long parts of a step take in a run of one worker and one server as they take each on its own,
-    where caches hold nothing else: `computing`, and the `exchange` with the server's update. `worker_s` and `server_s`
-    are the processor seconds a step that nobody waits for, and that others feel who share the cores. Raises JobError
-    for a factor that is not above 0, and for seconds below."""
+    """Overhead in a run of one worker and one server. `computing` and `exchange` are slowdown factors relative to
+    isolated measurements. `worker_s` and `server_s` are CPU time per step off the critical path, which matters when
+    cores are shared. Raises JobError if a value is out of range."""
 
     computing: float = 1.0
     exchange: float = 1.0
@@ -215,11 +214,11 @@ class InRun:
 
 @dataclass(frozen=True)
 class Model:
-    """The step of a model, as measured on one device with `threads` threads. Raises JobError when a figure is out of
-    range. `parameters` is their number, `parameters_bytes` their size; `optimizer` is the one that was timed.
-    `together` is what each core does of its speed when all cores compute this model, `in_run` what a run makes of it,
-    `crowded` how many times as long all of a step takes where three processes share a core; None where they were not
-    measured."""
+    """A model's measured step on one device. Raises JobError if a value is out of range.
+
+    `together` is the relative core speed when all cores run the model. `crowded` is the extra slowdown factor when
+    three processes share a core. These and `in_run` are None if not measured.
+    """
 
     name: str
     device: str
@@ -245,7 +244,7 @@ class Model:
 
     @property
     def jitter(self) -> float:
-        """The standard deviation of forward and backward together against their median; 0 where no spread is known."""
+        """The relative standard deviation of forward plus backward time, or 0 if unknown."""
         ends = [self.spread.get(key, (0.0, 0.0)) for key in ("forward_s", "backward_s")]
         low_s, high_s = (sum(end[i] for end in ends) for i in (0, 1))
         return deviation(low_s, self.forward_s + self.backward_s, high_s)
@@ -257,7 +256,7 @@ class Model:
 
 
 def deviation(low: float, middle: float, high: float) -> float:
-    """A standard deviation against the median, from the 10th and the 90th percentile of what is about normal.
+    """Estimate the relative standard deviation of a normal variable from its 10th, 50th and 90th percentiles.
 
     >>> round(deviation(9.0, 10.0, 11.0), 3)
     0.078
@@ -267,8 +266,7 @@ def deviation(low: float, middle: float, high: float) -> float:
 
 @dataclass(frozen=True)
 class Work:
-    """Seconds of one thread alone on a core: `step_s` once a step, `tensor_s` for each tensor, `byte_s` for each byte.
-    Raises JobError when one is below 0."""
+    """A linear model of single-thread time: per step, per tensor and per byte. Raises JobError if negative."""
 
     step_s: float = 0.0
     tensor_s: float = 0.0
@@ -281,8 +279,8 @@ class Work:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What an exchange of gradients and parameters between a worker and a server costs over one kind of link: a worker
-    pushes and takes; a server stages what comes, and sends. Raises JobError when a figure is out of range."""
+    """Exchange costs over one link type: the worker pushes gradients (`push`) and loads weights (`take`); the server
+    receives gradients (`stage`) and sends weights (`send`)."""
 
     name: str
     push: Work
@@ -296,9 +294,9 @@ class Exchange:
 
 @dataclass(frozen=True)
 class Serving:
-    """What a server's part costs whatever the link: `sum` for each contribution, and the update by optimizer, as in
-    `{"sgd": Work(...)}`. `together` is what each core does of its speed when all are busy with such; `worker_bytes` and
-    `server_bytes` are resident in a process before there is a model. Raises JobError when a figure is out of range."""
+    """Link-independent server costs: `sum` per contribution, and `update` by optimizer name. `together` is the relative
+    core speed when all cores are busy. `worker_bytes` and `server_bytes` are resident memory without a model. Raises
+    JobError if a value is out of range."""
 
     sum: Work
     update: dict[str, Work]
@@ -314,8 +312,7 @@ class Serving:
 
 @dataclass(frozen=True)
 class Profile:
-    """A host's hardware, and in which `groups` such hosts stand. Raises JobError when two of its devices, links, models
-    or exchanges have the same name."""
+    """A host's hardware and measurements. Raises JobError if two entries of one list share a name."""
 
     name: str
     measured_on: datetime.date
@@ -329,10 +326,9 @@ class Profile:
 
     def __post_init__(self) -> None:
         for key in ("devices", "links", "models", "exchanges"):
-            names = [item.name for item in getattr(self, key)]
-            for name in names:
-                if names.count(name) > 1:
-                    raise JobError(f"{key} holds {name!r} {names.count(name)} times", "give each a name of its own")
+            for name, count in Counter(item.name for item in getattr(self, key)).items():
+                if count > 1:
+                    raise JobError(f"{key} holds {name!r} {count} times", "give each a name of its own")
 
     def device(self, name: str) -> Device:
         """The device called `name`. Raises JobError, with the nearest name, where there is none."""

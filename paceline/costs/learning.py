@@ -1,4 +1,4 @@
-"""Batch, learning rate and speed-up: the rules of large batches, and the laws of parallel work."""
+"""Large-batch scaling rules, speed-up laws and loss scaling."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def scaled_rate(base: Number, base_batch: Count, batch: Count, rule: Literal["li
     (Number('3.2'), Number('0.2'))
     """
     if not base_batch:
-        raise JobError("base_batch = 0", "give the batch that the base rate is of")
+        raise JobError("base_batch = 0", "give the batch size of the base learning rate")
     ratio = batch / base_batch
     return Number(base * (ratio if rule == "linear" else math.sqrt(ratio)))
 
@@ -61,7 +61,7 @@ def speedup(one: Seconds, parallel: Seconds) -> Ratio:
 
 @checked
 def efficiency(one: Seconds, parallel: Seconds, workers: Count) -> Ratio:
-    """T₁/(K T_K): 1 where nothing is lost; caches can make it more.
+    """Scaling efficiency: T₁/(K T_K). Cache effects can raise it above 1.
 
     >>> efficiency("480 min", "75 min", 8)
     Ratio('0.80 ×')
@@ -73,7 +73,7 @@ def efficiency(one: Seconds, parallel: Seconds, workers: Count) -> Ratio:
 
 @checked
 def overhead(one: Seconds, parallel: Seconds, workers: Count) -> Seconds:
-    """Worker time beyond that of one: K T_K − T₁. Raises JobError where it is negative: more than perfect speed-up.
+    """Extra worker time: K T_K − T₁. Raises JobError for a superlinear speed-up.
 
     >>> overhead("480 min", "75 min", 8)
     Seconds('2 h')
@@ -135,8 +135,8 @@ def steps_for_batch(batch: Number, noise_scale: Number, least_steps: Count) -> N
 
 @checked
 def effective_throughput(throughput: Number, batch: Number, noise_scale: Number) -> Number:
-    """Examples a second, counted by what they bring: X/(1 + B/B_noise). Beyond the noise scale, more examples in an
-    update bring little. Source: McCandlish et al. 2018, arXiv 1812.06162.
+    """Examples per second, discounted for the diminishing returns of large batches: X/(1 + B/B_noise). Source:
+    McCandlish et al. 2018, arXiv 1812.06162.
 
     >>> effective_throughput(1000, 1024, 1024)
     Number('500')
@@ -148,7 +148,7 @@ def effective_throughput(throughput: Number, batch: Number, noise_scale: Number)
 
 @checked
 def scaled_gradient(gradient: Number, loss_scale: Number) -> Number:
-    """g S: what a 16-bit backward sees.
+    """The gradient after loss scaling: g S.
 
     >>> scaled_gradient(3e-8, 1024)
     Number('3.072e-05')

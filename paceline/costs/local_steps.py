@@ -1,4 +1,4 @@
-"""Local steps: exchanging every H steps instead of each."""
+"""Cost of local SGD, which synchronizes every H steps."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ def step_time(compute: Seconds, exchange: Seconds, every: Count) -> Seconds:
 
 @checked
 def share_of_exchange(compute: Seconds, exchange: Seconds, every: Count) -> Share:
-    """The part of the time that exchanges take: x/(H c + x).
+    """The fraction of time spent on communication: x/(H c + x).
 
     >>> share_of_exchange("100 ms", "400 ms", 8)
     Share('33.3%')
     """
     if not compute * every + exchange:
-        raise JobError("no time passes", "give a compute time above 0")
+        raise JobError("the step time is 0", "give a compute time above 0")
     return Share(exchange / (every * compute + exchange))
 
 
 @checked
 def cadence(compute: Seconds, exchange: Seconds, share: Share) -> Count:
-    """The least H with which exchanges take at most `share` of the time: ⌈x (1 − q)/(q c)⌉.
+    """The smallest H that keeps communication within `share` of the time: ⌈x (1 − q)/(q c)⌉.
 
     >>> cadence("100 ms", "400 ms", "10%")
     Count('36')
     """
     if not compute or not share:
-        raise JobError("compute and share", "give both above 0")
+        raise JobError("compute or share is 0", "give both above 0")
     return Count(max(1, math.ceil(exchange * (1 - share) / (share * compute) - 1e-9)))
 
 
@@ -56,5 +56,5 @@ def waiting(workers: Count, every: Count, spread: Seconds, mean: Seconds) -> Rat
     (Ratio('1.41 ×'), Ratio('1.10 ×'))
     """
     if not mean or not every or workers < 1:
-        raise JobError("mean, every and workers", "give all above 0")
+        raise JobError("mean, every or workers is 0", "give all above 0")
     return Ratio(1 + spread * math.sqrt(2 * math.log(workers)) / (mean * math.sqrt(every)))

@@ -7,6 +7,7 @@ from typing import Literal
 
 from paceline.costs.units import Bytes, Count, Number, Share, checked
 from paceline.errors import JobError, nearest
+from paceline.user_input import canonical
 
 Precision = Literal["fp32", "tf32", "mixed16", "fp16", "bf16", "fp64"]
 
@@ -18,8 +19,7 @@ WIDTHS: dict[str, tuple[int, int, int]] = {
     "fp16": (2, 2, 0),
     "bf16": (2, 2, 0),
 }
-"""Bytes a parameter of the weights, of the gradients, and of a master copy, by precision. `mixed16` keeps 16-bit
-weights and gradients with 32-bit master weights and optimizer states; `fp16` and `bf16` keep all in 16 bits."""
+"""Bytes per parameter of (weight, gradient, master weight). Only `mixed16` keeps 32-bit master weights."""
 
 SLOTS: dict[str, int] = {
     "SGD": 0,
@@ -44,9 +44,8 @@ SLOTS: dict[str, int] = {
     "Adafactor": 0,
     "LBFGS": 202,
 }
-"""How many elements a parameter's element has in the state of each `torch.optim` class, by the options that change it.
-What does not grow with the parameters' size (Adam's step, RAdam's, NAdam's `mu_product`, ASGD's `eta` and `mu`) is left
-out, and so are Adafactor's one row and one column of each matrix. LBFGS is with its history of 100 steps full."""
+"""State elements per parameter for each `torch.optim` class and option. Scalars and Adafactor's row and column factors
+are ignored. LBFGS assumes a full history of 100 steps."""
 
 
 @dataclass(frozen=True)
@@ -60,13 +59,13 @@ class States:
 
     @property
     def total(self) -> Bytes:
-        """All of them."""
+        """The sum of all four sizes."""
         return Bytes(self.weights + self.gradients + self.master + self.optimizer)
 
 
 @checked
 def weights(parameters: Count, bytes_per_parameter: Number) -> Bytes:
-    """Parameters times the bytes of one.
+    """Memory of the weights alone.
 
     >>> weights("7B", 2)
     Bytes('14 GB')
@@ -80,6 +79,7 @@ def slots(optimizer: str) -> int:
     >>> slots("AdamW"), slots("SGD+momentum")
     (2, 1)
     """
+    optimizer = optimizer if optimizer in SLOTS else canonical(optimizer, SLOTS, {"sgd-momentum": "SGD+momentum"})
     if optimizer not in SLOTS:
         raise JobError(f"optimizer {optimizer!r} is not known", nearest(optimizer, list(SLOTS)))
     return SLOTS[optimizer]
@@ -87,9 +87,8 @@ def slots(optimizer: str) -> int:
 
 @checked
 def states(parameters: Count, optimizer: str = "AdamW", precision: Precision = "mixed16") -> States:
-    """Of a model that one device holds in whole. With master weights, and from 32 bits on, optimizer states are as wide
-    as the master or the weights. Source: Rajbhandari et al. 2020, arXiv 1910.02054, section 3.1 (16 bytes a parameter
-    with Adam in mixed precision). Raises JobError for an unknown optimizer.
+    """Memory of the unsharded model state. Optimizer state has the dtype of the master weights, or else of the weights.
+    Source: Rajbhandari et al. 2020, arXiv 1910.02054, section 3.1. Raises JobError for an unknown optimizer.
 
     >>> states("7.5B").total
     Bytes('120 GB')
@@ -103,9 +102,9 @@ def states(parameters: Count, optimizer: str = "AdamW", precision: Precision = "
 
 @checked
 def sharded(whole: States, ways: Count, stage: Count) -> States:
-    """What each of `ways` data-parallel devices holds under ZeRO `stage` 0 to 3: from 1 on it has its part of the
-    optimizer states and master weights, from 2 on of the gradients, from 3 on of the weights. Source: Rajbhandari et
-    al. 2020, arXiv 1910.02054, figure 1. Raises JobError for another stage.
+    """Per-device state under ZeRO over `ways` devices. Stage 1 shards optimizer state and master weights, stage 2 adds
+    gradients, and stage 3 adds weights. Source: Rajbhandari et al. 2020, arXiv 1910.02054, figure 1. Raises JobError
+    for a stage above 3.
 
     >>> [str(sharded(states("7.5B"), 64, stage).total) for stage in range(4)]
     ['120 GB', '31.41 GB', '16.64 GB', '1.875 GB']
@@ -124,7 +123,7 @@ def sharded(whole: States, ways: Count, stage: Count) -> States:
 
 @checked
 def per_server(state: Bytes, servers: Count) -> Bytes:
-    """The part of the states on each of `servers` parameter servers, balanced.
+    """State per parameter server, with balanced shards.
 
     >>> per_server("112 GB", 4)
     Bytes('28 GB')
@@ -136,8 +135,8 @@ def per_server(state: Bytes, servers: Count) -> Bytes:
 
 @checked
 def with_margin(used: Bytes, margin: Share = Share(0.1)) -> Bytes:  # noqa: B008 - quantities do not change
-    """What to reserve for `used` bytes when the allocator's fragmentation, the libraries' workspaces and the context
-    take up to `margin` of the memory: used / (1 − margin). Raises JobError for a margin of all.
+    """Memory to reserve if fragmentation, workspaces and the context take `margin` of it: used / (1 − margin). Raises
+    JobError for a margin of 100%.
 
     >>> with_margin("72 GB")
     Bytes('80 GB')

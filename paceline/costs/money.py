@@ -1,4 +1,4 @@
-"""Money and energy of a run."""
+"""Price, energy and emissions of a run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ALL = Share(1)
 
 @checked
 def price(time: Seconds, devices: Count, per_hour: Money) -> Money:
-    """What devices cost for a time, at a price for each device and hour.
+    """The total price, given a price per device-hour.
 
     >>> price("7 d", 1024, 2)
     Money('344,064.00')
@@ -20,7 +20,7 @@ def price(time: Seconds, devices: Count, per_hour: Money) -> Money:
 
 @checked
 def spot_price(time: Seconds, devices: Count, per_hour: Money, discount: Share, lost: Share) -> Money:
-    """The same on machines that may be taken away: at a `discount`, but with a part of the time `lost` to that.
+    """The price on spot machines with a `discount`, where preemption wastes the fraction `lost` of the time.
 
     >>> spot_price("7 d", 1024, 2, "60%", "10%")
     Money('152,917.33')
@@ -32,14 +32,14 @@ def spot_price(time: Seconds, devices: Count, per_hour: Money, discount: Share, 
 
 @checked
 def energy(time: Seconds, devices: Count, power: Watts, load: Share = ALL, overhead: Ratio = Ratio(1.1)) -> Joules:  # noqa: B008
-    """Energy of devices at this part of their power, times the building's `overhead` (PUE). Source: Patterson et al.
-    2021, arXiv 2104.10350. Raises JobError for an overhead below 1.
+    """Energy use at the fraction `load` of full power, times the data centre's `overhead` (PUE). Source: Patterson et
+    al. 2021, arXiv 2104.10350. Raises JobError for an overhead below 1.
 
     >>> energy("1 d", 8, "700 W", overhead=1)
     Joules('134.4 kWh')
     """
     if overhead < 1:
-        raise JobError(f"overhead = {float(overhead):g}", "a building takes at least what its devices take: 1 or more")
+        raise JobError(f"overhead = {float(overhead):g}", "give a PUE of 1 or more")
     return Joules(time * devices * power * load * overhead)
 
 

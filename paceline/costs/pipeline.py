@@ -29,8 +29,7 @@ def time_s(stages: Count, micro_batches: Count, stage_time: Seconds) -> Seconds:
 
 @checked
 def uneven_time(micro_batches: Count, stage_times: tuple[Seconds, ...]) -> Seconds:
-    """Seconds of `micro_batches` through stages of these times: each passes all stages once, and the slowest sets the
-    pace of the others: Σ t + (m − 1) max t.
+    """Time of a pipeline with uneven stages: Σ t + (m − 1) max t.
 
     >>> uneven_time(8, ("10 ms", "10 ms", "20 ms", "10 ms"))
     Seconds('190 ms')
@@ -41,7 +40,7 @@ def uneven_time(micro_batches: Count, stage_times: tuple[Seconds, ...]) -> Secon
 
 @checked
 def uneven_utilisation(micro_batches: Count, stage_times: tuple[Seconds, ...]) -> Share:
-    """The part of their time that stages of these times compute, on average: m Σ t/(s T).
+    """Mean utilisation of uneven stages: m Σ t/(s T).
 
     >>> uneven_utilisation(8, ("10 ms", "10 ms", "20 ms", "10 ms"))
     Share('52.6%')
@@ -52,7 +51,7 @@ def uneven_utilisation(micro_batches: Count, stage_times: tuple[Seconds, ...]) -
 
 @checked
 def speedup(stages: Count, micro_batches: Count) -> Ratio:
-    """Against one device that does all stages: m s / (m + s − 1).
+    """Speed-up over a single device: m s / (m + s − 1).
 
     >>> speedup(4, 8)
     Ratio('2.91 ×')
@@ -63,7 +62,7 @@ def speedup(stages: Count, micro_batches: Count) -> Ratio:
 
 @checked
 def utilisation(stages: Count, micro_batches: Count) -> Share:
-    """The part of its time that a stage computes: m / (m + s − 1).
+    """The fraction of time that a stage is busy: m / (m + s − 1).
 
     >>> utilisation(4, 8)
     Share('72.7%')
@@ -82,12 +81,12 @@ def bubble(
     backward: Seconds = Seconds(2),  # noqa: B008
     weight: Seconds | None = None,
 ) -> Ratio:
-    """Idle time of a stage against its computing. GPipe and 1F1B: (p − 1)/m. Interleaved over v `chunks`:
-    (p − 1)/(v m). Zero-bubble (ZB-H1), with `backward` split in b, of the inputs, and w, of the weights (half of it
-    each, if `weight` is not given): ((p − 1)(f + b) − (min(m, p) − 1) w)/(m (f + b + w)), or 0 where that is negative,
-    as each micro-batch after the first has a w to fill gaps with. Sources: Narayanan et al. 2021, arXiv 2104.04473,
-    section 2.2; Qi et al. 2024, arXiv 2401.10241, table 2, for m of p or more. Raises JobError where an interleaved
-    schedule does not divide, another has several chunks, or the weights' part is longer than the backward.
+    """A stage's idle time relative to its compute time.
+
+    GPipe and 1F1B: (p − 1)/m. Interleaved over v `chunks`: (p − 1)/(v m).
+    Zero-bubble (ZB-H1): max(0, (p − 1)(f + b) − (min(m, p) − 1) w)/(m (f + b + w)), where `backward` is b + w and the
+    weight-gradient time w defaults to half of it. Sources: Narayanan et al. 2021, arXiv 2104.04473, section 2.2; Qi et
+    al. 2024, arXiv 2401.10241, table 2 (for m ≥ p). Raises JobError if the arguments do not suit the schedule.
 
     >>> bubble(4, 8), bubble(4, 8, "interleaved", 2)
     (Ratio('0.38 ×'), Ratio('0.19 ×'))
@@ -106,7 +105,7 @@ def bubble(
     if schedule == "zero-bubble":
         w = backward / 2 if weight is None else weight
         if w > backward:
-            raise JobError(f"weight = {weight} of a backward of {backward}", "give the part of it that is the weights'")
+            raise JobError(f"weight = {weight} of a backward of {backward}", "give at most the backward time")
         idle = (stages - 1) * (forward + backward - w) - (min(micro_batches, stages) - 1) * w
         return Ratio(max(0.0, idle) / (micro_batches * (forward + backward)))
     return Ratio(ratio)

@@ -1,4 +1,4 @@
-"""Hardware profiles as TOML files: those of this host, and those that come along."""
+"""Read and write hardware profiles as TOML, and find the built-in ones."""
 
 from __future__ import annotations
 
@@ -6,33 +6,34 @@ import contextlib
 import dataclasses
 import functools
 import os
-import tomllib
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from paceline.costs.hardware import Profile
+from paceline.costs import units
+from paceline.costs.hardware import DTYPES, Profile
 from paceline.errors import JobError, nearest
+from paceline.user_input import canonical, read_toml
 
 T = TypeVar("T")
 
 SHIPPED = Path(__file__).with_name("profiles")
+UNITS = {
+    "bytes_per_s$": units.BytesPerSecond, "bits_per_s$": units.BitsPerSecond, "_bytes$": units.Bytes,
+    "_s$": units.Seconds, "_w$": units.Watts, "_flops": units.FlopsPerSecond,
+}  # fmt: skip
 
 
 def load(path: str | os.PathLike[str]) -> Profile:
     """The profile in a TOML file. Raises JobError when it is missing, is not TOML, or has a wrong key or value."""
     shown = os.fspath(path)
-    try:
-        table = tomllib.loads(Path(path).read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        raise JobError(f"no hardware profile {shown!r}", "make one with `paceline bench`") from None
-    except OSError as error:
-        raise JobError(f"cannot read {shown!r}: {error.strerror}", "give the path of a hardware profile") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise JobError(f"{shown} is not TOML: {error}", "see https://toml.io, or make one anew") from None
+    if not os.path.exists(os.path.expanduser(shown)):
+        raise JobError(f"no hardware profile {shown!r}", "make one with `paceline bench`")
+    table = read_toml(path, "hardware profile")
     try:
         return from_table(table)
     except JobError as error:
@@ -40,7 +41,7 @@ def load(path: str | os.PathLike[str]) -> Profile:
 
 
 def shipped() -> tuple[str, ...]:
-    """The names of the profiles that come along.
+    """Return the names of the built-in profiles.
 
     >>> "a100" in shipped()
     True
@@ -49,24 +50,22 @@ def shipped() -> tuple[str, ...]:
 
 
 def find(name: str) -> Profile:
-    """The shipped profile of this name, or the one in this TOML file. Raises JobError where there is neither."""
+    """Load a built-in profile by name, or a TOML file by path. Raises JobError if there is neither."""
     return load(place(name))
 
 
 def place(name: str) -> Path:
-    """The file of a shipped profile, or of the path given. Raises JobError where it can be neither."""
+    """Resolve a profile's name or path to its file. Raises JobError for an unknown name."""
+    name = canonical(name, shipped(), {"a100-80gb": "a100", "h100-80gb": "h100", "cpu": "cpu-host"})
     if name in shipped():
         return SHIPPED / f"{name}.toml"
-    if not name.endswith(".toml"):
+    if not name.lower().endswith(".toml"):
         raise JobError(f"no hardware {name!r}", f"{nearest(name, list(shipped()))}; or give a profile's path")
     return Path(name)
 
 
 def dump(profile: Profile, path: str | os.PathLike[str]) -> None:
-    """Write a TOML file that `load` reads back to an equal profile; a file there is replaced, all at once.
-
-    Raises JobError where it cannot be written.
-    """
+    """Atomically write a profile as TOML. Raises JobError if the file cannot be written."""
     import tempfile
 
     target = Path(os.path.realpath(path))
@@ -92,13 +91,13 @@ def to_toml(profile: Profile) -> str:
 
 
 def to_table(value: Any) -> dict[str, Any]:
-    """A profile, or a part of one, as plain values, as they stand in TOML; what is None or empty is left out."""
+    """Convert a profile or one of its entries to plain values, omitting empty fields."""
     table = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
     return {key: _plain(item) for key, item in table.items() if item not in (None, (), {})}
 
 
 def from_table(table: Mapping[str, Any]) -> Profile:
-    """A profile from plain values. Raises JobError, which names the place, for a wrong or missing key or value."""
+    """Build a profile from plain values. Raises JobError with the key path of an invalid or missing value."""
     return _build(Profile, table, "")
 
 
@@ -111,17 +110,16 @@ def _plain(value: Any) -> Any:
 
 
 def _build(cls: type[T], table: Any, where: str) -> T:
-    """One dataclass from a table; `where` is the table's place, with a dot at its end, or empty."""
-    if not isinstance(table, Mapping):
-        raise JobError(f"{where.rstrip('.')} = {table!r}", "it is a table")
+    """Build one dataclass. `where` is the key prefix for error messages."""
     types: dict[str, Any] = _types(cls)  # type: ignore[arg-type]
+    table = _respell(table, where.rstrip("."), types)
     for key in table:
         if key not in types:
             raise JobError(f"unknown key {where + str(key)!r}", nearest(str(key), list(types)))
     for f in dataclasses.fields(cls):  # type: ignore[arg-type]
         required = f.default is dataclasses.MISSING and f.default_factory is dataclasses.MISSING
         if required and f.name not in table:
-            raise JobError(f"{where}{f.name} is missing", f"give it, as for all {cls.__name__.lower()} tables")
+            raise JobError(f"{where}{f.name} is missing", f"add it to the {cls.__name__.lower()} table")
     values = {key: _value(types[key], value, f"{where}{key}") for key, value in table.items()}
     try:
         return cls(**values)
@@ -129,23 +127,36 @@ def _build(cls: type[T], table: Any, where: str) -> T:
         raise JobError(f"{where}{error.what}", error.fix) from None
 
 
+def _respell(table: Any, where: str, keys: Collection[str], synonyms: dict[str, str] | None = None) -> dict[str, Any]:
+    if not isinstance(table, Mapping):
+        raise JobError(f"{where} = {table!r}", "give a table")
+    respelled = {canonical(str(key), keys, synonyms): value for key, value in table.items()}
+    if len(respelled) < len(table):
+        raise JobError(f"one key is spelled in two ways among {', '.join(table)}", "give each key once")
+    return respelled
+
+
 def _value(kind: Any, value: Any, where: str) -> Any:
     if get_origin(kind) is UnionType:
         kind = next(option for option in get_args(kind) if option is not NoneType)
     if dataclasses.is_dataclass(kind):
         return _build(kind, value, f"{where}.")  # type: ignore[arg-type]
-    if get_origin(kind) is dict and dataclasses.is_dataclass(get_args(kind)[1]):
-        return {key: _build(get_args(kind)[1], item, f"{where}.{key}.") for key, item in value.items()}
+    if get_origin(kind) is dict:
+        value = _respell(value, where, DTYPES.values(), DTYPES)
+        return {key: _value(get_args(kind)[1], item, f"{where}.{key}") for key, item in value.items()}
+    if get_origin(kind) is Literal:
+        return units.choice(where, value, get_args(kind))
     inner = get_args(kind)[0] if get_origin(kind) is tuple else None
     if inner is not None and dataclasses.is_dataclass(inner):
         if not isinstance(value, list):
-            raise JobError(f"{where} = {value!r}", f"it is a list of tables: write each below [[{where}]]")
+            raise JobError(f"{where} = {value!r}", f"write each table below [[{where}]]")
         return tuple(_build(inner, item, f"{where}[{i}].") for i, item in enumerate(value))  # type: ignore[arg-type]
     try:
-        return msgspec.convert(value, kind)
-    except msgspec.ValidationError as error:
-        choices = [str(choice) for choice in get_args(kind)] if get_origin(kind) is Literal else []
-        raise JobError(f"{where} = {value!r}", nearest(str(value), choices) if choices else str(error)) from None
+        if kind in (int, float) and isinstance(value, str) and not value[-1:].isdigit():
+            value = next((kind(unit(value)) for pattern, unit in UNITS.items() if re.search(pattern, where)), value)
+        return msgspec.convert(value, kind, strict=False)
+    except (msgspec.ValidationError, units.UnitError) as error:
+        raise JobError(f"{where} = {value!r}", str(error)) from None
 
 
 @functools.cache

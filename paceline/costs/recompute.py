@@ -1,4 +1,4 @@
-"""Recomputation: memory saved against operations added, and the best places of checkpoints in a chain."""
+"""Activation checkpointing: memory saved, FLOPs added, and optimal checkpoint placement."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from paceline.errors import JobError
 
 @dataclass(frozen=True)
 class Placement:
-    """Which layers' inputs are kept, by index (that of layer 0 always is), the bytes at the worst moment of backward,
-    and the operations of running forward again."""
+    """The indices of checkpointed layers (always including 0), the peak memory, and the recomputed FLOPs."""
 
     kept: tuple[int, ...]
     peak: Bytes
@@ -22,8 +21,8 @@ class Placement:
 
 @checked
 def added(forward: Flops, backward: Flops, again: Flops) -> Ratio:
-    """How many times the operations of a step become with `again` of them run twice: (f + b + r)/(f + b). With a
-    backward of twice the forward, full recomputation makes it 4/3. Source: Chen et al. 2016, arXiv 1604.06174.
+    """FLOPs of a step with `again` recomputed, relative to none: (f + b + r)/(f + b). Source: Chen et al. 2016, arXiv
+    1604.06174.
 
     >>> added("1 TFLOP", "2 TFLOP", "1 TFLOP")
     Ratio('1.33 ×')
@@ -35,7 +34,7 @@ def added(forward: Flops, backward: Flops, again: Flops) -> Ratio:
 
 @checked
 def saved(whole: Bytes, left: Bytes) -> Share:
-    """The part of the activations that is not kept: 1 − left/whole.
+    """The fraction of activation memory saved: 1 − left/whole.
 
     >>> saved("960 MB", "160 MB")
     Share('83.3%')
@@ -47,12 +46,12 @@ def saved(whole: Bytes, left: Bytes) -> Share:
 
 @checked
 def place(inputs: tuple[Bytes, ...], inner: tuple[Bytes, ...], flops: tuple[Flops, ...], limit: Bytes) -> Placement:
-    """The placement of least recomputation whose peak is within `limit` bytes, for a chain of layers: each has an input
-    of so many bytes, keeps so many for its backward, and so many operations forward. Segments between kept inputs run
-    again as a whole, all but the last, which is kept from forward. While a segment is in backward, its own bytes are
-    there and the inputs kept up to it: the peak is the most of these sums. Exact, in O(n²) steps. Source: the segment
-    form of Chen et al. 2016, arXiv 1604.06174, by dynamic programming. Raises JobError for unlike lengths, or when
-    nothing fits.
+    """Place checkpoints in a chain of layers to minimize recomputation within `limit` bytes.
+
+    `inputs`, `inner` and `flops` give each layer's input size, saved activations and forward FLOPs. Every segment but
+    the last is recomputed. A segment's backward pass needs its activations plus all checkpoints up to it. The result is
+    exact, by O(n²) dynamic programming. Source: the segments of Chen et al. 2016, arXiv 1604.06174. Raises JobError if
+    the lengths differ or nothing fits.
 
     >>> place(["1 B"] * 6, ["10 B"] * 6, ["5 FLOP"] * 6, "100 B").kept
     (0,)

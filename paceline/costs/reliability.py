@@ -1,4 +1,4 @@
-"""Failures: how often, how often to save, and what both cost."""
+"""Failure rates, checkpoint intervals and the time lost to both."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paceline.errors import JobError
 
 @checked
 def mean_time_between(mtbf: Seconds, machines: Count) -> Seconds:
-    """Of a job that each machine's failure stops: MTBF/n, for independent failures.
+    """MTBF of a job that stops when any of n independent machines fails: MTBF/n.
 
     >>> mean_time_between("3000 d", 1024)
     Seconds('2.93 d')
@@ -53,7 +53,7 @@ def checkpoint_interval(write: Seconds, mtbf: Seconds, machines: Count) -> Secon
 
 @checked
 def daly_interval(write: Seconds, mtbf: Seconds, machines: Count) -> Seconds:
-    """The same to a higher order: √(2 δ M) (1 + √(δ/(2M))/3 + δ/(18 M)) − δ where δ < 2 M, else M. Source: Daly 2006.
+    """Higher-order interval: √(2 δ M) (1 + √(δ/(2M))/3 + δ/(18 M)) − δ if δ < 2 M, else M. Source: Daly 2006.
 
     >>> daly_interval("60 s", "1000 d", 100)
     Seconds('2.817 h')
@@ -67,8 +67,8 @@ def daly_interval(write: Seconds, mtbf: Seconds, machines: Count) -> Seconds:
 
 @checked
 def lost_share(interval: Seconds, write: Seconds, restart: Seconds, mtbf: Seconds, machines: Count) -> Share:
-    """The part of the time that checkpoints, lost work and restarts take, to first order: δ/τ + (τ/2 + R)/M, at most
-    all. Source: Young 1974.
+    """The fraction of time lost to checkpoints, redone work and restarts, to first order: min(1, δ/τ + (τ/2 + R)/M).
+    Source: Young 1974.
 
     >>> lost_share("2.828 h", "60 s", "10 min", "1000 d", 100)
     Share('1.2%')

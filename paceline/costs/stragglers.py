@@ -1,4 +1,4 @@
-"""Waiting for the slowest: step times by order statistics of the workers' times."""
+"""The cost of stragglers, from order statistics of worker step times."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Law = Literal["exponential", "normal", "uniform"]
 
 @checked
 def expected_kth(workers: Count, k: Count, least: Seconds, spread: Seconds, law: Law = "exponential") -> Seconds:
-    """The expected time at which `k` of `workers` have finished, whose times are independent: `least` plus an
-    exponential of mean `spread`, least + spread (H_n − H_{n−k}); or uniform over `spread`, least + spread k/(n + 1); or
-    normal about `least` with that standard deviation, by integration. k = n is a synchronous step, less a quorum whose
-    late workers stop at once. Source: David and Nagaraja 2003, "Order statistics"; Lee et al. 2018, arXiv 1512.02673.
+    """The expected time until `k` of n independent workers finish, as in a quorum that cancels late workers.
+
+    Exponential: least + spread (H_n − H_{n−k}). Uniform: least + spread k/(n + 1). Normal: mean `least` and standard
+    deviation `spread`, by integration. Source: David and Nagaraja 2003; Lee et al. 2018, arXiv 1512.02673.
 
     >>> expected_kth(4, 4, "0 s", "12 s"), expected_kth(4, 3, "0 s", "12 s")
     (Seconds('25 s'), Seconds('13 s'))
@@ -39,8 +39,7 @@ def _harmonic(n: int) -> float:
 
 
 def _normal_score(n: int, k: int) -> float:
-    """E of the k-th smallest of n standard normals: the mean of its density, which is Φᵏ⁻¹ (1 − Φ)ⁿ⁻ᵏ φ but for a
-    factor, over 40 standard deviations to each side of its quantile."""
+    """Integrate the density Φᵏ⁻¹ (1 − Φ)ⁿ⁻ᵏ φ for the mean of the k-th smallest of n standard normals."""
     from statistics import NormalDist
 
     if 2 * k > n + 1:
@@ -60,7 +59,7 @@ def _normal_score(n: int, k: int) -> float:
 
 @checked
 def slowdown(workers: Count, least: Seconds, spread: Seconds, law: Law = "exponential") -> Ratio:
-    """A synchronous step's time against the mean of one worker.
+    """Synchronous step time relative to one worker's mean.
 
     >>> slowdown(16, "8 s", "2 s")
     Ratio('1.48 ×')
@@ -73,8 +72,8 @@ def slowdown(workers: Count, least: Seconds, spread: Seconds, law: Law = "expone
 
 @checked
 def with_one_slow(slow: Ratio, workers: Count, policy: Literal["bsp", "quorum", "asp"] = "bsp") -> Ratio:
-    """Examples a second against as many equal workers, when one of n is f = `slow` times slower: waiting for all, 1/f;
-    by a quorum of n − 1, (n − 1)/n; waiting for nobody, (n − 1 + 1/f)/n.
+    """Relative throughput when one of n workers is f = `slow` times slower: 1/f for bsp, (n − 1)/n for a quorum of n −
+    1, and (n − 1 + 1/f)/n for asp.
 
     >>> with_one_slow(5, 4), with_one_slow(5, 4, "asp")
     (Ratio('0.20 ×'), Ratio('0.80 ×'))

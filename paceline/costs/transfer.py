@@ -1,4 +1,4 @@
-"""Bytes over links: how long a payload takes, and what a parameter-server step moves."""
+"""Time and traffic of point-to-point transfers and parameter-server steps."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ONE = Count(1)
 
 
 def rate(link: BitsPerSecond) -> float:
-    """Bytes per second of a link. Raises JobError where nothing moves.
+    """Convert a link's bandwidth to bytes per second. Raises JobError if it is 0.
 
     >>> rate(BitsPerSecond("8 Gbit/s"))
     1000000000.0
@@ -28,17 +28,13 @@ def time_s(payload: Bytes, link: BitsPerSecond, latency: Seconds = NO_TIME, mess
 
     >>> time_s("140 GB", "100 Gbit/s")
     Seconds('11.2 s')
-    >>> time_s("140 GB", "1 GB/s")
-    Traceback (most recent call last):
-    paceline.costs.units.UnitError: link: '1 GB/s' is a rate in bytes, where a rate in bits belongs; write '8 Gbit/s'
     """
     return Seconds(latency * messages + payload / rate(link))
 
 
 @checked
 def half_bandwidth_size(link: BitsPerSecond, latency: Seconds) -> Bytes:
-    """The payload that takes as long to move as to begin: smaller ones are bound by latency. n½ = a B / 8. Source:
-    Hockney 1994.
+    """The payload size below which latency dominates: n½ = a B / 8. Source: Hockney 1994.
 
     >>> half_bandwidth_size("100 Gbit/s", "10 us")
     Bytes('125 kB')
@@ -66,11 +62,11 @@ def push_pull(
     latency: Seconds = NO_TIME,
     placement: Literal["dedicated", "colocated"] = "dedicated",
 ) -> Seconds:
-    """Seconds to push `gradients` and pull `parameters` (bytes of the whole model), nothing overlapped, on full-duplex
-    links. The worker's link carries all of it, a server's what all workers send of its part: the busier of the two
-    counts, (g + p) max(1, K/S) / B. Colocated servers, of which no worker has two, share its link, and their own
-    worker's part stays inside: the others send a server (K − 1)/S of the gradients, and take as much of the parameters.
-    Source: Li et al. 2014, "Scaling distributed machine learning with the parameter server", for the model of links.
+    """Time to push the whole model's `gradients` and pull its `parameters` on full-duplex links, without overlap.
+
+    With dedicated servers the busier link decides: (g + p) max(1, K/S) / B. A colocated server reaches its own worker
+    locally: (g + p) (K − 1)/S / B. Source: Li et al. 2014, "Scaling distributed machine learning with the parameter
+    server", for the link model.
 
     >>> push_pull(8, 2, "1 GB", "1 GB", "80 Gbit/s")
     Seconds('800 ms')
@@ -82,6 +78,6 @@ def push_pull(
     whole = gradients + parameters
     if placement == "colocated":
         if servers > workers:
-            raise JobError(f"{servers} colocated servers", f"no worker has two: give at most {workers}")
+            raise JobError(f"{servers} colocated servers", f"give at most {workers}, one per worker")
         return Seconds(2 * latency + whole * (workers - 1) / servers / rate(link))
     return Seconds(2 * latency + whole * max(1.0, workers / servers) / rate(link))

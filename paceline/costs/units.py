@@ -1,6 +1,6 @@
-"""Quantities that know their unit: a wrong one is an error, not a wrong number.
+"""Quantities with checked units, so that a wrong unit raises an error.
 
-Each is a float in its base unit, written as text with a decimal prefix, and read back from it:
+Each quantity is a float in its base unit. Letter case matters only where it decides the meaning, as in GB and Gb.
 
 >>> Seconds("10 ms"), Bytes("16 GB"), BitsPerSecond("100 Gbit/s")
 (Seconds('10 ms'), Bytes('16 GB'), BitsPerSecond('100 Gbit/s'))
@@ -8,12 +8,12 @@ Each is a float in its base unit, written as text with a decimal prefix, and rea
 True
 >>> BitsPerSecond("12.5 GB/s")
 Traceback (most recent call last):
-paceline.costs.units.UnitError: '12.5 GB/s' is a rate in bytes, where a rate in bits belongs; write '100 Gbit/s'
+paceline.costs.units.UnitError: '12.5 GB/s' is a rate in bytes, but a rate in bits is expected; write '100 Gbit/s'
 >>> Bytes(BitsPerSecond("1 Gbit/s"))
 Traceback (most recent call last):
-paceline.costs.units.UnitError: 1 Gbit/s is a rate in bits, where a size belongs; write a size as '8 GB'
+paceline.costs.units.UnitError: 1 Gbit/s is a rate in bits, but a size is expected; write a size as '8 GB'
 
-Arithmetic gives plain floats; a formula names what it returns. `checked` holds a function's arguments to their kinds.
+Arithmetic returns plain floats. `checked` converts a formula's arguments to their annotated quantities.
 """
 
 from __future__ import annotations
@@ -22,38 +22,50 @@ import functools
 import inspect
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Literal, ParamSpec, TypeVar, get_args, get_origin, get_type_hints
 
 from paceline.errors import JobError, nearest
+from paceline.user_input import canonical
 
 DECIMAL = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "P": 1e15, "E": 1e18, "Z": 1e21}
 SMALL = {"n": 1e-9, "u": 1e-6, "\u00b5": 1e-6, "\u03bc": 1e-6, "m": 1e-3}  # the micro sign, and the Greek letter
 BINARY = {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
+WORDS = {"": 1.0, "kilo": 1e3, "mega": 1e6, "giga": 1e9, "tera": 1e12, "peta": 1e15}
+MAGNITUDES = {**DECIMAL, "B": 1e9, "bn": 1e9, "thousand": 1e3, "million": 1e6, "billion": 1e9, "trillion": 1e12}
+SYNONYMS = {
+    "float64": "fp64", "double": "fp64", "float32": "fp32", "float": "fp32", "tfloat32": "tf32", "float16": "fp16",
+    "half": "fp16", "bfloat16": "bf16", "mixed": "mixed16", "bf16-mixed": "mixed16", "fp16-mixed": "mixed16",
+    "16-mixed": "mixed16", "8bit": "int8", "4bit": "int4", "1bit": "sign", "sync": "bsp", "async": "asp",
+    "true": "yes", "on": "yes", "false": "no", "off": "no", "gaussian": "normal", "exp": "exponential",
+    "square-root": "sqrt", "zb-h1": "zero-bubble", "collocated": "colocated", "speed": "time", "price": "cost",
+}  # fmt: skip
+MAX_LIST_ITEMS = 2000
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 class UnitError(JobError, TypeError):
-    """A quantity has another unit than what is asked for, or none; or its value is out of range."""
+    """A quantity has a wrong or missing unit, or is out of range."""
 
 
 class Quantity(float):
     """A finite number of 0 or more in `unit`, given as such a number or as text. Raises UnitError."""
 
     called: ClassVar[str] = "a number"
-    """What errors call it."""
+    """The quantity's name in error messages."""
     unit: ClassVar[str] = ""
     names: ClassVar[dict[str, float]] = {}
-    """How each spelling of a unit counts in the base unit."""
+    """Each accepted unit and its value in the base unit."""
     shown: ClassVar[tuple[tuple[str, float], ...]] = ()
-    """The spellings that are printed, from the least."""
+    """The units used for printing, in ascending order."""
+    ambiguous: ClassVar[str] = "e"
+    """A pattern of units that are rejected instead of being matched in another letter case."""
     most: ClassVar[float] = math.inf
-    """The largest value there is."""
 
     def __new__(cls, value: float | str) -> Any:
         if isinstance(value, Quantity) and not isinstance(value, cls):
-            raise UnitError(f"{value} is {value.called}, where {cls.called} belongs", cls.written())
+            raise UnitError(f"{value} is {value.called}, but {cls.called} is expected", cls.written())
         number = cls._read(value) if isinstance(value, str) else float(value)
         if not 0 <= number <= cls.most or math.isinf(number):
             limits = "0 or more, and finite" if math.isinf(cls.most) else f"from 0 to {cls.most:g}"
@@ -62,27 +74,32 @@ class Quantity(float):
 
     @classmethod
     def _read(cls, text: str) -> float:
-        found = re.fullmatch(r"\s*([-+]?[\d._]+(?:[eE][-+]?\d+)?)\s*(.*?)\s*", text)
+        found = re.fullmatch(r"([-+]?[\d._]+(?:[eE][-+]?\d+)?)(.*)", text.strip(), re.DOTALL)
         try:
-            number, spelling = float(found[1]), found[2]  # type: ignore[index]
+            number, spelling = float(found[1]), "".join(found[2].split()).replace("/sec", "/s")  # type: ignore[index]
         except (TypeError, ValueError):
             raise UnitError(f"{text!r} is not {cls.called}", cls.written()) from None
         if spelling in cls.names:
             return number * cls.names[spelling]
         if not spelling:
             raise UnitError(f"{text!r} has no unit", cls.written())
+        if spelling.startswith(","):
+            raise UnitError(f"the comma in {text!r} is ambiguous", "use a decimal point and no thousands separators")
+        factors = {factor for name, factor in cls.names.items() if name.lower() == spelling.lower()}
+        if len(factors) == 1 and not re.fullmatch(cls.ambiguous, spelling):
+            return number * factors.pop()
         for other in (Bytes, BitsPerSecond, BytesPerSecond, Seconds, Flops, FlopsPerSecond, Watts):
-            if spelling in other.names:
+            if spelling in other.names and spelling.upper() not in DECIMAL:
                 value = other(text)
                 bits = {(BitsPerSecond, BytesPerSecond): 8.0, (BytesPerSecond, BitsPerSecond): 1 / 8}.get((cls, other))
                 twin = cls(value * bits) if bits else None
                 fix = cls.written() if twin is None else f"write {str(twin)!r}"
-                raise UnitError(f"{text!r} is {other.called}, where {cls.called} belongs", fix)
-        raise UnitError(f"{text!r}: unknown unit {spelling!r}", cls.written())
+                raise UnitError(f"{text!r} is {other.called}, but {cls.called} is expected", fix)
+        raise UnitError(f"{text!r}: {'ambiguous' if factors else 'unknown'} unit {spelling!r}", cls.written())
 
     @classmethod
     def written(cls) -> str:
-        """The fix of what cannot be read: how this kind is written."""
+        """Return the fix shown with a parse error."""
         return f"write {cls.called} as {cls.example()!r}"
 
     @classmethod
@@ -107,8 +124,8 @@ class Quantity(float):
         return format(float(self), spec) if spec else str(self)
 
 
-def _scaled(unit: str, prefixes: dict[str, float], size: float = 1.0) -> dict[str, float]:
-    return {prefix + unit: factor * size for prefix, factor in prefixes.items()}
+def _scaled(units: str, prefixes: dict[str, float], size: float = 1.0) -> dict[str, float]:
+    return {prefix + unit: factor * size for unit in units.split(",") for prefix, factor in prefixes.items()}
 
 
 def _printed(unit: str, prefixes: str, size: float = 1.0) -> tuple[tuple[str, float], ...]:
@@ -121,7 +138,8 @@ class Bytes(Quantity):
 
     called = "a size"
     unit = "B"
-    names: ClassVar = {**_scaled("B", DECIMAL), **_scaled("B", BINARY), "bytes": 1.0, "byte": 1.0}
+    names: ClassVar = _scaled("B,byte,bytes", DECIMAL | BINARY | WORDS) | BINARY | {key: DECIMAL[key] for key in "kMGT"}
+    ambiguous = "([A-Z]i?)?b"
     shown = _printed("B", ",k,M,G,T,P")
 
     @property
@@ -131,11 +149,12 @@ class Bytes(Quantity):
 
 
 class BitsPerSecond(Quantity):
-    """The rate of a link, in bits per second."""
+    """Link bandwidth in bits per second."""
 
     called = "a rate in bits"
     unit = "bit/s"
-    names: ClassVar = {**_scaled("bit/s", DECIMAL), **_scaled("bps", DECIMAL), **_scaled("b/s", DECIMAL)}
+    names: ClassVar = _scaled("bit/s,bits/s,bit,bits,bps,b/s", DECIMAL | WORDS) | {"G": 1e9, "GbE": 1e9}
+    ambiguous = ".*([bB]/[sS]|Bps)"
     shown = _printed("bit/s", ",k,M,G,T")
 
     @property
@@ -145,11 +164,12 @@ class BitsPerSecond(Quantity):
 
 
 class BytesPerSecond(Quantity):
-    """The rate of a memory or a disk, in bytes per second."""
+    """Memory or disk bandwidth in bytes per second."""
 
     called = "a rate in bytes"
     unit = "B/s"
-    names: ClassVar = {**_scaled("B/s", DECIMAL), **_scaled("Bps", DECIMAL)}
+    names: ClassVar = _scaled("B/s,Bps,byte/s,bytes/s", DECIMAL | BINARY | WORDS)
+    ambiguous = "([A-Zk]i?)?b/[sS]|.*(bps|BPS)"
     shown = _printed("B/s", ",k,M,G,T")
 
 
@@ -159,9 +179,13 @@ class Seconds(Quantity):
     called = "a time"
     unit = "s"
     names: ClassVar = {
-        **_scaled("s", {"": 1.0, **SMALL}), "sec": 1.0, "seconds": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0,
-        "minutes": 60.0, "hours": 3600.0, "days": 86400.0,
-    }  # fmt: skip
+        **_scaled("s,sec,secs,second,seconds", {"": 1.0, "milli": 1e-3, "micro": 1e-6, "nano": 1e-9, **SMALL}),
+        **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
+        **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600.0),
+        **dict.fromkeys(("d", "day", "days"), 86400.0),
+        **dict.fromkeys(("week", "weeks"), 7 * 86400.0),
+        **dict.fromkeys(("y", "yr", "year", "years"), 365 * 86400.0),
+    }
     shown = (("ns", 1e-9), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("min", 60.0), ("h", 3600.0), ("d", 86400.0))
 
 
@@ -170,7 +194,7 @@ class Flops(Quantity):
 
     called = "a number of operations"
     unit = "FLOP"
-    names: ClassVar = {**_scaled("FLOP", DECIMAL), **_scaled("FLOPs", DECIMAL)}
+    names: ClassVar = _scaled("FLOP,FLOPs", DECIMAL | WORDS)
     shown = _printed("FLOP", ",k,M,G,T,P,E,Z")
 
 
@@ -179,7 +203,7 @@ class FlopsPerSecond(Quantity):
 
     called = "a rate of operations"
     unit = "FLOP/s"
-    names: ClassVar = {**_scaled("FLOP/s", DECIMAL), **_scaled("FLOPs/s", DECIMAL), **_scaled("FLOPS", DECIMAL)}
+    names: ClassVar = _scaled("FLOP/s,FLOPs/s,FLOPS", DECIMAL | WORDS)
     shown = _printed("FLOP/s", ",k,M,G,T,P,E,Z")
 
 
@@ -188,7 +212,7 @@ class Watts(Quantity):
 
     called = "a power"
     unit = "W"
-    names: ClassVar = _scaled("W", {**DECIMAL, "m": 1e-3})
+    names: ClassVar = _scaled("W,watt,watts", {**DECIMAL, "m": 1e-3})
     shown = _printed("W", ",k,M,G")
 
     @classmethod
@@ -210,7 +234,11 @@ class Money(Quantity):
 
     called = "an amount of money"
     unit = ""
-    names: ClassVar = _scaled("", DECIMAL)
+    names: ClassVar = DECIMAL
+
+    @classmethod
+    def _read(cls, text: str) -> float:
+        return super()._read(text.strip(" $€£"))
 
     def __str__(self) -> str:
         return f"{float(self):,.2f}"
@@ -220,11 +248,12 @@ class Number(Quantity):
     """A number without a unit, as a ratio or a learning rate; `7B` is 7e9."""
 
     called = "a plain number"
-    names: ClassVar = {**_scaled("", DECIMAL), "B": 1e9}
+    ambiguous = "[emp]"  # also an exponent, milli and pico
+    names: ClassVar = MAGNITUDES
 
 
 class Ratio(Quantity):
-    """How many times as much, as a speed-up; `3` and `3 ×` are the same."""
+    """A factor such as a speed-up, written `3` or `3x`."""
 
     called = "a ratio"
     names: ClassVar = {"": 1.0, "×": 1.0, "x": 1.0}
@@ -238,7 +267,7 @@ class Ratio(Quantity):
 
 
 class Share(Quantity):
-    """A part of a whole, from 0 to 1; `50%` is 0.5."""
+    """A fraction from 0 to 1; `50%` is 0.5."""
 
     called = "a share"
     names: ClassVar = {"": 1.0, "%": 0.01}
@@ -256,23 +285,37 @@ class Count(Quantity):
     """A whole number; `7B` and `7e9` are 7 000 000 000."""
 
     called = "a whole number"
-    names: ClassVar = {**_scaled("", DECIMAL), "B": 1e9}
+    names: ClassVar = MAGNITUDES
 
     def __new__(cls, value: float | str) -> Any:
         made = super().__new__(cls, value)
         if float(made) != int(made):
-            raise UnitError(f"{value!r} is no whole number", "give one without a fraction")
+            raise UnitError(f"{value!r} is not a whole number", "give one without a fraction")
         return made
+
+    @classmethod
+    def _read(cls, text: str) -> float:
+        number = super()._read(text.replace(",", "") if re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+", text.strip()) else text)
+        return float(f"{number:.15g}") if number % 1 else number  # 4.1 * 1e6 is not quite whole
 
     def __str__(self) -> str:
         return str(int(self)) if self < 1e6 else f"{float(self):.4g}"
 
 
+def choice(name: str, value: object, choices: Collection[str]) -> str:
+    """Return the choice that `value` spells or is a usual synonym of. Raises UnitError if there is none."""
+    synonyms = SYNONYMS | (dict.fromkeys(("no", "off", "false"), "none") if "none" in choices else {})
+    word = canonical(str(value), choices, synonyms)
+    if word not in choices:
+        raise UnitError(f"{name} = {value!r} is not known", nearest(str(value), list(choices)))
+    return word
+
+
 def checked(function: Callable[P, R]) -> Callable[P, R]:
-    """The function, with each argument that is annotated with a Quantity made one: text is read; another kind, or a
-    bare number where there is a unit, raises UnitError by the argument's name. Counts, numbers and shares may be bare.
-    Several of a kind (`tuple[Seconds, ...]`) may be text with commas; a Literal is one of its words. Where the formula
-    divides by 0, or its result is beyond any float, that is a JobError too.
+    """Decorate a formula so that its arguments are parsed and checked according to their annotations.
+
+    A wrong or missing unit raises UnitError. Tuples may be comma-separated text. Division by zero and overflow in the
+    formula raise JobError.
 
     >>> @checked
     ... def double(time: Seconds) -> Seconds:
@@ -287,8 +330,8 @@ def checked(function: Callable[P, R]) -> Callable[P, R]:
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> R:
         kinds = _kinds(function)
-        made = [_made(kinds[name], name, arg) for name, arg in zip(kinds, args, strict=False)]
-        named = {name: _made(kinds.get(name), name, arg) for name, arg in kwargs.items()}
+        made = [_convert(kinds[name], name, arg) for name, arg in zip(kinds, args, strict=False)]
+        named = {name: _convert(kinds.get(name), name, arg) for name, arg in kwargs.items()}
         try:
             return function(*made, *args[len(made) :], **named)  # type: ignore[arg-type]
         except ZeroDivisionError:
@@ -296,15 +339,14 @@ def checked(function: Callable[P, R]) -> Callable[P, R]:
             zeros = ", ".join(f"{name} = 0" for name, value in given.items() if value == 0)
             raise JobError(zeros or "a division by 0", "give more than 0") from None
         except OverflowError:
-            raise JobError("the result is beyond any number", "check how large the figures are") from None
+            raise JobError("the result overflows", "use smaller inputs") from None
 
     return call
 
 
 @functools.cache
 def _kinds(function: Callable[..., Any]) -> dict[str, Any]:
-    """What each parameter has to be, in their order: a Quantity, a tuple of one, or one of several words; None where
-    that is not checked."""
+    """Map each parameter to its Quantity, tuple or Literal type, or to None if it is unchecked."""
     found: dict[str, Any] = dict.fromkeys(inspect.signature(function).parameters)
     for name, hint in get_type_hints(function).items():
         inner = [item for item in get_args(hint) if item is not type(None)] if type(None) in get_args(hint) else [hint]
@@ -317,16 +359,16 @@ def _quantity(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, Quantity)
 
 
-def _made(kind: Any, name: str, value: Any) -> Any:
+def _convert(kind: Any, name: str, value: Any) -> Any:
     if value is None or type(value) is kind:
         return value
     if get_origin(kind) is Literal:
-        if value not in get_args(kind):
-            raise UnitError(f"{name} = {value!r}", nearest(str(value), [str(item) for item in get_args(kind)]))
-        return value
+        return choice(name, value, get_args(kind))
     if get_origin(kind) is tuple:
         items = value.split(",") if isinstance(value, str) else value
-        return tuple(_made(get_args(kind)[0], name, item) for item in items)
+        if isinstance(value, str) and len(items) > MAX_LIST_ITEMS:
+            raise UnitError(f"{name} has {len(items)} items", f"give at most {MAX_LIST_ITEMS}")
+        return tuple(_convert(get_args(kind)[0], name, item) for item in items)
     if not _quantity(kind):
         return value
     if not isinstance(value, (int, float, str)) or isinstance(value, bool):

@@ -7,19 +7,19 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import nn
+from torch.optim import Optimizer
 
-from paceline.cadence.outer import overlapped_settings
-from paceline.client.client import Client
-from paceline.exchange.core import Contribution, Exchange
-from paceline.exchange.local_steps import Fragment, LocalSteps
-from paceline.exchange.servers.worker import Servers
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.config.local_sgd.outer_optimizer import overlapped_settings
+from paceline.exchange.client.connection import Client
+from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult
+from paceline.exchange.local_sgd.worker import Fragment, LocalSGD
+from paceline.exchange.servers.worker import ServerExchange
 from paceline.job import Job
+from paceline.log import notice
+from paceline.model.optimizers.outer_step import OUTER
 from paceline.protocol import messages as m
-from paceline.state.outer_step import OUTER
-from paceline.watch.meter import Meter
-from paceline.watch.records import NOTICE, notice
 
 
 class TunerClient:
@@ -48,14 +48,14 @@ class TunerClient:
             self._client.wait(lambda: self._has_plan)
 
 
-class Autotuned:
+class AutotunedExchange:
     """An `Exchange` that forwards to `servers` first, and to `OverlappedSteps` over them after the switch."""
 
-    def __init__(self, job: Job, client: Client, meter: Meter, servers: Servers) -> None:
+    def __init__(self, job: Job, client: Client, meter: Meter, servers: ServerExchange) -> None:
         self._rank = client.rank
         self._tuner = TunerClient(client, meter)
         self._servers = servers
-        self._local = OverlappedSteps(job, client, meter, servers, self._tuner)
+        self._local = OverlappedLocalSGD(job, client, meter, servers, self._tuner)
         self._active: Exchange = servers
 
     def __getattr__(self, name: str) -> Any:
@@ -66,37 +66,33 @@ class Autotuned:
         """Look the method up at each call, because callers keep bound methods across the switch."""
         return getattr(self._active, method)(*args, **kwargs)
 
-    def for_optimizers(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> Autotuned | Exchange:
+    def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> AutotunedExchange | Exchange:
         exchange = self._servers.for_optimizers(model, optimizers)
         if exchange is self._servers:
             return self
         if self._rank == 0:
             notice(
-                f"{NOTICE}auto: synchronous training, because only torch.optim optimizers can switch to local steps "
+                "auto: synchronous training, because only torch.optim optimizers can switch to local steps "
                 "during a run. On a slow link, replace the preset with a fixed interval such as every = 16"
             )
         return exchange
 
     def join(
-        self,
-        model: nn.Module,
-        optimizers: Sequence[torch.optim.Optimizer],
-        data: m.DataSpec,
-        foresee: Callable[[], float],
-    ) -> m.Go:
+        self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
+    ) -> JoinResult:
         self._model, self._optimizers = model, optimizers
-        go = self._servers.join(model, optimizers, data, foresee)
+        result = self._servers.join(model, optimizers, data, expected_weight)
         self._follow_plan()
-        return go
+        return result
 
-    def contribute(self, contribution: Contribution) -> m.Go:
+    def contribute(self, contribution: Contribution) -> StepResult:
         if self._active is self._servers:
             self._tuner.report(contribution.of)
             self._follow_plan()
-        go = self._active.contribute(contribution)
+        result = self._active.contribute(contribution)
         if self._follow_plan():
             self._servers.steps[contribution.part] += 1  # the worker counts this step on the new exchange only
-        return go
+        return result
 
     def _follow_plan(self) -> bool:
         """Return True if this call switched to local steps."""
@@ -107,27 +103,29 @@ class Autotuned:
             # A gradient that left during backward would be mistaken for the first model delta after a switch.
             self._servers.allow_early_push(plan.is_final)
             return False
-        self._local.take_over(self._model, self._optimizers)
+        self._local.activate(self._model, self._optimizers)
         self._active = self._local
         return True
 
 
-class OverlappedSteps(LocalSteps):
+class OverlappedLocalSGD(LocalSGD):
     """Local steps at the coordinator's interval. New weights are merged as soon as they have arrived, so a worker only
     waits if they are still missing when its next exchange is due."""
 
-    def __init__(self, job: Job, client: Client, meter: Meter, servers: Servers, tuner: TunerClient) -> None:
+    def __init__(self, job: Job, client: Client, meter: Meter, servers: ServerExchange, tuner: TunerClient) -> None:
         super().__init__(job, client, meter, servers)
         self._servers = servers
         self._tuner = tuner
-        self._is_scaled = True
+        self._warns_of_edits = True
 
-    def take_over(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+    def activate(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         """Move the optimizer state from the servers into the script's optimizers, and exchange deltas from now on."""
         servers, plan = self._servers, self._tuner.plan
         is_late = servers.version > plan.since
-        states = [optimizer.state if is_late else servers.state(part) for part, optimizer in enumerate(optimizers)]
-        servers.settle()
+        states = [
+            optimizer.state if is_late else servers.optimizer_state(part) for part, optimizer in enumerate(optimizers)
+        ]
+        servers.publish_edits()
         for optimizer, state in zip(optimizers, states, strict=True):
             optimizer.state = defaultdict(dict, {p: kept for p, kept in state.items() if OUTER not in kept})
         outers = self._set_up(model, optimizers, servers.spec, widen=False)
@@ -135,21 +133,21 @@ class OverlappedSteps(LocalSteps):
         self._intervals = [plan.every] * len(outers)
         servers.exchange_deltas(self._model.anchor, outers, plan.codec)
 
-    def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> m.Go | None:
-        go = None
+    def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
+        result = None
         for fragment in fragments:
             fragment.steps += 1
             is_due = fragment.steps >= self._intervals[fragment.part]
-            is_here = not fragment.is_sent or self._servers.has_arrived(fragment.part)
-            if fragment.until is not None and (is_due or is_here):
-                go = self._take_in(fragment)
+            is_ready = not fragment.is_sent or self._servers.has_arrived(fragment.part)
+            if fragment.merge_at is not None and (is_due or is_ready):
+                result = self._merge(fragment)
             if is_due:
-                self._land_all()  # now all workers know the same plan
+                self._receive_all()  # now all workers know the same plan
                 self._intervals[fragment.part] = every = self._tuner.plan.every
                 if fragment.part == 0:
                     self._tuner.report(contribution.of)
                 self._exchange(fragment, every)
-        return go
+        return result
 
     def _outer_settings(self) -> dict[str, Any]:
         plan = self._tuner.plan

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 PROBED_STEPS = 3
 """One step is not enough: a loop that steps when `index % n == 0` begins with a single backward pass."""
 
@@ -20,6 +22,17 @@ class AccumulationDetector:
     def may_accumulate(self) -> bool:
         """Whether the script has accumulated, or has made too few steps to tell."""
         return self._is_detected or self._steps < PROBED_STEPS * self._optimizers
+
+    @property
+    def unstepped(self) -> set[int]:
+        """The optimizers that may not have used the last batch's gradients."""
+        return set(range(self._optimizers)) - (set() if self._awaits_step else self._stepped_in_batch)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"steps": self._steps, "detected": self._is_detected, "stepped": set(self._stepped_in_batch)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._steps, self._is_detected, self._stepped_in_batch = state["steps"], state["detected"], state["stepped"]
 
     def on_batch(self) -> None:
         """Record a new batch. An optimizer that did not step in the last one may have kept its gradients."""

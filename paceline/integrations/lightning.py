@@ -1,10 +1,11 @@
-"""A Lightning strategy that trains on paceline's workers. See docs/lightning.md."""
+"""A Lightning strategy that trains on paceline's workers. See docs/guides/lightning.md."""
 
 from __future__ import annotations
 
 import inspect
 import math
 import os
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -12,8 +13,10 @@ import torch
 from torch import Tensor
 
 from paceline.errors import DataError, ScriptError
+from paceline.integrations.checkpoints import RESUME_FIX, LoopCheckpoints
 from paceline.integrations.lockstep import TIMEOUT_S, Lockstep
 from paceline.integrations.sharding import ShardedLoader
+from paceline.train.resume import object_registry
 from paceline.train.worker import Worker
 
 try:
@@ -21,8 +24,10 @@ try:
     from lightning.pytorch.accelerators import CPUAccelerator
     from lightning.pytorch.strategies import Strategy
     from lightning.pytorch.utilities import rank_zero_only
+
+    from paceline.integrations.lightning_state import LightningProgress
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError("This integration needs Lightning: pip install 'paceline[lightning]'") from error
+    raise ModuleNotFoundError("Lightning is needed: pip install '.[lightning]' in paceline's clone") from error
 
 REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "sum": lambda values: values.sum(0),
@@ -86,14 +91,17 @@ class PacelineStrategy(Strategy):
         trainer._accelerator_connector.use_distributed_sampler = False
         if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
             trainer.callbacks.insert(0, LockstepCallback(self._lockstep))
+        if trainer.state.fn == "fit":
+            self._progress = LightningProgress(trainer)
+            self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
         if trainer.ckpt_path:
-            what = f"paceline cannot resume a Lightning run: ckpt_path={str(trainer.ckpt_path)!r}"
-            raise ScriptError(what, "load the weights with load_from_checkpoint(), and start a new run")
+            what = f"paceline cannot resume from Lightning's files: ckpt_path={str(trainer.ckpt_path)!r}"
+            raise ScriptError(what, RESUME_FIX)
         if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
             what = "paceline cannot weight the batches that training_step(dataloader_iter) draws"
             raise ScriptError(what, "define training_step(batch, batch_idx)")
@@ -102,14 +110,30 @@ class PacelineStrategy(Strategy):
         if trainer._val_check_time_interval is not None:
             what = "A val_check_interval in time would make the workers validate at different steps"
             raise ScriptError(what, "give a number of batches or a fraction of an epoch")
+        if trainer.gradient_clip_val and not self.worker.job.patch_torch and self.world_size > 1:
+            what = "with patch_torch = false, gradient_clip_val would clip each worker's gradient, not the average"
+            raise ScriptError(what, "remove it, and call worker.clip_grad_norm_() in on_before_optimizer_step()")
         if self.worker.job.batch_size:
             trainer.fit_loop.setup_data()  # prepare() checks that a loader has taken this batch size.
         self.optimizers = self._lockstep.prepare([self.model], self.optimizers)
+        for config in self.lr_scheduler_configs:
+            object_registry.register(config.scheduler)
+        self._checkpoints.watch_variables()  # A stream may have been opened before prepare().
+        if (saved := self._checkpoints.saved) is not None:
+            self._progress.load_progress(saved["state"])
         if self._has_scaler:
+            object_registry.register(self.precision_plugin.scaler)
             for optimizer in self.optimizers:
                 # Lightning refuses to clip for an optimizer that unscales its own gradients.
                 optimizer._step_supports_amp_scaling = False
                 optimizer.register_step_pre_hook(_mark_gradients_changed)
+
+    def on_train_start(self) -> None:
+        """Take SIGTERM back from Lightning, which would exit before the run has saved its checkpoint."""
+        signals = self._trainer._signal_connector
+        if any(self.worker.job.saves) and callable(handler := signals._original_handlers.get(signal.SIGTERM)):
+            signals._register_signal(signal.SIGTERM, handler)
+            signals.received_sigterm = False
 
     def teardown(self) -> None:
         """Leave the model and the optimizer state where they are, because the run still uses them."""
@@ -122,7 +146,9 @@ class PacelineStrategy(Strategy):
     def process_dataloader(self, dataloader: Any) -> Any:
         if not self._trainer.training or isinstance(dataloader, ShardedLoader):
             return dataloader
-        return ShardedLoader(dataloader, self._lockstep, self._split_batches, self._trainer.current_epoch)
+        loader = ShardedLoader(dataloader, self._lockstep, self._split_batches, self._trainer.current_epoch)
+        loader.open_pass = self._checkpoints.batches
+        return loader
 
     def backward(self, closure_loss: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         accumulation = self._trainer.accumulate_grad_batches

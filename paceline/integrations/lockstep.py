@@ -14,22 +14,22 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.engines.joining import join
 from paceline.errors import DataError, JobError, ModelError, ScriptError, WorkerLost
 from paceline.integrations.accumulation import AccumulationDetector
 from paceline.integrations.loss_weight import count_targets
 from paceline.job import Job
+from paceline.log import notice
+from paceline.runtime.api.join import join
 from paceline.train.worker import Worker
-from paceline.watch.records import NOTICE, notice
 
 TIMEOUT_S = 1800.0
 
 PADDED = (
-    f"{NOTICE}the labels contain padding (-100), but the loss is not a plain mean cross-entropy, so batches are "
+    "the labels contain padding (-100), but the loss is not a plain mean cross-entropy, so batches are "
     "weighted by examples. If it is a mean over tokens, call worker.weight(tokens) before the backward pass"
 )
 LATE_ACCUMULATION = (
-    f"{NOTICE}the script began to accumulate gradients after {{steps}} steps, so one step weights the workers' batches "
+    "the script began to accumulate gradients after {steps} steps, so one step weights the workers' batches "
     "only approximately. Later steps are exact. To avoid this, use the library's gradient accumulation setting"
 )
 
@@ -47,14 +47,17 @@ class Lockstep:
 
     def __init__(self, worker: Worker | None, timeout_s: float = TIMEOUT_S) -> None:
         if worker is not None and not isinstance(worker, Worker):
-            fix = "pass the train function's argument, or the result of paceline.join()"
+            fix = (
+                "pass the train function's argument, or the result of paceline.join(). A federation needs a plain loop"
+            )
             raise ScriptError(f"Expected a paceline worker, but got a {type(worker).__name__}", fix)
         self.worker = worker = worker or join()
         _check(worker.job)
         self.rank, self.world = worker.rank, worker.world
         self.timeout_s = timeout_s
         self.is_prepared = False
-        self.steps = 0
+        self.steps = self.backward_passes = 0
+        self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._synchronized_at = 0
         self._batch = BatchInfo()
         self._stated: float | None = None
@@ -71,7 +74,7 @@ class Lockstep:
             fix = "start one run for each training stage, and prepare all optimizers of a stage in one call"
             raise ModelError("Training was started twice in one run", fix)
         prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
-        self._detector = AccumulationDetector(len(prepared))
+        self._detector, self._optimizers = AccumulationDetector(len(prepared)), optimizers
         for index, optimizer in enumerate(prepared):
             optimizer.register_step_post_hook(functools.partial(self._count_step, index))
         self.worker.record_weight = self._state_weight
@@ -83,6 +86,19 @@ class Lockstep:
             raise DataError("worker.weight() was called after the backward pass", "call it just before each one")
         self.steps += 1
         self._detector.on_step(optimizer)
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether no accumulated gradients wait for a step."""
+        groups = [group for index in self._detector.unstepped for group in self._optimizers[index].param_groups]
+        return all(parameter.grad is None for group in groups for parameter in group["params"])
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"steps": self.steps, "synchronized": self._synchronized_at, "detector": self._detector.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.steps, self._synchronized_at = state["steps"], state["synchronized"]
+        self._detector.load_state_dict(state["detector"])
 
     # Collectives ------------------------------------------------------------------------------------------------------
 
@@ -108,7 +124,7 @@ class Lockstep:
         """Wait for the other workers, and warn if the shard of a failed one was not trained on."""
         present = self.gather("end of training data")
         for rank in sorted(set(range(self.world)) - set(present)):
-            notice(f"{NOTICE}worker {rank} has left the run, and no other worker trains on its share of the data")
+            notice(f"worker {rank} has left the run, and no other worker trains on its share of the data")
 
     # Weights ----------------------------------------------------------------------------------------------------------
 
@@ -132,6 +148,7 @@ class Lockstep:
             The factor to multiply the loss by, and the weight that was added.
         """
         self._detector.on_backward()
+        self.backward_passes += 1
         may_accumulate = self._detector.may_accumulate if accumulation is None else accumulation > 1
         previous, self._ungathered_weight = self._ungathered_weight, None
         is_real = self._batch.examples > 0
@@ -158,6 +175,13 @@ class Lockstep:
         return factor, weight
 
 
+def _own_precision(precision: str) -> str:
+    return (
+        f"the library manages autocast and loss scaling: use TrainingArguments({precision}=True), "
+        f'Accelerator(mixed_precision="{precision}") or Lightning\'s precision="{precision.removeprefix("fp")}-mixed"'
+    )
+
+
 def _check(job: Job) -> None:
     """Raise JobError for settings that need a plain training loop."""
     unsupported = [
@@ -165,7 +189,8 @@ def _check(job: Job) -> None:
         (not job.when.in_step, f"when = {job.when}", 'set when = "bsp"; on a slow link, add every = "auto"'),
         (job.exchange.kind == "gossip", 'via = "gossip"', 'set via = "servers" or "allreduce"'),
         (job.accumulate > 1, f"accumulate = {job.accumulate}", "use the library's gradient accumulation setting"),
-        (any(job.saves), f"save_every = {job.save_every!r}", "remove it, and let the library write its checkpoints"),
+        (job.parallel.ranks > 1, f"parallel = {job.parallel}", "split the model in a plain loop with worker.prepare()"),
+        (job.precision != "fp32", f'precision = "{job.precision}"', _own_precision(job.precision)),
     ]
     for applies, setting, fix in unsupported:
         if applies:

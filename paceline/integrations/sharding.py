@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader, IterableDataset
 from paceline.errors import DataError
 from paceline.integrations.lockstep import BatchInfo, Lockstep
 from paceline.integrations.loss_weight import has_padding
-from paceline.members.ledger import LEAST_SHARE
-from paceline.train.drawn import size_of
-from paceline.train.order import Chance, Sampling, copy_of, digest, draw_as
-from paceline.train.source import SEEDS, Draws
+from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
+from paceline.train.data.batch_sources import SEEDS_PER_JOB, SamplerProxy
+from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.in_flight_batches import size_of
 
 CHECKED_BATCHES = 20
 """Only the first batches of an epoch are searched for padding, because the search waits for the device."""
@@ -28,7 +28,7 @@ def split(examples: Sequence[Any], batch_size: int, world: int) -> list[list[Any
     ([[0, 1], [2, 3, 4]], [[0, 1, 2]])
     """
     size = len(examples)
-    count = max(-(-size // batch_size), min(world, size // LEAST_SHARE))
+    count = max(-(-size // batch_size), min(world, size // MIN_SPLIT_BATCH))
     return [list(examples[size * i // count : size * (i + 1) // count]) for i in range(count)]
 
 
@@ -47,19 +47,27 @@ class ShardedLoader:
         self._loader = loader
         self.pending: deque[BatchInfo] = deque()
         self._lockstep = lockstep
-        self._epoch = epoch - 1
+        self.first_epoch, self.epoch = epoch, epoch - 1
+        self.open_pass: Callable[[ShardedLoader], Iterator[Any]] = ShardedLoader.read
+        """Starts a pass. The training loop replaces it to save and restore its state between batches."""
+        self.digest = ""
+        """A hash of this epoch's order of examples, or of a stream's first batch."""
+        self._passes = self._first_batch = 0
+        self._peeks: list[int] = []
+        self._backward_passes = -1
+        """The worker's number of backward passes when the last pass began."""
         self._window_spans_epochs = False
         self._sizes: deque[int | None] = deque()
         self._sampling: Sampling | None = None
         self._global_batch = world = lockstep.world
         if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
-            copy, inner = copy_of(loader)
+            copy, inner = copy_loader(loader)
             sampling = Sampling.of(inner)
             count = sampling.count(self._seed)
-            if count is not None and not sampling.is_lasting(count, loader.dataset):
+            if count is not None and not sampling.is_endless(count, loader.dataset):
                 self._loader, self._sampling = copy, sampling
                 self._global_batch = sampling.batch * (1 if split_batches else world)
-                draws = Draws(getattr(inner, sampling.name), self._indices)
+                draws = SamplerProxy(getattr(inner, sampling.name), self._indices)
                 vars(inner).update({sampling.name: draws, "in_order": True})
         if split_batches and (self._sampling is None or self._global_batch % world):
             fix = f"use a dataset with a length and a batch_size that is a multiple of {world}"
@@ -72,7 +80,7 @@ class ShardedLoader:
         if name == "_loader":
             raise AttributeError(name)
         found = getattr(self._loader, name)
-        return found.original if isinstance(found, Draws) else found
+        return found.original if isinstance(found, SamplerProxy) else found
 
     def __len__(self) -> int:
         if self._sampling is None:
@@ -81,7 +89,12 @@ class ShardedLoader:
         return full + (rest > 0 and not self._sampling.drop_last)
 
     def __iter__(self) -> Iterator[Any]:
-        self._epoch += 1
+        return self.open_pass(self)
+
+    def read(self, first: int = 0) -> Iterator[Any]:
+        """Yield the next epoch's batches. If `can_skip`, the `first` batch may be a later one."""
+        self._peeks, self._backward_passes = self.peeks_so_far(), self._lockstep.backward_passes
+        self.epoch, self._passes, self._first_batch = self.epoch + 1, self._passes + 1, first
         self._sizes.clear()
         if not self._window_spans_epochs:
             self.pending.clear()
@@ -94,19 +107,53 @@ class ShardedLoader:
         self._window_spans_epochs = len(self.pending) <= index  # A pass that only read the data leaves all pending.
 
     @property
+    def can_skip(self) -> bool:
+        """Whether batches can be left out unread. Streams and loader processes need them for their random state."""
+        return self._sampling is not None and not self._loader.num_workers
+
+    @property
+    def layout(self) -> str:
+        """The sizes that a resumed run must keep."""
+        if self._sampling is None:
+            return f"a stream with batch size {getattr(self._loader, 'batch_size', None)}"
+        return f"{self._sampling.count(0)} items in global batches of {self._global_batch}"
+
+    def peeks_so_far(self, is_in_pass: bool = False) -> list[int]:
+        """Return the finished passes that trained nothing, as in `next(iter(loader))`."""
+        is_untrained = not is_in_pass and self._backward_passes == self._lockstep.backward_passes
+        return [*self._peeks, self.epoch] if is_untrained else self._peeks
+
+    def skip_epoch(self) -> None:
+        """Advance the loader's generators and counters as a pass would, without loading data."""
+        self.epoch, self._passes = self.epoch + 1, self._passes + 1
+        if self._sampling is not None:
+            consume_base_seed(self._loader, self._passes == 1)
+            consume_base_seed(self.unsharded, self.epoch == 0)
+            self._sampling.order(self._seed)
+
+    def seek(self, first_epoch: int, epoch: int, peeks: list[int]) -> None:
+        """Make `epoch` the next one of a loader that was created for `first_epoch`."""
+        self.first_epoch, self.epoch = first_epoch, min(first_epoch + self._passes, epoch) - 1
+        while self.epoch + 1 < epoch:
+            self.skip_epoch()
+        self._peeks, self._backward_passes = peeks, -1
+
+    @property
     def _seed(self) -> int:
-        return self._lockstep.worker.job.seed * SEEDS + max(self._epoch, 0)
+        return self._lockstep.worker.job.seed * SEEDS_PER_JOB + max(self.epoch, 0)
 
     def _indices(self) -> Iterator[Any]:
         """Yield this worker's batches of indices, so that it loads no other examples."""
         sampling, rank, world, size = self._sampling, self._lockstep.rank, self._lockstep.world, self._global_batch
         assert sampling is not None
-        draw_as(self.unsharded, self._epoch == 0)
+        consume_base_seed(self.unsharded, self.epoch == 0)
         order = sampling.order(self._seed)
         self._compare("order of examples", order)
-        for start in range(0, len(order) - (len(order) % size if sampling.drop_last else 0), size):
+        for start in range(
+            self._first_batch * size, len(order) - (len(order) % size if sampling.drop_last else 0), size
+        ):
             drawn = order[start : start + size]
-            batches = drawn if sampling.whole else split(drawn, size // world, world)
+            batches = drawn if sampling.yields_batches else split(drawn, size // world, world)
             if rank < len(batches):
                 self._sizes.append(len(batches[rank]) if isinstance(batches[rank], list) else None)
                 yield batches[rank]
@@ -116,12 +163,12 @@ class ShardedLoader:
 
     def _stream(self) -> Iterator[Any]:
         """Read all batches with the same random numbers as the other workers, and keep one of each round."""
-        rank, chance = self._lockstep.rank, Chance(self._seed)
-        with chance:
+        rank, rng = self._lockstep.rank, IsolatedRng(self._seed)
+        with rng:
             stream = iter(self._loader)
         for index in itertools.count():
             batches = []
-            with chance:
+            with rng:
                 for batch in itertools.islice(stream, self._lockstep.world):
                     batches.append(batch)
                     if getattr(self._loader, "end_of_dataloader", False):
@@ -134,8 +181,9 @@ class ShardedLoader:
             yield batches[rank if rank < len(batches) else 0]
 
     def _compare(self, what: str, data: Any) -> None:
-        if len(set(self._lockstep.gather("start of an epoch", digest(data)).values())) > 1:
+        self.digest = digest(data)
+        if len(set(self._lockstep.gather("start of an epoch", self.digest).values())) > 1:
             raise DataError(
-                f"The training loader's {what} differs between workers in epoch {self._epoch}",
+                f"The training loader's {what} differs between workers in epoch {self.epoch}",
                 "give every worker the whole dataset and the same seed; paceline splits it",
             )

@@ -1,4 +1,4 @@
-"""How replicas keep pace, what that saves a step, and what it costs in learning: an explicit model, to be adjusted."""
+"""An adjustable model of how relaxed synchronization trades step time against convergence."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ When = Literal["bsp", "quorum", "ssp", "asp"]
 
 @dataclass(frozen=True)
 class Pace:
-    """`when` an update is made: with all, with a quorum of nine in ten, up to `slack` steps apart, or for each alone;
-    exchanging every `every` steps, gradients coded as `codec`, over an all-reduce (servers colocated with the workers
-    move as much) or dedicated servers, as many as replicas."""
+    """How replicas synchronize: the consistency policy `when` (a quorum is 90%; ssp allows `slack` steps), the sync
+    interval `every`, gradient compression, and server placement. Colocated servers cost as much as an all-reduce."""
 
     when: When = "bsp"
     slack: int = 3
@@ -27,19 +26,19 @@ class Pace:
     placement: Literal["colocated", "dedicated"] = "colocated"
 
     def coded_bytes(self, width: int) -> float:
-        """Bytes that are sent of a gradient of so many: a codec never widens."""
+        """Return the compressed size of a gradient element of `width` bytes."""
         return min(float(width), BITS[self.codec] / 8)
 
     def quorum(self, replicas: int) -> int:
-        """How many make an update."""
+        """Return the number of replicas that contribute to an update."""
         return max(1, math.floor(0.9 * replicas)) if self.when == "quorum" else replicas
 
     def wait_s(self, step_s: float, jitter: float, replicas: int, devices: int = 1) -> float:
-        """Waiting for slower devices, whose step times are normal with a standard deviation of `jitter` of a step. The
-        `devices` of a replica wait for each other in every step; replicas for as many as the update needs, and between
-        exchanges and within the slack of ssp the variation averages out. The time that k of n have reached, each the
-        slowest of m, is taken where the distribution is (k/(n + 1))^(1/m). Source: Blom 1958; Lee et al. 2018,
-        arXiv 1512.02673 (quorums)."""
+        """Return the expected wait for stragglers, for normal step times with relative deviation `jitter`.
+
+        A replica's m `devices` synchronize in every step. Between replicas, local steps and slack average the noise
+        out. The k-th of n replicas ends at quantile (k/(n + 1))^(1/m) (Blom 1958; Lee et al. 2018, arXiv 1512.02673).
+        """
         own = _quantile(0.5, devices)
         if self.when == "asp" or replicas == 1:
             return step_s * jitter * own
@@ -48,7 +47,7 @@ class Pace:
         return step_s * jitter * (own + max(0.0, reached - own) / math.sqrt(apart))
 
     def staleness(self, replicas: int) -> float:
-        """Updates between reading values and changing them, on average."""
+        """Return the mean gradient staleness, in updates."""
         return float(replicas - 1) if self.when == "asp" else self.slack / 2 if self.when == "ssp" else 0.0
 
     def __str__(self) -> str:
@@ -62,16 +61,14 @@ SYNCHRONOUS = Pace()
 
 
 def _quantile(part: float, devices: int) -> float:
-    """Standard deviations above the mean at which the slowest of `devices` is done with this probability; 0 below."""
+    """Return a quantile of the maximum of `devices` standard normals, clamped at 0."""
     return max(0.0, NormalDist().inv_cdf(part ** (1 / devices)))
 
 
 @dataclass(frozen=True)
 class Quality:
-    """How much a step learns. `noise_scale`: the batch, in examples, at which half of each example's worth is lost
-    (McCandlish et al. 2018, arXiv 1812.06162): steps to a loss go as 1 + noise_scale / batch. The rest are assumptions:
-    each update of staleness makes steps worth 1/(1 + `per_stale_update`) as much, each further local step
-    1/(1 + `per_local_step`), and a codec what `codec_loss` says."""
+    """A convergence model. Steps to a loss scale as 1 + noise_scale / batch (McCandlish et al. 2018, arXiv 1812.06162).
+    The other fields are assumed penalties per update of staleness, per extra local step and per codec."""
 
     noise_scale: float
     per_stale_update: float = 0.02
@@ -84,20 +81,19 @@ class Quality:
                 raise JobError(f"{key} = {getattr(self, key)}", "give 0 or more")
 
     def efficiency(self, pace: Pace, replicas: int) -> float:
-        """What a step is worth against a synchronous one of the same examples, without its batch."""
+        """Return a step's progress relative to an uncompressed synchronous step of the same batch."""
         loss = dict(self.codec_loss).get(pace.codec, 0.0)
         stale = 1 + self.per_stale_update * pace.staleness(replicas)
         return (1 - loss) / stale / (1 + self.per_local_step * (pace.every - 1))
 
     def steps(self, batch: float) -> float:
-        """Steps to a loss, against those of an endless batch."""
+        """Return the steps to a loss, relative to an infinite batch."""
         return 1 + self.noise_scale / batch
 
 
 def paces(quality: Quality, shard: int) -> Iterator[Pace]:
-    """Every way to keep pace that goes with ZeRO's `shard`: with local steps, each replica keeps its own state whole;
-    updates of fewer than all are made on servers, colocated or dedicated, which divide the state among them (stage 1).
-    What dedicated servers' own hosts cost is in `paceline.plan.goals`."""
+    """Yield the schemes that suit ZeRO stage `shard`. Local SGD needs unsharded state (stage 0). Policies other than
+    bsp need servers, which shard the optimizer state (stage 1)."""
     for codec in ("none", *dict(quality.codec_loss)):
         yield Pace(codec=codec)
         if shard == 0:

@@ -1,4 +1,4 @@
-"""All strategies of a model on a cluster: what cannot be, what does not fit, and the rest in order of time."""
+"""Enumerate parallelism strategies, reject invalid or oversized ones, and rank the rest."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ from typing import Any
 
 from paceline.costs.units import Bytes
 from paceline.errors import JobError, nearest
-from paceline.plan.memory_use import MemoryUse, memory_use
+from paceline.plan.estimate.memory_use import MemoryUse, memory_use
+from paceline.plan.estimate.step_time import StepEstimator, StepTime
+from paceline.plan.estimate.strategy import Strategy, why_invalid
+from paceline.plan.estimate.task import Task
 from paceline.plan.pace import SYNCHRONOUS, Pace
-from paceline.plan.step_time import Clock, StepTime
-from paceline.plan.strategy import Strategy, why_not
-from paceline.plan.task import Task
 
 LONG_SEQUENCE = 8192
-"""From here on sequences are worth sharing among devices."""
+"""The shortest sequence for which context parallelism is tried."""
 
-LARGEST_MICRO = 1024
+MAX_MICRO_BATCH = 1024
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A strategy that fits, how its replicas keep pace, and what it takes. `efficiency` is how much a step learns
-    against one of the same examples that is synchronous and sends all it has."""
+    """A strategy with its estimates. `efficiency` is progress per step relative to uncompressed synchronous SGD."""
 
     strategy: Strategy
     time: StepTime
@@ -40,7 +39,7 @@ class Plan:
 
     @property
     def seconds(self) -> float:
-        """Of a step."""
+        """The step time."""
         return self.time.total_s
 
     def __str__(self) -> str:
@@ -48,15 +47,13 @@ class Plan:
 
 
 def by_seconds(plan: Plan) -> float:
-    """The score of the shortest step."""
     return plan.seconds
 
 
 @dataclass
-class Found:
-    """The `keep` best plans by `score`, from the best; how many strategies were looked at; those that were dropped, by
-    kind of reason (without its numbers): how many, the first one's reason and the first one; and of those that only
-    memory rules out the best and the smallest."""
+class SearchResult:
+    """The `keep` best plans by `score`, best first. `dropped` maps each type of rejection to (count, first reason,
+    first strategy). `too_large` and `smallest` are the best and smallest plans that exceed device memory."""
 
     plans: list[Plan] = field(default_factory=list)
     looked_at: int = 0
@@ -67,7 +64,7 @@ class Found:
     score: Callable[[Plan], float] = by_seconds
 
     limit: float = math.inf
-    """The score from which on a plan is not among the best."""
+    """A plan must score below this to be kept."""
 
     def add(self, plan: Plan) -> None:
         if self.score(plan) < self.limit:
@@ -87,20 +84,18 @@ def _without_numbers(reason: str) -> str:
 
 
 def check_pinned(pinned: Mapping[str, Any], devices: int) -> None:
-    """Raises JobError for a setting that no strategy has, and for degrees that contradict the number of devices."""
+    """Raise JobError for an invalid pinned field, or for degrees that contradict the device count."""
     names = [f.name for f in fields(Strategy)]
     for key in pinned:
         if key not in names:
-            raise JobError(f"{key!r} is no part of a strategy", nearest(key, names))
+            raise JobError(f"{key!r} is not a strategy field", nearest(key, names))
     for key in ("tensor", "pipeline", "data", "context", "expert", "micro_batch", "chunks"):
         if key in pinned and pinned[key] < 1:
             raise JobError(f"{key} = {pinned[key]}", "give 1 or more")
     if not 0 <= pinned.get("shard", 0) <= 3:
         raise JobError(f"shard = {pinned['shard']}", "ZeRO has stages 1 to 3; 0 is none")
     degrees = {key: int(pinned.get(key, 1)) for key in ("tensor", "pipeline", "data", "context")}
-    held = 1
-    for degree in degrees.values():
-        held *= degree
+    held = math.prod(degrees.values())
     shown = " x ".join(f"{key} {value}" for key, value in degrees.items() if key in pinned)
     if "data" in pinned and all(key in pinned for key in ("tensor", "pipeline")) and held != devices:
         raise JobError(f"{shown} is {held}, not the {devices} devices", f"give devices = {held}, or another degree")
@@ -109,8 +104,7 @@ def check_pinned(pinned: Mapping[str, Any], devices: int) -> None:
 
 
 def strategies(task: Task, pinned: Mapping[str, Any]) -> Iterator[Strategy]:
-    """Every combination of degrees, schedule, sharding, micro-batch and recomputation that is worth a look, `pinned`
-    values as they are. Sequence parallelism goes with tensor parallelism: it takes no time and saves memory."""
+    """Yield candidate strategies. Tensor parallelism implies sequence parallelism, which saves memory for free."""
     n, shape = task.cluster.devices, task.model.shape
 
     def values(key: str, options: list[Any]) -> list[Any]:
@@ -125,10 +119,10 @@ def strategies(task: Task, pinned: Mapping[str, Any]) -> Iterator[Strategy]:
         for p in values("pipeline", stages or [1]):
             data = n // (t * c * p) if n % (t * c * p) == 0 else 0
             for d in values("data", [data] if data else []):
-                micro = [b for b in divisors(task.batch // d) if b <= LARGEST_MICRO] if task.batch % d == 0 else [1]
+                micro = [b for b in divisors(task.batch // d) if b <= MAX_MICRO_BATCH] if task.batch % d == 0 else [1]
                 schedules = _schedules(task, p, pinned)
                 shards = [0, 1, 2, 3] if d * c > 1 else [0]
-                parallel = values("sequence_parallel", [t > 1 and bool(shape) and shape.sequence % t == 0])  # type: ignore[union-attr]
+                parallel = values("sequence_parallel", [task.splits_sequence(t)])
                 again = (
                     ["none", "selective", "full"] if task.practice.attention == "plain" and shape else ["none", "full"]
                 )
@@ -143,7 +137,7 @@ def strategies(task: Task, pinned: Mapping[str, Any]) -> Iterator[Strategy]:
 
 
 def nearly_equal(layers: int, stages: int) -> tuple[int, ...]:
-    """Layers of each stage that differ by one at most; earlier stages, which keep more micro-batches, have fewer.
+    """Split layers as evenly as possible. Earlier stages get fewer, because they hold more micro-batches.
 
     >>> nearly_equal(10, 4)
     (2, 2, 3, 3)
@@ -153,7 +147,7 @@ def nearly_equal(layers: int, stages: int) -> tuple[int, ...]:
 
 
 def _schedules(task: Task, stages: int, pinned: Mapping[str, Any]) -> list[tuple[Any, int]]:
-    """With their chunks. GPipe is looked at where it is asked for: 1F1B takes as long, and never more memory."""
+    """Return (schedule, chunks) pairs. GPipe is tried only if pinned: 1F1B is as fast and needs no more memory."""
     if stages == 1:
         return [(pinned.get("schedule", "1f1b"), pinned.get("chunks", 1))]
     layers = task.model.depth // stages if task.model.shape else 1
@@ -173,33 +167,45 @@ def search(
     pinned: Mapping[str, Any] | None = None,
     keep: int = 20,
     score: Callable[[Plan], float] = by_seconds,
-) -> Found:
-    """Look at every strategy and keep the `keep` best by `score`, which goes with a step's seconds. Raises JobError for
-    `pinned` values that contradict the number of devices; where nothing is left, the reasons are in `dropped`."""
+) -> SearchResult:
+    """Find the best parallelism strategies for a task.
+
+    Args:
+        task: The model, batch size and cluster.
+        pinned: `Strategy` fields to fix, such as `{"tensor": 8}`.
+        keep: The number of plans to return.
+        score: The value to minimize. It must be proportional to the step time.
+
+    Returns:
+        The best `plans`. If there are none, `dropped` holds the reasons.
+
+    Raises:
+        JobError: `pinned` is invalid or contradicts the device count.
+    """
     pinned = pinned or {}
     check_pinned(pinned, task.cluster.devices)
-    clock, found = Clock(task), Found(keep=keep, score=score)
-    room = float(task.cluster.device.memory_bytes)
-    too_large = f"more memory than {Bytes(room)}"
+    estimator, found = StepEstimator(task), SearchResult(keep=keep, score=score)
+    capacity = float(task.cluster.device.memory_bytes)
+    too_large = f"more memory than {Bytes(capacity)}"
     pipelines: list[tuple[float, Plan]] = []
-    fastest = least = math.inf  # of those that do not fit
+    fastest = least = math.inf  # among plans that exceed memory
     for strategy in strategies(task, pinned):
         found.looked_at += 1
-        reason = why_not(strategy, task)
+        reason = why_invalid(strategy, task)
         if reason is not None:
             found.drop(reason, strategy)
             continue
         use = memory_use(task, strategy)
-        plan = Plan(strategy, clock.step(strategy), use, task.batch, task.cluster.devices)
+        plan = Plan(strategy, estimator.step(strategy), use, task.batch, task.cluster.devices)
         needed, reached = use.total, score(plan)
         if strategy.pipeline > 1 and strategy.schedule != "interleaved" and "layers" not in pinned:
-            saved_s = clock.unevenness_s(strategy) * strategy.micro_batches(task.batch)
-            if saved_s:  # other stages may also have less to exchange and to update
+            saved_s = estimator.unevenness_s(strategy) * strategy.micro_batches(task.batch)
+            if saved_s:  # rebalancing may also shrink communication and the update
                 saved_s += plan.time.data_s + plan.time.optimizer_s
             at_best = reached * (1 - saved_s / plan.seconds)
-            if at_best < found.limit and (saved_s or needed > room):
+            if at_best < found.limit and (saved_s or needed > capacity):
                 pipelines.append((at_best, plan))
-        if needed <= room:
+        if needed <= capacity:
             found.add(plan)
             continue
         found.drop(f"{too_large} on the {use.stage} stage", strategy)
@@ -210,26 +216,28 @@ def search(
     for at_best, plan in sorted(pipelines, key=lambda each: each[0]):
         if at_best >= found.limit:
             break
-        _balance(found, plan, clock)
+        _balance(found, plan, estimator)
     return found
 
 
-def _balance(found: Found, plan: Plan, clock: Clock) -> None:
-    """Give a pipeline the stages that are best for it, in place of those that it has."""
-    from paceline.plan.uneven import balanced  # many searches need none of it
+def _balance(found: SearchResult, plan: Plan, estimator: StepEstimator) -> None:
+    """Replace a pipeline plan with its rebalanced version if that is better."""
+    from paceline.plan.estimate.uneven_stages import balanced  # lazy, because most searches skip it
 
-    strategy = balanced([clock] * plan.strategy.pipeline, plan.strategy)
-    if strategy is None or strategy == plan.strategy:
+    strategy = balanced([estimator] * plan.strategy.pipeline, plan.strategy)
+    if strategy is None or strategy == plan.strategy or why_invalid(strategy, estimator.task):
         return
     found.looked_at += 1
-    better = replace(plan, strategy=strategy, time=clock.step(strategy), memory=memory_use(clock.task, strategy))
-    if better.seconds < plan.seconds or plan.memory.total > clock.cluster.device.memory_bytes:
+    better = replace(
+        plan, strategy=strategy, time=estimator.step(strategy), memory=memory_use(estimator.task, strategy)
+    )
+    if better.seconds < plan.seconds or plan.memory.total > estimator.cluster.device.memory_bytes:
         found.plans = [each for each in found.plans if each is not plan]
         found.add(better)
 
 
 def divisors(n: int) -> list[int]:
-    """In order.
+    """Return the divisors in ascending order.
 
     >>> divisors(12)
     [1, 2, 3, 4, 6, 12]

@@ -1,4 +1,4 @@
-"""When contributions make an update, and when a worker may go on. Each policy is one file and one line here."""
+"""Consistency policies (`when`): when gradients become an update. `core.py` explains how to add one."""
 
 from paceline.policies.asp import ASP
 from paceline.policies.bsp import BSP

@@ -1,4 +1,4 @@
-"""Asynchronous parallel: nobody waits for anybody."""
+"""Asynchronous parallel: workers never wait for each other."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ Staleness = Literal["none", "inverse", "compensate"]
 @register
 @dataclass(frozen=True)
 class ASP(Policy):
-    """Each contribution is an update of its own, at once; `staleness` says what is done about late ones.
+    """Asynchronous training: each gradient is applied as soon as it arrives.
 
-    With tau, the number of updates between the read and the use:
+    Args:
+        staleness: How to correct a gradient that is tau updates old. "none" applies it unchanged. "inverse" divides the
+            learning rate by max(1, tau) (Zhang et al., "Staleness-aware Async-SGD", 2016, arXiv 1511.05950).
+            "compensate" applies g + lam * g * g * (w_now - w_read), for which the servers keep a copy of the weights
+            that each worker read (DC-ASGD: Zheng et al., 2017, arXiv 1609.08326).
+        lam: The strength of "compensate".
 
-    - "none": nothing;
-    - "inverse": the learning rate of the update is divided by max(1, tau) (Zhang et al., "Staleness-aware Async-SGD",
-      2016, arXiv 1511.05950);
-    - "compensate": the gradient becomes g + lam * g * g * (w_now - w_read), elementwise (DC-ASGD: Zheng et al., 2017,
-      arXiv 1609.08326). Shards then keep a copy of the values that each worker read.
-
-    Raises JobError for an unknown rule or a negative `lam`.
+    Raises:
+        JobError: If `staleness` is unknown or `lam` is negative.
     """
 
     staleness: Staleness = "none"

@@ -11,9 +11,9 @@ from paceline.policies.core import Action, Policy, State, merge, register, relea
 @register
 @dataclass(frozen=True)
 class BSP(Policy):
-    """One update a step, of all active workers' gradients, weighted by examples; then all go on together.
+    """Synchronous training: each update averages the gradients of all active workers, weighted by examples.
 
-    The same mathematics as one process on the whole batch. As slow as the slowest worker.
+    This is equivalent to one process on the combined batch, and runs at the pace of the slowest worker.
     Valiant, "A bridging model for parallel computation", 1990.
 
     >>> BSP()

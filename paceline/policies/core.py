@@ -1,9 +1,4 @@
-"""What every policy shares: the events it sees, the actions it answers with, its state, and the registry.
-
-A policy is a frozen dataclass whose fields are its settings. It is a pure state machine: `initial()` gives a state,
-`step(state, event)` changes that state (which the driver owns) and returns actions. It knows names and weights, never
-tensors, clocks or sockets.
-"""
+"""The `Policy` base class, with its events, actions, state and registry. See `Policy` for how to write one."""
 
 from __future__ import annotations
 
@@ -15,15 +10,14 @@ from typing import Any, ClassVar
 from paceline.errors import JobError, nearest
 
 Key = tuple[int, int, int, int]
-"""A contribution's name: (worker, incarnation, part, step)."""
+"""A contribution's unique id: (worker, incarnation, part, step)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """One worker's gradient of one step of one part of the model, complete.
+    """One worker's gradient for one step of the optimizer group `part`, computed from the weights at `version`.
 
-    `version` is the version of the parameters it was computed from; `weight` the examples (or tokens) behind it,
-    0 for a contribution that must not count (a gradient that was not finite). Each part has rounds of its own.
+    `weight` counts its examples or tokens. It is 0 for a gradient that must be ignored, such as a non-finite one.
     """
 
     worker: int
@@ -43,21 +37,21 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """A worker takes part from now on."""
+    """A worker has joined."""
 
     worker: int
 
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """A worker departed or was lost; it is waited for no longer."""
+    """A worker has finished or failed."""
 
     worker: int
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """A worker has no data at present; nobody waits for it until it resumes."""
+    """A worker has no data, so updates must not wait for it."""
 
     worker: int
 
@@ -78,8 +72,7 @@ class Arrived:
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """The update that follows `version` is to wait for others no longer: the time that the policy asked for has passed,
-    or costs somebody more than it should."""
+    """The grace period for the update after `version` has expired, or was ended because it blocked a worker."""
 
     version: int
 
@@ -91,10 +84,7 @@ Event = Joined | Left | Paused | Resumed | Arrived | Due
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One contribution in an update.
-
-    `lam` is the strength of delay compensation (0: none), `staleness` the updates between read and use.
-    """
+    """One contribution in an update. It is `staleness` updates old; `lam` is the strength of delay compensation."""
 
     contribution: Contribution
     coefficient: float
@@ -116,7 +106,7 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Discard:
-    """A contribution that will be in no update, and why."""
+    """Drop a contribution without using it."""
 
     contribution: Contribution
     reason: str
@@ -124,7 +114,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class Defer:
-    """A contribution that came late, by so many updates, will be in the next one, whatever becomes of its worker."""
+    """Keep a late contribution for the next update, even if its worker leaves."""
 
     contribution: Contribution
     staleness: int
@@ -140,7 +130,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Wake:
-    """Say `Due(version)` after so many seconds."""
+    """Ask for a `Due(version)` event after `after_s` seconds."""
 
     after_s: float
     version: int
@@ -156,13 +146,19 @@ OUT_OF_TURN = "out of turn"
 
 @dataclass(slots=True)
 class State:
-    """The state of any policy: plain, comparable, copyable.
+    """The mutable state of a policy, as plain data that can be copied and compared.
 
-    `clocks` counts each live worker's finished steps, `tally` how many active workers stand at each clock; `pending`
-    holds each worker's contribution that is in no update yet, in the order in which they came; `waiting` the workers
-    that finished a step and were not released, who waits longest first; `late` are the deferred contributions. `asked`
-    is the last version at which the policy asked for time, `due` the last whose update was to wait no longer, `behind`
-    are those who were computing when the present one was made, and will hardly be in time for the next.
+    Attributes:
+        version: The number of updates so far.
+        clocks: The number of finished steps of each live worker.
+        tally: The number of active workers at each clock value.
+        paused: The workers that have no data.
+        pending: Each worker's unused contribution, in arrival order.
+        waiting: The workers that are waiting for a release, in arrival order.
+        late: The contributions deferred to the next update.
+        asked: The last version at which a grace period started.
+        due: The last version at which a grace period ended.
+        behind: The workers that missed the last update, and will probably miss the next.
     """
 
     version: int = 0
@@ -178,47 +174,60 @@ class State:
 
     @property
     def in_grace(self) -> bool:
-        """Whether the next update could be made, and waits for others."""
+        """Whether the next update is waiting only for a grace period."""
         return self.due < self.asked == self.version
 
     @property
     def active(self) -> set[int]:
-        """The live workers that have data: those a step may wait for."""
+        """The live workers that have data. An update may wait only for these."""
         return self.clocks.keys() - self.paused
 
     @property
     def active_count(self) -> int:
-        """How many they are; unlike `active`, it costs the same whatever their number."""
+        """The size of `active`, in constant time."""
         return len(self.clocks) - len(self.paused)
 
 
 @dataclass(frozen=True)
 class Policy:
-    """When contributions become an update, and when a worker may go on. Subclasses say so in `settle`."""
+    """Decides when contributions become an update, and when each worker may start its next step.
+
+    To write a policy (`bsp.py` is the shortest example):
+
+    1. Subclass `Policy` as a frozen dataclass, set `kind`, and decorate it with `register`. The fields are its
+       settings; check them in `__post_init__` and raise JobError. The docstring's first paragraph is its CLI help.
+    2. Implement `settle`, usually with `merge` and `release`. The base class handles joins, failures and pauses.
+    3. Override `assignment`, `in_step`, `is_even` or `needs_read` if their defaults do not fit.
+    4. Import the module in `policies/__init__.py`, so that every process and the conformance tests know it.
+
+    A policy must be deterministic, and keep everything that changes in its `State`. It has no access to tensors or a
+    clock; to wait for some time, return `Wake`.
+    """
 
     kind: ClassVar[str]
     assignment: ClassVar[str] = "dynamic"
-    """How the epoch's examples are handed out unless the job says otherwise: "dynamic" or "fixed"."""
+    """The default batch assignment: "dynamic" (on demand) or "fixed" (round-robin)."""
 
     @property
     def in_step(self) -> bool:
-        """Whether no worker ever computes from any but the newest version."""
+        """Whether every update waits for all active workers, so that no gradient is ever stale."""
         return False
 
     def is_even(self, workers: int) -> bool:
-        """Whether so many workers make equally many steps."""
+        """Return whether all workers take the same number of steps in a run with `workers` workers."""
         return self.in_step
 
     @property
     def needs_read(self) -> bool:
-        """Whether shards must remember the values each worker has read."""
+        """Whether shards must keep the weights that each worker read, for delay compensation."""
         return False
 
     def initial(self) -> State:
+        """Return a new state. Each optimizer group has its own."""
         return State()
 
     def step(self, state: State, event: Event) -> list[Action]:
-        """Take one event into `state` and say what follows from it, in order."""
+        """Apply `event` to `state` in place, call `settle`, and return the resulting actions in order."""
         actions: list[Action] = []
         match event:
             case Joined(worker):
@@ -255,17 +264,27 @@ class Policy:
         return actions + self.settle(state)
 
     def settle(self, state: State) -> list[Action]:
-        """What can be decided now: updates from `state.pending`, releases from `state.waiting`."""
+        """Make every decision that is possible now. This is called after each event.
+
+        Each pending contribution must eventually be merged or discarded, and each waiting worker released. Waiting for
+        a worker outside `state.active` can deadlock the run.
+
+        Args:
+            state: The policy's state, to be changed in place.
+
+        Returns:
+            The actions to perform, in order, or an empty list to keep waiting.
+        """
         raise TypeError(f"{type(self).__name__} must define settle(state)")
 
 
 def slowest(state: State) -> int:
-    """The least clock among the active workers; where there is none, the greatest of the paused ones, or 0."""
+    """Return the lowest clock of the active workers. If there are none, return the highest paused clock, or 0."""
     return min(state.tally) if state.tally else max(state.clocks.values(), default=0)
 
 
 def _count(state: State, worker: int, change: int) -> None:
-    """Add or take off an active worker at its clock; others are not counted."""
+    """Adjust `tally` at a worker's clock, if the worker is active."""
     if worker in state.clocks and worker not in state.paused:
         clock = state.clocks[worker]
         state.tally[clock] = state.tally.get(clock, 0) + change
@@ -276,10 +295,16 @@ def _count(state: State, worker: int, change: int) -> None:
 def merge(
     state: State, lr_scale: float = 1.0, lam: float = 0.0, keeps: Callable[[int], float] = lambda tau: 1.0
 ) -> list[Action]:
-    """Make all pending and deferred contributions one update, weighted by examples: `g = sum(b_k / B * g_k)`, in worker
-    order. One that comes `tau` updates late keeps the share `keeps(tau)` of its weight.
+    """Combine all pending and deferred contributions into one update: their weighted mean, summed in rank order.
 
-    `B` is the sum of the weights used. A contribution of weight 0 is discarded, and no update is made of those alone.
+    Args:
+        state: The policy's state. Its contributions are removed, and an update advances its version.
+        lr_scale: A factor for this update's learning rate.
+        lam: The strength of delay compensation; see `Policy.needs_read`.
+        keeps: Maps a contribution's staleness to a factor for its weight.
+
+    Returns:
+        A `Discard` for each contribution of weight 0, then an `Update` if any others remain.
     """
     contributions = sorted([*state.late, *state.pending.values()], key=lambda c: c.worker)
     state.late.clear()
@@ -297,7 +322,7 @@ def merge(
 
 
 def release(state: State, workers: set[int]) -> list[Action]:
-    """Let `workers` go on from the present version, in worker order."""
+    """Remove `workers` from `state.waiting`, and return their releases at the current version, in rank order."""
     for worker in workers:
         state.waiting.pop(worker, None)
     return [Release(worker, state.version) for worker in sorted(workers)]
@@ -309,7 +334,7 @@ REGISTRY: dict[str, type[Policy]] = {}
 
 
 def register(cls: type[Policy]) -> type[Policy]:
-    """Make a policy known by its `kind`: to the Python API, TOML, the command line, the docs and the tests."""
+    """Class decorator that makes a policy available under its `kind`. Raises TypeError if that name is taken."""
     if cls.kind in REGISTRY:
         raise TypeError(f"two policies are called {cls.kind!r}")
     REGISTRY[cls.kind] = cls
@@ -317,7 +342,7 @@ def register(cls: type[Policy]) -> type[Policy]:
 
 
 def find(kind: str) -> type[Policy]:
-    """The policy called `kind`; a JobError offers the nearest name."""
+    """Return the policy class called `kind`, or raise a JobError that suggests the nearest name."""
     if kind not in REGISTRY:
         raise JobError(f"unknown policy {kind!r}", nearest(kind, list(REGISTRY)))
     return REGISTRY[kind]

@@ -1,4 +1,4 @@
-"""Updates of the first k workers, and of those that come a little later."""
+"""Quorum: update after the first k workers, without waiting for stragglers."""
 
 from __future__ import annotations
 
@@ -14,22 +14,21 @@ Late = Literal["drop", "inverse", "decay"]
 @register
 @dataclass(frozen=True)
 class Quorum(Policy):
-    """One update when `k` distinct workers contributed to the present version, and up to `grace_s` seconds later where
-    others may still come; `late` says what becomes of gradients that come after it. Their worker goes on at once, from
-    the newest version.
+    """Straggler tolerance: update once `k` workers have sent a gradient for the current version.
 
-    With tau, the number of updates between the read and the use:
-
-    - "drop": they are discarded, and their examples are done again;
-    - "inverse": they are in the next update, with their weight divided by 1 + tau;
-    - "decay": the same, with their weight times 0.5 ** tau.
-
-    With fewer than `k` active workers, all of them make the quorum. Grace is not for a worker that still computes from
-    an older version, or that took more than two rounds the last time. A contribution without weight does not count, nor
-    does a late one. Chen et al., "Revisiting Distributed Synchronous SGD", 2016 (arXiv 1604.00981); with grace,
+    Late and zero-weight gradients do not count towards `k`. A late worker continues at once from the latest weights.
+    Chen et al., "Revisiting Distributed Synchronous SGD", 2016 (arXiv 1604.00981); for the grace period,
     Douillard et al., "Decoupled DiLoCo for Resilient Distributed Pre-training", 2026 (arXiv 2604.21428).
 
-    Raises JobError when `k` is below 1, `grace_s` below 0, or the rule unknown.
+    Args:
+        k: The number of workers to wait for. If fewer are active, all of them form the quorum.
+        grace_s: Extra seconds to wait for more workers. It does not apply to workers that are computing from an older
+            version, or whose last step took more than two rounds.
+        late: What to do with a gradient that is tau updates late. "drop" discards it and reassigns its examples.
+            "inverse" and "decay" add it to the next update, with its weight times 1 / (1 + tau) or 0.5 ** tau.
+
+    Raises:
+        JobError: If `k` is below 1, `grace_s` is negative or not finite, or `late` is unknown.
     """
 
     k: int
@@ -41,7 +40,7 @@ class Quorum(Policy):
         if self.k < 1:
             raise JobError(f"quorum k = {self.k}", "k must be 1 or more: the number of workers a step waits for")
         if not 0 <= self.grace_s < float("inf"):
-            raise JobError(f"quorum grace_s = {self.grace_s}", "give seconds, or 0 to wait for nobody after the k-th")
+            raise JobError(f"quorum grace_s = {self.grace_s}", "use a finite time in seconds, or 0 for no grace period")
         if self.late not in get_args(Late):
             raise JobError(f"quorum late = {self.late!r}", nearest(str(self.late), list(get_args(Late))))
 
@@ -49,21 +48,23 @@ class Quorum(Policy):
         return self.k >= workers
 
     def keeps(self, tau: int) -> float:
-        """The share of its weight that a contribution keeps which is `tau` updates late."""
-        return 0.5 ** min(tau, 1000) if self.late == "decay" else 1 / (1 + tau)  # above 0, however late
+        """Return the weight factor of a contribution that is `tau` updates late."""
+        return 0.5 ** min(tau, 1000) if self.late == "decay" else 1 / (1 + tau)  # the cap avoids underflow to 0
 
     def settle(self, state: State) -> list[Action]:
         if not (state.pending or state.late):
             return []
         newest = next(reversed(state.pending.values()), None)
-        if newest is not None and newest.version < state.version:  # the others are not: an update takes all of them
-            return self._let_on(state, newest.worker)
+        if (
+            newest is not None and newest.version < state.version
+        ):  # only the newest can be late: updates empty `pending`
+            return self._release_straggler(state, newest.worker)
         if len(state.pending) < min(self.k, state.active_count):
             return []
         empty = sum(not c.weight > 0 for c in state.pending.values())
         if len(state.pending) - empty < min(self.k, state.active_count - empty):
             return []
-        if self.grace_s > 0 and state.due < state.version and _may_come(state):
+        if self.grace_s > 0 and state.due < state.version and _expects_more(state):
             if state.asked == state.version:
                 return []
             state.asked = state.version
@@ -72,11 +73,10 @@ class Quorum(Policy):
             state.behind = state.active - state.waiting.keys()
         return merge(state, keeps=self.keeps) + release(state, set(state.waiting))
 
-    def _let_on(self, state: State, worker: int) -> list[Action]:
-        """A worker has come late."""
+    def _release_straggler(self, state: State, worker: int) -> list[Action]:
         contribution = state.pending.pop(worker)
         tau = state.version - contribution.version
-        if tau == 1:  # who took longer will again
+        if tau == 1:  # a worker that took longer will probably be late again
             state.behind.discard(worker)
         if self.late == "drop" or not contribution.weight > 0:
             return [Discard(contribution, LATE), *release(state, {worker})]
@@ -84,7 +84,7 @@ class Quorum(Policy):
         return [Defer(contribution, tau), *release(state, {worker})]
 
 
-def _may_come(state: State) -> bool:
-    """Whether a worker that has not contributed computes from the present version, and may be in time."""
+def _expects_more(state: State) -> bool:
+    """Return whether a missing worker is computing from the current version, and so may still arrive in time."""
     behind = sum(w in state.clocks and w not in state.paused and w not in state.pending for w in state.behind)
     return state.active_count - len(state.pending) > behind

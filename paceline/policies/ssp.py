@@ -12,13 +12,16 @@ from paceline.policies.core import Action, Policy, State, merge, register, relea
 @register
 @dataclass(frozen=True)
 class SSP(Policy):
-    """A worker may begin a step while it is at most `slack` steps ahead of the slowest active worker. Contributions
-    that came since the last update become one update whenever a worker is let on.
+    """Bounded staleness: a worker may run at most `slack` steps ahead of the slowest active worker.
 
-    A read at step c so sees every update of step c - slack - 1 and before, and `slack = 0` is BSP. Ho et al., "More
-    Effective Distributed ML via a Stale Synchronous Parallel Parameter Server", 2013.
+    Pending gradients are merged into one update whenever a worker is released, so step c sees every update up to step
+    c - slack - 1. Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel Parameter Server", 2013.
 
-    Raises JobError when `slack` is negative.
+    Args:
+        slack: The largest lead, in steps. 0 is equivalent to BSP.
+
+    Raises:
+        JobError: If `slack` is negative.
     """
 
     slack: int = 3
@@ -37,8 +40,8 @@ class SSP(Policy):
             return []
         limit = slowest(state) + self.slack
         oldest, newest = next(iter(state.waiting)), next(reversed(state.waiting))
-        if state.clocks[newest] > limit:  # then so are all that wait: nobody gets further ahead than limit + 1
+        if state.clocks[newest] > limit:  # then every waiting worker is at limit + 1
             return []
-        if state.clocks[oldest] > limit:  # the slowest has not moved: only the newest may go on
+        if state.clocks[oldest] > limit:  # the slowest has not moved: release only the newest
             return merge(state) + release(state, {newest})
         return merge(state) + release(state, {worker for worker in state.waiting if state.clocks[worker] <= limit})

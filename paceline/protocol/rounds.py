@@ -1,4 +1,4 @@
-"""The rounds of one part of the model: its policy, and what was announced of contributions under way. Pure."""
+"""Run the consistency policy of one optimizer group, and attach the workers' step metadata to its decisions."""
 
 from __future__ import annotations
 
@@ -10,30 +10,18 @@ from paceline.protocol import messages as m
 
 
 @dataclass(frozen=True, slots=True)
-class LetOn:
-    """A worker may begin its next step from `version`: what became of its last one."""
-
-    worker: int
-    step: int
-    version: int
-    staleness: int
-    discarded: str
-
-
-@dataclass(frozen=True, slots=True)
-class Made:
-    """An update, what was announced of its contributions, and who goes on from it. `deferred` are those of them whose
-    workers have gone on before."""
+class Updated:
+    """An update, and the workers that it releases. The workers of `deferred` contributions were released earlier."""
 
     update: core.Update
     announced: dict[Key, m.Announce]
-    then: list[LetOn]
+    released: dict[int, m.Release]
     deferred: frozenset[Key] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """A contribution that is in no update; `announce` is None where its worker has left."""
+    """A discarded contribution. `announce` is None if its worker has left."""
 
     contribution: Contribution
     reason: str
@@ -42,7 +30,7 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True)
 class Deferred:
-    """A contribution that will be in the next update; its worker goes on."""
+    """A late contribution that is kept for the next update while its worker continues."""
 
     worker: int
     announce: m.Announce
@@ -50,28 +38,28 @@ class Deferred:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """Workers go on without an update."""
+    """Workers that are released without an update."""
 
-    then: list[LetOn]
+    released: dict[int, m.Release]
 
 
-Outcome = Made | Dropped | Deferred | Released | core.Wake
+Outcome = Updated | Dropped | Deferred | Released | core.Wake
 
 
 @dataclass(slots=True)
 class Rounds:
-    """`last_step`: the newest step of each worker whose contribution was complete; `fates`: what became of the last
-    contribution of those who wait; `deferred`: the contributions that wait for an update without their workers."""
+    """The policy state of one optimizer group. `last_step` holds each worker's latest complete step, and
+    `last_outcomes` its staleness and discard reason until the worker is released."""
 
     part: int
     policy: Policy
     state: core.State = field(init=False)
     announced: dict[Key, m.Announce] = field(default_factory=dict)
     last_step: dict[int, int] = field(default_factory=dict)
-    fates: dict[int, tuple[int, str]] = field(default_factory=dict)
+    last_outcomes: dict[int, tuple[int, str]] = field(default_factory=dict)
     deferred: set[Key] = field(default_factory=set)
     awaited: dict[int, int] = field(default_factory=dict)
-    """The version from which each worker made the contribution that it last stood still for."""
+    """The base version of the contribution on which each worker last blocked."""
 
     def __post_init__(self) -> None:
         self.state = self.policy.initial()
@@ -81,68 +69,69 @@ class Rounds:
         return self.state.version
 
     @property
-    def together(self) -> int:
-        """How many more contributions must be complete before anything is decided, while nobody leaves or pauses."""
+    def contributions_needed(self) -> int:
+        """How many contributions the policy needs before it can act, provided that no worker leaves or pauses."""
         return max(1, self.state.active_count) if self.policy.in_step else 1
 
     def join(self, worker: int) -> list[Outcome]:
-        """A worker takes part from the present version on."""
+        """Add a worker at the current version."""
         self.last_step[worker] = -1
         return self.step(core.Joined(worker))
 
     def leave(self, worker: int) -> list[Outcome]:
-        """A worker takes part no longer: what it has contributed and will be in no update is dropped."""
+        """Remove a worker and drop its pending contributions, except for deferred ones."""
         outcomes = self.step(core.Left(worker))
         for key in [key for key in self.announced if key[0] == worker and key not in self.deferred]:
             del self.announced[key]
         return outcomes
 
     def is_new(self, key: Key) -> bool:
-        """Whether this contribution has not been complete yet: what comes twice changes nothing."""
+        """Return False for a duplicate of a contribution that is already complete."""
         return key[3] > self.last_step.get(key[0], -1)
 
     def complete(self, key: Key, announce: m.Announce, weight: float) -> list[Outcome]:
-        """A contribution reaches the policy."""
+        """Pass a complete contribution to the policy."""
         worker, incarnation, part, step = key
         self.announced[key] = announce
         self.last_step[worker] = step
         outcomes = self.step(core.Arrived(Contribution(worker, incarnation, step, announce.version, weight, part)))
-        return outcomes + self._hurry(worker)
+        return outcomes + self._end_grace_if_blocked(worker)
 
-    def stand(self, worker: int, version: int) -> list[Outcome]:
-        """A worker stands still until its contribution from this version is answered: no grace is to cost it time."""
+    def await_release(self, worker: int, version: int) -> list[Outcome]:
+        """Record that a worker is blocked on its contribution, which ends the grace period."""
         self.awaited[worker] = version
-        return self._hurry(worker)
+        return self._end_grace_if_blocked(worker)
 
-    def _hurry(self, worker: int) -> list[Outcome]:
+    def _end_grace_if_blocked(self, worker: int) -> list[Outcome]:
         is_here = worker in self.state.pending and self.awaited.get(worker) == self.version
         return self.step(core.Due(self.version)) if is_here else []
 
     def step(self, event: core.Event) -> list[Outcome]:
-        """What the policy makes of an event."""
+        """Pass an event to the policy and return its decisions."""
         outcomes: list[Outcome] = []
         for action in self.policy.step(self.state, event):
             match action:
                 case core.Update(_, terms):
                     for term in terms:
-                        self.fates[term.contribution.worker] = (term.staleness, "")
+                        self.last_outcomes[term.contribution.worker] = (term.staleness, "")
                     announced = {key: self.announced.pop(key) for key in [term.contribution.key for term in terms]}
                     deferred, self.deferred = frozenset(self.deferred), set()
-                    outcomes.append(Made(action, announced, [], deferred))
+                    outcomes.append(Updated(action, announced, {}, deferred))
                 case core.Discard(contribution, reason):
-                    self.fates[contribution.worker] = (0, reason)
+                    self.last_outcomes[contribution.worker] = (0, reason)
                     outcomes.append(Dropped(contribution, reason, self.announced.pop(contribution.key, None)))
                 case core.Defer(contribution, staleness):
-                    self.fates[contribution.worker] = (staleness, "")
+                    self.last_outcomes[contribution.worker] = (staleness, "")
                     self.deferred.add(contribution.key)
                     outcomes.append(Deferred(contribution.worker, self.announced[contribution.key]))
                 case core.Wake():
                     outcomes.append(action)
                 case core.Release(worker, version):
-                    let_on = LetOn(worker, self.last_step[worker], version, *self.fates.pop(worker, (0, "")))
+                    staleness, reason = self.last_outcomes.pop(worker, (0, ""))
+                    release = m.Release(self.last_step[worker], version, staleness, reason, part=self.part)
                     match outcomes[-1:]:
-                        case [Made(then=then) | Released(then)]:
-                            then.append(let_on)
+                        case [Updated(released=released) | Released(released)]:
+                            released[worker] = release
                         case _:
-                            outcomes.append(Released([let_on]))
+                            outcomes.append(Released({worker: release}))
         return outcomes

@@ -1,19 +1,18 @@
-"""A shard's half of the protocol: which contributions it holds in whole, and what to do with them. Pure: the driver
-keeps the bytes and carries out what is said here."""
+"""A server shard's state machine. It tracks which gradient chunks have arrived; the driver holds the bytes."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
 
+from paceline.model.layout import Layout
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
-from paceline.state.layout import Layout
 
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """Keep the payload of one piece of a contribution."""
+    """Keep the payload of one chunk of a contribution."""
 
     key: Key
     push: m.Push
@@ -26,139 +25,148 @@ class Discard:
     keys: tuple[Key, ...]
 
 
-Order = m.Reduce | m.Update | m.Send | m.Forget | m.Keep | m.Adopt | m.SendState | m.SaveCut | m.HoldsInitial
+Command = (
+    m.ComputeNorm
+    | m.Update
+    | m.SendWeights
+    | m.ForgetWorker
+    | m.SaveTables
+    | m.ResolveEdit
+    | m.SendOptimizerState
+    | m.SaveCheckpoint
+    | m.HoldsInitial
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Do:
-    """Carry out an order on the values."""
+class Execute:
+    """Run a coordinator command on the shard's tensors."""
 
-    order: Order
+    command: Command
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
-    """Send a message to the sequencer."""
+class Reply:
+    """Send a message to the coordinator."""
 
     message: m.Message
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
-    """Send the sequencer what `report` says, once all is taken in that came at the same time."""
+class ReportStaged:
+    """Send the result of `report` to the coordinator, after handling all messages that have already arrived."""
 
 
-Action = Store | Discard | Do | Tell | Report
+Action = Store | Discard | Execute | Reply | ReportStaged
 
 
 @dataclass(slots=True)
-class Shard:
-    """Pieces of contributions by key, with the attempt that is held of each. `parts` tells of which part each piece is
-    that changes; `steps` holds the last step of each (worker, incarnation, part) that is settled, so that a message
-    that comes twice changes nothing. `whole` are the contributions that are here in whole, `news` those of them that
-    the sequencer is yet to hear of, and how many pieces came again; it hears once there are as many as `together`."""
+class ShardState:
+    """The bookkeeping of one shard.
+
+    `parts` maps each non-frozen chunk to its optimizer group. `staged` holds the stored attempt of each chunk of a
+    contribution. `steps` holds the last settled step per (worker, incarnation, part), so that duplicates are ignored.
+    `unreported` contributions, with their counts of repeated pushes, are reported once `together` are `complete`.
+    """
 
     parts: dict[int, int]
     to_init: set[int]
     sizes: Counter[int] = field(init=False)
-    """How many pieces each part has here."""
+    """The number of chunks of each optimizer group on this shard."""
     versions: Counter[int] = field(default_factory=Counter)
     staged: dict[Key, dict[int, int]] = field(default_factory=dict)
     steps: dict[tuple[int, int, int], int] = field(default_factory=dict)
-    gone: dict[int, int] = field(default_factory=dict)
-    whole: set[Key] = field(default_factory=set)
-    news: dict[Key, int] = field(default_factory=dict)
+    departed: dict[int, int] = field(default_factory=dict)
+    complete: set[Key] = field(default_factory=set)
+    unreported: dict[Key, int] = field(default_factory=dict)
     together: int = 1
-    reports: bool = False
+    report_scheduled: bool = False
 
     def __post_init__(self) -> None:
         self.sizes = Counter(self.parts.values())
 
 
-def lay_open(layout: Layout, index: int) -> Shard:
-    """The shard `index` of a layout, which holds nothing yet."""
-    mine = layout.of_shard(index)
-    parts = {piece.index: piece.part for piece in mine if piece.kind != "frozen"}
-    parts |= {layout.table_piece(table): part for table, part in enumerate(layout.table_parts)}
-    return Shard(parts, {piece.index for piece in mine})
+def create_shard(layout: Layout, index: int) -> ShardState:
+    """Return the initial state of shard `index`."""
+    chunks = layout.of_shard(index)
+    parts = {chunk.index: chunk.part for chunk in chunks if chunk.kind != "frozen"}
+    parts |= {layout.table_chunk(table): part for table, part in enumerate(layout.table_parts)}
+    return ShardState(parts, {chunk.index for chunk in chunks})
 
 
-def initialised(shard: Shard, piece: int) -> list[Action]:
-    """The initial values of a piece are here."""
-    if piece not in shard.to_init:
+def initialised(shard: ShardState, chunk: int) -> list[Action]:
+    """Record that a chunk's initial weights have arrived."""
+    if chunk not in shard.to_init:
         return []
-    shard.to_init.discard(piece)
-    return [] if shard.to_init else [Tell(m.Initialised())]
+    shard.to_init.discard(chunk)
+    return [] if shard.to_init else [Reply(m.ShardInitialised())]
 
 
-def push(shard: Shard, worker: int, incarnation: int, message: m.Push) -> list[Action]:
-    """A piece of a contribution is here. Repeats, and what a lost worker sent, are ignored. The pieces must be of
-    `shard.parts`."""
-    part = shard.parts[message.piece]
+def push(shard: ShardState, worker: int, incarnation: int, message: m.Push) -> list[Action]:
+    """Stage a gradient chunk, which must be in `shard.parts`. Ignore duplicates and chunks from departed workers."""
+    part = shard.parts[message.chunk]
     key = (worker, incarnation, part, message.step)
     held = shard.staged.get(key, {})
     settled = shard.steps.get(key[:3], -1)
-    known = held.get(message.piece, -1) >= message.attempt
-    if known or message.step <= settled or incarnation <= shard.gone.get(worker, -1):
+    known = held.get(message.chunk, -1) >= message.attempt
+    if known or message.step <= settled or incarnation <= shard.departed.get(worker, -1):
         return []
     held = shard.staged.setdefault(key, {})
-    held[message.piece] = message.attempt
+    held[message.chunk] = message.attempt
     actions: list[Action] = [Store(key, message)]
     if len(held) < shard.sizes[part]:
         return actions
-    shard.whole.add(key)
-    shard.news[key] = sum(held.values())
-    return actions + _tell(shard)
+    shard.complete.add(key)
+    shard.unreported[key] = sum(held.values())
+    return actions + _schedule_report(shard)
 
 
-def _tell(shard: Shard) -> list[Action]:
-    """Have the sequencer hear of the news, where they may be enough for it to decide something."""
-    if shard.reports or not shard.news or len(shard.whole) < shard.together:
+def _schedule_report(shard: ShardState) -> list[Action]:
+    """Ask for a report if enough contributions are complete for the policy to act."""
+    if shard.report_scheduled or not shard.unreported or len(shard.complete) < shard.together:
         return []
-    shard.reports = True
-    return [Report()]
+    shard.report_scheduled = True
+    return [ReportStaged()]
 
 
-def report(shard: Shard) -> m.Staged:
-    """What the sequencer is to hear of now."""
-    news, shard.news, shard.reports = shard.news, {}, False
-    return m.Staged(tuple(news.items()))
+def report(shard: ShardState) -> m.Staged:
+    """Return and clear the unreported contributions."""
+    unreported, shard.unreported, shard.report_scheduled = shard.unreported, {}, False
+    return m.Staged(tuple(unreported.items()))
 
 
-def order(shard: Shard, message: m.Message) -> list[Action]:
-    """The sequencer orders; orders come in one sequence, the same on every shard."""
+def handle_command(shard: ShardState, message: m.Message) -> list[Action]:
+    """Handle a coordinator command. Every shard receives the same sequence."""
     match message:
         case m.Update(version, terms, part=part, together=together):
             for key, _, _ in terms:
                 _settle(shard, key)
             shard.versions[part], shard.together = version, together
-            return [Do(message), *_tell(shard)]
-        case m.Hurry():
+            return [Execute(message), *_schedule_report(shard)]
+        case m.FlushStaged():
             shard.together = 1
-            return _tell(shard)
-        case m.Reduce() | m.Send() | m.Keep() | m.Adopt() | m.SendState() | m.SaveCut() | m.HoldsInitial():
-            return [Do(message)]
-        case m.Drop(key):
+            return _schedule_report(shard)
+        case m.DropGradient(key):
             _settle(shard, key)
             return [Discard((key,))]
-        case m.Forget(worker, incarnation, but):
-            shard.gone[worker] = max(incarnation, shard.gone.get(worker, -1))
+        case m.ForgetWorker(worker, incarnation, but):
+            shard.departed[worker] = max(incarnation, shard.departed.get(worker, -1))
             keys = tuple(key for key in shard.staged if key[:2] == (worker, incarnation) and key not in but)
             for key in keys:
                 _remove(shard, key)
             for settled in [each for each in shard.steps if each[:2] == (worker, incarnation)]:
                 del shard.steps[settled]
-            return [Discard(keys), Do(message)]
-    return []
+            return [Discard(keys), Execute(message)]
+    return [Execute(message)] if isinstance(message, Command) else []
 
 
-def _remove(shard: Shard, key: Key) -> None:
+def _remove(shard: ShardState, key: Key) -> None:
     shard.staged.pop(key, None)
-    shard.whole.discard(key)
-    shard.news.pop(key, None)
+    shard.complete.discard(key)
+    shard.unreported.pop(key, None)
 
 
-def _settle(shard: Shard, key: Key) -> None:
+def _settle(shard: ShardState, key: Key) -> None:
     _remove(shard, key)
-    if key[1] > shard.gone.get(key[0], -1):
+    if key[1] > shard.departed.get(key[0], -1):
         shard.steps[key[:3]] = max(key[3], shard.steps.get(key[:3], -1))

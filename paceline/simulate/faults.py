@@ -1,4 +1,4 @@
-"""What may go wrong in a simulation."""
+"""Faults and membership changes to inject into a simulation."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A worker dies; what has not left it by then is lost."""
+    """Kill a worker. Messages that it has not finished sending are lost."""
 
     worker: int
     at_s: float
@@ -15,7 +15,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """A worker is suspended; for longer than the lease, it is lost."""
+    """Suspend a worker. It times out if the pause exceeds its lease."""
 
     worker: int
     at_s: float
@@ -24,7 +24,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """A worker comes: one more, or a lost one again."""
+    """Start a new worker, or restart a failed one."""
 
     worker: int
     at_s: float
@@ -32,9 +32,8 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """Random faults, the same for the same seed: each message takes up to `delay_s` longer (a link keeps its order),
-    the messages of a contribution come twice with probability `duplicate`, and a worker dies during a step with
-    probability `kill`, unless it is the last."""
+    """Seeded random faults. Messages are delayed by up to `delay_s` without reordering. `duplicate` is the probability
+    that a contribution's message arrives twice, and `kill` that a worker other than the last dies during a step."""
 
     seed: int
     delay_s: float = 0.0

@@ -1,5 +1,4 @@
-"""A connection that is slowed down to a rate, as `paceline.wire.link.Throttle` and the loop's timers do it, on virtual
-time."""
+"""Simulate the transport's per-connection bandwidth limit, including the resolution of its timers."""
 
 from __future__ import annotations
 
@@ -7,25 +6,24 @@ import math
 from dataclasses import dataclass
 
 BURST_BYTES = 64 << 10
-"""What a connection of a given rate sends at once."""
 
 SPIN_S = 100e-6
 TICK_S = 1e-3
-"""A loop looks for so long before it sleeps, and then sleeps whole milliseconds, as `epoll` counts them."""
+"""The event loop spins for `SPIN_S`, then sleeps in whole milliseconds, as `epoll` does."""
 
 
 @dataclass(slots=True)
 class ThrottledLink:
-    """Bytes go at `bits_per_s` in bursts; after a rest one burst more goes at once. Who sleeps until the last burst's
-    time wakes `late_s` after the timer; earlier bursts make up for waking late."""
+    """Sends bursts at `bits_per_s`, with one extra burst after idling. Timers fire `late_s` late, which delays only the
+    last burst of a transfer."""
 
     bits_per_s: float
     late_s: float = 0.0
     free_s: float = float("-inf")
     last_s: float = 0.0
 
-    def leaves_s(self, now_s: float, nbytes: int) -> float:
-        """When the last of `nbytes` that are sent now, behind all before them, has left."""
+    def departure_s(self, now_s: float, nbytes: int) -> float:
+        """Queue `nbytes` and return the time at which the last byte is sent."""
         burst_s = BURST_BYTES * 8 / self.bits_per_s
         at_s = max(now_s, self.last_s)
         begins_s = max(self.free_s, at_s - burst_s)

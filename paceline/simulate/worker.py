@@ -1,5 +1,4 @@
-"""A worker without a model: the plain loop, over the conversations that a live worker has too. Pure, as the rest of the
-protocol: a driver carries its messages and lets its computations take their time."""
+"""A simulated worker: a training loop without a model, which runs the same protocol coroutines as a real worker."""
 
 from __future__ import annotations
 
@@ -7,17 +6,24 @@ import copy
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from paceline.cadence import Every
-from paceline.members.ledger import count
-from paceline.protocol import contributor as talks
+from paceline.config.local_sgd import Every
+from paceline.model.layout import Layout
 from paceline.protocol import messages as m
-from paceline.protocol.contributor import Contributor, Do, Lapsed, Talk
-from paceline.protocol.with_shards import Arrived, Digest, Edits, Receive, Upload, WithShards
-from paceline.state.layout import Layout
+from paceline.protocol.dispatch.batch_dispatcher import count
+from paceline.protocol.worker import requests as talks
+from paceline.protocol.worker.requests import Command, Coroutine, LeaseExpired, WorkerProtocol
+from paceline.protocol.worker.servers import (
+    ChunkArrivals,
+    HashWeights,
+    ReceiveWeights,
+    SendEdits,
+    ServerProtocol,
+    Upload,
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Say(Do):
+class SendToServer(Command):
     """Send `message` with a payload of `nbytes` to `server`."""
 
     server: int
@@ -26,47 +32,44 @@ class Say(Do):
 
 
 @dataclass(frozen=True, slots=True)
-class Compute(Do):
+class Compute(Command):
     """Work through `batches` batches, then call `computed()`."""
 
     batches: int
 
 
 @dataclass(frozen=True, slots=True)
-class Meet:
-    """Sum gradients of a part with the others of this group, or, without a part, have all take over one member's
-    values; then call `met(generation)`. See `paceline.simulate.member`."""
+class Collective:
+    """All-reduce the gradients of `part`, or broadcast the weights if it is None. Then call `collective_done`."""
 
     group: m.Group
     part: int | None
 
 
 @dataclass(frozen=True, slots=True)
-class ComeBack:
-    """Put `again()` in this worker's place, which was taken for lost."""
+class Rejoin:
+    """Replace this timed-out worker with its `next_incarnation()`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Done(Do):
+class Done(Command):
     """The loop over the epochs has ended."""
 
 
-Action = Say | Compute | Meet | ComeBack | Done
+Action = SendToServer | Compute | Collective | Rejoin | Done
 
 
-EACH = Every()
+EVERY_STEP = Every()
 
 
-class Worker:
-    """Takes a batch, computes, contributes, and so on for `epochs` epochs; with data of its own, which the ledger does
-    not share out, for so many steps.
+class SimWorker:
+    """Trains for `epochs` epochs, or for that many steps if workers load their own data.
 
-    A step takes `accumulate` batches, fewer where the data ends, and is one of each of the model's optimizers; `every`
-    so many of them, of `steps` in all, there is an exchange. Where
-    the next values come `late`, computing begins without them. `doing` is what it is at now.
+    A step accumulates up to `accumulate` batches and steps every optimizer. `every` is the local SGD interval, in a run
+    of `steps` steps. With `late`, the next step starts before the new weights have arrived.
     """
 
-    values_by: ClassVar[type[WithShards]] = WithShards
+    protocol_class: ClassVar[type[ServerProtocol]] = ServerProtocol
 
     def __init__(
         self,
@@ -77,180 +80,181 @@ class Worker:
         epochs: int,
         accumulate: int,
         late: bool = False,
-        every: Every = EACH,
+        every: Every = EVERY_STEP,
         steps: int = 0,
     ) -> None:
         self.rank = rank
         self.incarnation = incarnation
-        self.place = Contributor(incarnation)
+        self.protocol = WorkerProtocol(incarnation)
         self.steps = [0] * len(register.spec.optimizers)
-        self.arrived = Arrived(layout, len(self.steps))
-        self.doing: Do | None = None
+        self.arrived = ChunkArrivals(layout, len(self.steps))
+        self.blocked_on: Command | None = None
         self._register = register
         self._layout = layout
         self._epochs = epochs
         self._accumulate = accumulate
-        self._every, self._steps_in_all, self._batches = every, steps, 0
+        self._every, self._total_steps, self._batches = every, steps, 0
         self._late = late
-        self._values = self.values_by(self.place, lambda: register, self.arrived)
-        self._unheard = layout.shards
+        self._weights = self.protocol_class(self.protocol, lambda: register, self.arrived)
+        self._pending_hellos = layout.shards
         self._loop = self._run()
 
     @property
     def step(self) -> int:
-        """How many steps it has made."""
         return self.steps[0]
 
     @property
     def is_computing(self) -> bool:
-        return isinstance(self.doing, Compute)
+        return isinstance(self.blocked_on, Compute)
 
-    def again(self) -> Worker:
-        """The next incarnation of this worker, which goes on where this one stands in its loop."""
-        self.place.renew()
-        self.arrived.forget()
-        again = copy.copy(self)
-        again.incarnation, again._unheard = self.place.incarnation, self._layout.shards
-        return again
+    def next_incarnation(self) -> SimWorker:
+        """Return a worker that continues from the same point in the loop."""
+        self.protocol.next_incarnation()
+        self.arrived.clear()
+        successor = copy.copy(self)
+        successor.incarnation, successor._pending_hellos = self.protocol.incarnation, self._layout.shards
+        return successor
 
     def prepare(self) -> list[Action]:
         """Greet the servers."""
         hello = m.Hello("worker", self.rank, self.incarnation)
-        return [Say(server, hello) for server in range(self._layout.shards)]
+        return [SendToServer(server, hello) for server in range(self._layout.shards)]
 
-    def hear(self, message: m.Message) -> list[Action]:
-        """A server says something."""
+    def receive(self, message: m.Message) -> list[Action]:
+        """Handle a message from a server."""
         match message:
             case m.Hello():
-                self._unheard -= 1
-                return [] if self._unheard else self._go_on(None)
-            case m.Values():
-                self.arrived.hear(message)
-                self.arrived.take()
+                self._pending_hellos -= 1
+                return [] if self._pending_hellos else self._advance(None)
+            case m.Weights():
+                self.arrived.add(message)
+                self.arrived.pop_ready()
             case _:
-                self.place.hear(message)
-        if not isinstance(self.doing, talks.Hear | Receive):
+                self.protocol.deliver(message)
+        if not isinstance(self.blocked_on, talks.Await | ReceiveWeights):
             return []
-        if (answer := self._find(self.doing)) is not None:
-            return self._go_on(answer)
-        return self._go_on(Lapsed()) if self.place.is_lost else []
+        if (answer := self._poll(self.blocked_on)) is not None:
+            return self._advance(answer)
+        return self._advance(LeaseExpired()) if self.protocol.timed_out else []
 
     def computed(self) -> list[Action]:
-        """The gradient is there."""
-        return self._go_on(None)
+        """Continue after a `Compute` action has finished."""
+        return self._advance(None)
 
     # The loop ---------------------------------------------------------------------------------------------------------
 
-    def _run(self) -> Talk[None]:
-        """What a process does with the user's script."""
+    def _run(self) -> Coroutine[None]:
+        """Run the script, then shut down as a worker process does."""
         last = yield from self._train()
         yield Done()
-        bye = yield from self.place.finish(last)
+        bye = yield from self.protocol.finish(last)
         if bye.save:
-            yield talks.Say(m.Saved())
+            yield talks.Send(m.WeightsSaved())
 
-    def _train(self) -> Talk[m.Finished | m.Failed]:
-        """The script: how it has ended."""
+    def _train(self) -> Coroutine[m.Finished | m.Failed]:
+        """Stand in for the user's script, and return its exit message."""
         yield from self._prepare()
         for turn in range(self._epochs):
             if self._register.data.examples:
-                yield from self._pass(m.Order(turn, self._register.data.examples))
+                yield from self._epoch(m.EpochOrder(turn, self._register.data.examples))
             else:
                 yield from self._step([])
         return m.Finished()
 
-    def _prepare(self) -> Talk[None]:
-        self.place.values = self._values
-        yield from self._values.join()
+    def _prepare(self) -> Coroutine[None]:
+        self.protocol.weights = self._weights
+        yield from self._weights.join()
 
-    def _pass(self, order: m.Order) -> Talk[None]:
-        """One epoch. Where several batches make a step, the loader looks one ahead to know the last."""
-        place, looks_ahead = self.place, self._accumulate * self._every.most > 1
-        window: list[m.Granted] = []
-        batch = yield from place.draw(order)
-        while not place.stopped:
-            while batch is not None and not place.stopped:
-                ahead = (yield from place.draw(order)) if looks_ahead else None
-                if place.holds(batch.grant):
+    def _epoch(self, order: m.EpochOrder) -> Coroutine[None]:
+        """Run one epoch. If an exchange covers several batches, prefetch one to recognise the last."""
+        protocol, looks_ahead = self.protocol, self._accumulate * self._every.most > 1
+        window: list[m.Batch] = []
+        batch = yield from protocol.next_batch(order)
+        while not protocol.stopped:
+            while batch is not None and not protocol.stopped:
+                ahead = (yield from protocol.next_batch(order)) if looks_ahead else None
+                if protocol.owns_batch(batch.grant):
                     window.append(batch)
                 if len(window) >= self._window() or (looks_ahead and ahead is None and window):
                     yield from self._step(window)
                     window = []
-                elif place.is_far:  # so the next one is on its way meanwhile
+                elif protocol.is_remote:  # compute while the next batch is being prefetched
                     yield Compute(1)
-                batch = ahead if looks_ahead else (yield from place.draw(order))
-            if place.stopped or (batch := (yield from place.stand(order.epoch))) is None:
+                batch = ahead if looks_ahead else (yield from protocol.next_batch(order))
+            if protocol.stopped or (batch := (yield from protocol.wait_for_batch(order.epoch))) is None:
                 return
 
     def _window(self) -> int:
-        """The batches behind the next exchange."""
-        return self._accumulate * self._every.at(self._batches // self._accumulate, self._steps_in_all)
+        """Return the number of batches that the next exchange covers."""
+        return self._accumulate * self._every.at(self._batches // self._accumulate, self._total_steps)
 
-    def _step(self, window: list[m.Granted]) -> Talk[None]:
+    def _step(self, window: list[m.Batch]) -> Coroutine[None]:
         """Compute, and step each optimizer."""
-        incarnation = self.place.incarnation
-        yield Compute(1 if window and self.place.is_far else len(window) or self._window())
+        incarnation = self.protocol.incarnation
+        yield Compute(1 if window and self.protocol.is_remote else len(window) or self._window())
         self._batches += len(window) or self._window()
         for part in range(len(self.steps)):
-            held = [granted.grant for granted in window if self.place.holds(granted.grant)]
-            in_vain = incarnation != self.place.incarnation or len(held) < len(window)
-            if not (yield from self.place.attempt(lambda part=part: self._contribute(part, window), in_vain)):  # type: ignore[misc]
-                held = [grant for grant in held if self.place.holds(grant)]
+            held = [batch.grant for batch in window if self.protocol.owns_batch(batch.grant)]
+            is_void = incarnation != self.protocol.incarnation or len(held) < len(window)
+            if not (yield from self.protocol.attempt(lambda part=part: self._contribute(part, window), is_void)):  # type: ignore[misc]
+                held = [grant for grant in held if self.protocol.owns_batch(grant)]
                 if held and part == 0:
-                    yield talks.Say(m.GiveBack(tuple(held)))
+                    yield talks.Send(m.ReturnBatches(tuple(held)))
             self.steps[part] += 1
 
-    def _contribute(self, part: int, window: list[m.Granted]) -> Talk[None]:
-        yield from self._values.contribute(part, lambda: self._push(part, window))
+    def _contribute(self, part: int, window: list[m.Batch]) -> Coroutine[None]:
+        yield from self._weights.contribute(part, lambda: self._push(part, window))
         if not self._late:
-            yield from self._values.wait()
+            yield from self._weights.wait()
 
-    def _push(self, part: int, window: list[m.Granted]) -> Talk[m.Announce]:
+    def _push(self, part: int, window: list[m.Batch]) -> Coroutine[m.Announce]:
         step = self.steps[part]
-        for piece in self._layout.of_part(part):
-            yield Say(piece.shard, m.Push(step, piece.index), piece.nbytes)
-        weight = float(sum(count(granted.ranges) for granted in window)) if window else 1.0
-        grants = () if part else tuple(granted.grant for granted in window)
+        for chunk in self._layout.of_part(part):
+            yield SendToServer(chunk.shard, m.Push(step, chunk.index), chunk.nbytes)
+        weight = float(sum(count(batch.ranges) for batch in window)) if window else 1.0
+        grants = () if part else tuple(batch.grant for batch in window)
         groups = self._register.spec.optimizers[part].groups
         return m.Announce(step, self.arrived.versions[part], weight, grants, groups, part=part)
 
-    # What the conversations want --------------------------------------------------------------------------------------
+    # Running the coroutines -------------------------------------------------------------------------------------------
 
-    def _go_on(self, answer: Any) -> list[Action]:
-        """Let the loop run until it waits for something; an exception is raised in it."""
+    def _advance(self, answer: Any) -> list[Action]:
+        """Resume the loop with `answer`, or raise it there if it is an exception, and run until the loop blocks."""
         actions: list[Action] = []
         while True:
             try:
-                do = self._loop.throw(answer) if isinstance(answer, BaseException) else self._loop.send(answer)
+                command = self._loop.throw(answer) if isinstance(answer, BaseException) else self._loop.send(answer)
             except StopIteration:
-                self.doing = None
+                self.blocked_on = None
                 return actions
-            self.doing, answer = do, None
-            match do:
+            self.blocked_on, answer = command, None
+            match command:
                 case Compute():
-                    return [*actions, do]
-                case talks.Connect():
-                    return [*actions, ComeBack()]
-                case talks.Hear() | Receive():
-                    if (answer := self._find(do)) is None:
-                        if not self.place.is_lost:
+                    return [*actions, command]
+                case talks.Reconnect():
+                    return [*actions, Rejoin()]
+                case talks.Await() | ReceiveWeights():
+                    if (answer := self._poll(command)) is None:
+                        if not self.protocol.timed_out:
                             return actions
-                        answer = Lapsed()
-                case Say() | Done():
-                    actions.append(do)
-                case talks.Say(message):
-                    actions.append(Say(0, message))
+                        answer = LeaseExpired()
+                case SendToServer() | Done():
+                    actions.append(command)
+                case talks.Send(message):
+                    actions.append(SendToServer(0, message))
                 case Upload(indices):
-                    pieces = [self._layout.pieces[index] for index in indices]
-                    actions += [Say(piece.shard, m.Init(piece.index), piece.nbytes) for piece in pieces]
-                case Digest():
+                    chunks = [self._layout.chunks[index] for index in indices]
+                    actions += [
+                        SendToServer(chunk.shard, m.InitialChunk(chunk.index), chunk.nbytes) for chunk in chunks
+                    ]
+                case HashWeights():
                     answer = "same"
-                case Edits():
+                case SendEdits():
                     answer = False
 
-    def _find(self, awaited: talks.Hear | Receive) -> Any:
-        """What it waits for, once that is here."""
-        if isinstance(awaited, talks.Hear):
-            return self.place.heard(awaited.kinds)
-        self.arrived.take()
-        return None if self.arrived.missing & awaited.pieces else awaited.pieces
+    def _poll(self, awaited: talks.Await | ReceiveWeights) -> Any:
+        """Return the awaited result, or None if it has not arrived."""
+        if isinstance(awaited, talks.Await):
+            return self.protocol.poll(awaited.kinds)
+        self.arrived.pop_ready()
+        return None if self.arrived.missing & awaited.chunks else awaited.chunks

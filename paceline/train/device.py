@@ -1,12 +1,12 @@
-"""Which device is a worker's."""
+"""Select a worker's device."""
 
 from __future__ import annotations
 
 import torch
 
 
-def own_device(local_rank: int) -> torch.device:
-    """That of the worker `local_rank` of this host, made the current one: devices go round, the CPU is for all."""
+def select_device(local_rank: int) -> torch.device:
+    """Pick an accelerator round-robin by `local_rank` and make it current. Return the CPU if there is none."""
     found = torch.accelerator.current_accelerator(check_available=True)
     if found is None:
         return torch.device("cpu")

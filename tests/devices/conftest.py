@@ -1,5 +1,5 @@
-"""The device must be there before the process's first backward pass, and other tests would take it for a GPU. So these
-have processes of their own: `make test` collects them apart."""
+"""Install the fake device before the first backward pass. Other tests would mistake it for a GPU, so `make test` runs
+this folder separately."""
 
 from __future__ import annotations
 

@@ -1,14 +1,13 @@
-"""A device that is none: CPU memory behind PyTorch's backend for devices of others, with streams and events.
+"""A fake accelerator: CPU memory behind PyTorch's PrivateUse1 backend, with streams and events.
 
-It does what it is told at once, but keeps the books of a device that does not, and so finds what would go wrong there:
+It executes synchronously, but tracks dependencies to expose the races that a real device would have:
 
-- what a copy brings to host memory is not there (all bits are set, which is a NaN) until the process has waited for it;
-- pinned memory that is overwritten before a copy from it is through raises `OrderError`, at the latest in `check`;
-- so does a task that uses what another stream may not have written yet;
-- a tensor that is written to while another stream copies it to the host arrives as such bits;
-- `waits` counts the waits for the device within backward passes.
+- A device-to-host copy reads as all one bits (NaN) until the host waits for it, or if its source was modified.
+- Overwriting pinned memory during a copy from it raises `OrderError`, at the latest in `check`.
+- So does using a tensor that another stream may not have written yet.
+- `waits` counts host synchronizations during backward passes.
 
-`install` makes it a device of this process, called "fake", and has paceline use its streams.
+`install` registers the device as "fake", and makes paceline use its streams.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from paceline.state import staging
+from paceline.model.replica import device_transfer
 
 CPU = torch.device("cpu")
 EXTERNAL_DEVICE = 12
@@ -363,7 +362,7 @@ def install() -> torch.device:
         some.impl("_copy_from", _copy_from, "PrivateUse1")
         some.impl("convolution_overrideable", _convolution, "PrivateUse1")
         some.impl("convolution_backward_overrideable", _convolution_backward, "PrivateUse1")
-        staging.STREAMED.add("fake")
-        staging.Stream, staging.Event = Stream, Event  # type: ignore[misc, assignment]
-        staging.current_stream, staging.pinned = current_stream, pinned  # type: ignore[assignment]
+        device_transfer.STREAMED.add("fake")
+        device_transfer.Stream, device_transfer.Event = Stream, Event  # type: ignore[misc, assignment]
+        device_transfer.current_stream, device_transfer.pinned = current_stream, pinned  # type: ignore[assignment]
     return torch.device("fake", 0)

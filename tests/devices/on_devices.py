@@ -1,4 +1,4 @@
-"""Train functions for workers on devices, some of which are processes of their own."""
+"""Importable train functions for workers on the fake device."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from tests.devices import fake_device
 from tests.devices.fake_device import books
-from tests.helpers import OPTIMIZERS, mse, regression, small_model
+from tests.support.models import OPTIMIZERS, mse, regression, small_model
 
 CPU = torch.device("cpu")
 

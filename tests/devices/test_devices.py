@@ -1,4 +1,4 @@
-"""Models on a device, which is `tests.devices.fake_device`: training is what it is on the CPU, and in order."""
+"""Training on the fake device matches the CPU, without stream ordering errors."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.engines.threads import launch_threads
+from paceline.artifacts.events.event_log import read
+from paceline.config.backends import KINDS
 from paceline.errors import ModelError, NonFiniteError
-from paceline.state.staging import Fetched
-from paceline.via import KINDS
-from paceline.watch.events import read
+from paceline.model.replica.device_transfer import HostCopy
+from paceline.runtime.launch.threads import launch_threads
 from tests.devices import fake_device
 from tests.devices.fake_device import books
 from tests.devices.on_devices import CPU, fit, lose_one, on_own_device
-from tests.helpers import OPTIMIZERS, difference, mse, regression, small_model, values, wait_for
-from tests.integration.test_resume import back_to, numbers
+from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model, values, wait_for
+from tests.train.test_resume import back_to, numbers
 
 launch = functools.partial(launch_threads, lease_s=1000.0)
 """Nobody is lost because the machine is slow."""
@@ -194,9 +194,7 @@ def test_half_precision_in_any_memory_format(tmp_path: Path, device: torch.devic
 
 
 @pytest.mark.parametrize("via", [kind for kind in KINDS if kind != "gossip"])
-def test_a_run_on_a_device_goes_on_from_its_cut_there_or_on_the_cpu(
-    tmp_path: Path, device: torch.device, via: str
-) -> None:
+def test_a_device_checkpoint_resumes_on_the_device_or_the_cpu(tmp_path: Path, device: torch.device, via: str) -> None:
     first, there = tmp_path / "first", device
 
     def train(worker: Any) -> None:
@@ -204,8 +202,10 @@ def test_a_run_on_a_device_goes_on_from_its_cut_there_or_on_the_cpu(
         model = nn.Sequential(nn.BatchNorm1d(5, dtype=torch.float64), small_model()).to(there)
         loader: Any = DataLoader(TensorDataset(x, y), batch_size=8, shuffle=True)
         model, opt, loader = worker.prepare(model, OPTIMIZERS["momentum"](model.parameters()), loader)
+        kept = worker.keep("kept", {"tensors": [torch.ones(1).to(there), torch.ones(1)]})
         for epoch in worker.epochs(3):
             for bx, by in loader:
+                assert [tensor.device.type for tensor in kept["tensors"]] == [there.type, "cpu"]
                 if epoch == 1:
                     wait_for(lambda: numbers(first))
                 mse(model, bx.to(there), by.to(there)).backward()
@@ -223,7 +223,7 @@ def test_a_copy_that_is_not_waited_for_is_found(
     tmp_path: Path, device: torch.device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The device that is none catches it: what was read too early is no number."""
-    monkeypatch.setattr(Fetched, "wait", lambda fetched: fetched._values)
+    monkeypatch.setattr(HostCopy, "wait", lambda fetched: fetched._values)
     with pytest.raises(NonFiniteError):
         weights(tmp_path, workers=1, devices={0: device})
 
@@ -235,7 +235,7 @@ def test_processes_with_a_device_each(tmp_path: Path, via: str) -> None:
 
 
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
-def test_a_device_goes_on_with_those_that_are_left(tmp_path: Path, via: str) -> None:
+def test_device_training_continues_after_a_worker_fails(tmp_path: Path, via: str) -> None:
     run = paceline.launch(lose_one, workers=3, via=via, on_loss="continue", runs=str(tmp_path), progress=False)
     epochs = [event for event in read(run.folder / "events" / "server-0.jsonl") if event["kind"] == "epoch"]
     assert [(epoch["examples"], epoch["used"]) for epoch in epochs] == [(60, 60)]

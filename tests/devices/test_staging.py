@@ -1,4 +1,4 @@
-"""The device that is none finds what would go wrong on a real one; and copies between it and the host go in order."""
+"""The fake device detects ordering errors, and host-device transfers have none."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from paceline.state import staging
-from paceline.state.describe import describe
-from paceline.state.fused import align_state
-from paceline.state.layout import lay_out
-from paceline.state.staged_replica import StagedReplica, replica_of
-from paceline.state.staging import Fetched, pinned_copy
+from paceline.model.describe import describe
+from paceline.model.layout import lay_out
+from paceline.model.optimizers.fused_kernels import align_state
+from paceline.model.replica import device_transfer
+from paceline.model.replica.device import DeviceReplica, replica_of
+from paceline.model.replica.device_transfer import HostCopy, pinned_copy
 from tests.devices import fake_device
 from tests.devices.fake_device import OrderError, books
 
@@ -26,8 +26,8 @@ def device() -> Iterator[torch.device]:
     books.flights.clear()
 
 
-def fetch(tensor: Tensor) -> Fetched:
-    return Fetched([(tensor, 0, tensor.numel())], tensor.dtype)
+def fetch(tensor: Tensor) -> HostCopy:
+    return HostCopy([(tensor, 0, tensor.numel())], tensor.dtype)
 
 
 # The device itself ----------------------------------------------------------------------------------------------------
@@ -53,11 +53,11 @@ def test_it_computes_as_the_cpu_does(device: torch.device) -> None:
     assert losses(device) == losses(torch.device("cpu"))
 
 
-def test_host_memory_that_is_read_too_early_holds_nothing(device: torch.device) -> None:
+def test_reading_an_unfinished_copy_gives_invalid_values(device: torch.device) -> None:
     source = torch.arange(4.0).to(device)
     fetched = fetch(source)
     assert fetched._values.isnan().all()
-    assert not fetched.is_here
+    assert not fetched.is_ready
     assert fetched.wait().tolist() == [0, 1, 2, 3]
 
 
@@ -79,7 +79,7 @@ def test_a_stream_that_does_not_wait_for_another_is_found(
         fetch(torch.ones(4, device=device) * 2)
 
 
-def test_a_tensor_that_is_written_to_on_its_way_arrives_as_nothing(device: torch.device) -> None:
+def test_writing_during_a_copy_invalidates_it(device: torch.device) -> None:
     source = torch.ones(4, device=device)
     fetched = fetch(source)
     source.mul_(2)
@@ -100,10 +100,10 @@ def test_a_wait_in_a_backward_pass_is_found(device: torch.device, wait: Callable
 # Replicas on it -------------------------------------------------------------------------------------------------------
 
 
-def replica(model: nn.Module, piece_bytes: int) -> StagedReplica:
+def replica(model: nn.Module, piece_bytes: int) -> DeviceReplica:
     spec = describe(model, [torch.optim.SGD(model.parameters(), lr=0.1)])
     found = replica_of(model, lay_out(spec, 1, piece_bytes), spec, remember=True)
-    assert isinstance(found, StagedReplica)
+    assert isinstance(found, DeviceReplica)
     return found
 
 
@@ -116,9 +116,9 @@ def net() -> nn.Module:
 @pytest.mark.parametrize("piece_bytes", [8, 100, 10_000])
 def test_values_go_to_the_device_and_back(device: torch.device, piece_bytes: int) -> None:
     here, there = replica(net().to(device), piece_bytes), replica(net().to(device), piece_bytes)
-    for piece in here.layout.pieces:
-        there.load(piece, b"".join(here.values(piece)))
-        assert [bytes(part) for part in there.values(piece)] == [bytes(part) for part in here.values(piece)]
+    for chunk in here.layout.chunks:
+        there.load(chunk, b"".join(here.values(chunk)))
+        assert [bytes(part) for part in there.values(chunk)] == [bytes(part) for part in here.values(chunk)]
     assert here.digest() == there.digest()
     books.check()
 
@@ -127,16 +127,16 @@ def test_a_value_that_is_there_already_is_not_written_again(device: torch.device
     """A graph may need it that waits for its backward pass."""
     model = nn.Linear(3, 2).to(device)
     held = replica(model, 1000)
-    (piece,) = held.layout.pieces
-    values = b"".join(held.values(piece))
-    held.load(piece, values)
+    (chunk,) = held.layout.chunks
+    values = b"".join(held.values(chunk))
+    held.load(chunk, values)
     before = model.weight._version
-    held.load(piece, values)
+    held.load(chunk, values)
     assert model.weight._version == before
     with torch.no_grad():
         model.weight.add_(1)
-    held.load(piece, values)
-    assert b"".join(held.values(piece)) == values
+    held.load(chunk, values)
+    assert b"".join(held.values(chunk)) == values
 
 
 def test_gradients_of_any_form_are_fetched(device: torch.device) -> None:
@@ -144,10 +144,10 @@ def test_gradients_of_any_form_are_fetched(device: torch.device) -> None:
     held = replica(model.to(device), 8)
     instead = {"line.weight": torch.arange(6.0).reshape(3, 2).to(device).t()}
     got: dict[int, list[float]] = {}
-    for piece in held.layout.pieces:
-        present, fetched = held.fetch(piece, instead)
+    for chunk in held.layout.chunks:
+        present, fetched = held.fetch(chunk, instead)
         values = fetched.wait()
-        for part in [part for i, part in enumerate(piece.slices) if present is None or i in present]:
+        for part in [part for i, part in enumerate(chunk.slices) if present is None or i in present]:
             got.setdefault(part.tensor, []).extend(values[part.offset : part.offset + part.numel].tolist())
     assert got == {1: [0, 2, 4, 1, 3, 5]}
 
@@ -155,12 +155,12 @@ def test_gradients_of_any_form_are_fetched(device: torch.device) -> None:
 def test_a_model_on_the_cpu_has_the_plain_replica(device: torch.device) -> None:
     model = nn.Linear(3, 2)
     spec = describe(model, [torch.optim.SGD(model.parameters(), lr=0.1)])
-    assert type(replica_of(model, lay_out(spec, 1), spec)) is not StagedReplica
-    assert not staging.is_streamed(torch.device("cpu"))
+    assert type(replica_of(model, lay_out(spec, 1), spec)) is not DeviceReplica
+    assert not device_transfer.is_streamed(torch.device("cpu"))
 
 
 def test_a_copy_from_a_device_without_streams_blocks(device: torch.device, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staging, "STREAMED", set())
+    monkeypatch.setattr(device_transfer, "STREAMED", set())
     assert fetch(torch.arange(4.0).to(device)).wait().tolist() == [0, 1, 2, 3]
 
 

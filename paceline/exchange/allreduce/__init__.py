@@ -1,27 +1,30 @@
-"""All-reduce: the workers sum their gradients among themselves, and each makes the update."""
+"""The all-reduce backend, `via = "allreduce"`: workers sum their gradients, and each applies the update."""
 
 from __future__ import annotations
 
 import torch
 
-from paceline import via
-from paceline.client.client import Client
-from paceline.exchange.allreduce.meets import FromDevice, Meets, OwnLinks
-from paceline.exchange.allreduce.torch_group import TorchPeers
-from paceline.exchange.allreduce.worker import AllReduce
-from paceline.exchange.core import Exchange
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.config import backends
+from paceline.exchange.allreduce.worker import AllReduceExchange
+from paceline.exchange.client.connection import Client
+from paceline.exchange.groups.factory import DeviceGroupFactory, GroupFactory, NativeGroupFactory
+from paceline.exchange.groups.torch_distributed import TorchGroupFactory
+from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
-from paceline.watch.meter import Meter
 
 
 def worker_side(job: Job, client: Client, meter: Meter) -> Exchange:
-    """This exchange, for a worker."""
+    """Create the all-reduce exchange for a worker."""
+    return AllReduceExchange(
+        job, client, meter, lambda device: group_factory(job, client.own_host, client.token, device)
+    )
 
-    def open_door(device: torch.device) -> Meets:
-        assert isinstance(job.exchange, via.AllReduce)
-        over, host = job.exchange.over, client.own_host
-        inner: Meets = TorchPeers(host) if over == "torch" else OwnLinks(host, client.token, job.tls)
-        may_use_nccl = over != "links" and job.tls != "on"  # which encrypts nothing
-        return inner if device.type == "cpu" else FromDevice(inner, host, device, may_use_nccl)
 
-    return AllReduce(job, client, meter, open_door)
+def group_factory(job: Job, host: str, token: bytes, device: torch.device) -> GroupFactory:
+    """Listen for peers on `host`, over the transport that the job selects."""
+    assert isinstance(job.exchange, backends.AllReduce)
+    over = job.exchange.over
+    inner: GroupFactory = TorchGroupFactory(host) if over == "torch" else NativeGroupFactory(host, token, job.tls)
+    may_use_nccl = over != "links" and job.tls != "on"  # NCCL cannot encrypt
+    return inner if device.type == "cpu" else DeviceGroupFactory(inner, host, device, may_use_nccl)

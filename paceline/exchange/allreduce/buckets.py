@@ -1,4 +1,4 @@
-"""How the gradients of a part are put together in buckets, which leave one after the other."""
+"""Assign an optimizer's gradients to buckets, which are all-reduced in a fixed order."""
 
 from __future__ import annotations
 
@@ -7,20 +7,19 @@ from dataclasses import dataclass
 
 import torch
 
-from paceline.state.spec import FROZEN, ModelSpec
-from paceline.state.sums import wide
-from paceline.state.tensors import dtype_of
+from paceline.model.spec import FROZEN, ModelSpec
+from paceline.model.tensor_bytes import dtype_of
+from paceline.model.weighted_sums import sum_dtype
 
-FIRST_BYTES = 1_000_000
-"""The first is small, so that the sum begins early."""
+FIRST_BUCKET_BYTES = 1_000_000
+"""The first bucket is small, so that communication starts early in the backward pass."""
 
 BUCKET_BYTES = 25_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """Gradients of these parameters (by their index in the spec), each from element `starts[i]` on, in one memory of
-    `numel` elements."""
+    """A flat buffer of `numel` elements. The gradient of `spec.tensors[tensors[i]]` begins at `starts[i]`."""
 
     tensors: tuple[int, ...]
     starts: tuple[int, ...]
@@ -28,24 +27,23 @@ class Bucket:
     dtype: torch.dtype
 
 
-def plan(spec: ModelSpec, part: int) -> list[Bucket]:
-    """The buckets of a part, in the order in which a backward pass about fills them: that of its parameters, reversed.
-    Narrow floating dtypes are summed in float32."""
-    return list(_cut(spec, part))
+def plan_buckets(spec: ModelSpec, part: int) -> list[Bucket]:
+    """Return buckets in reverse parameter order, as backward fills them. Half precision is summed in float32."""
+    return list(_split(spec, part))
 
 
-def _cut(spec: ModelSpec, part: int) -> Iterator[Bucket]:
+def _split(spec: ModelSpec, part: int) -> Iterator[Bucket]:
     tensors: list[int] = []
     starts: list[int] = []
-    numel, dtype, room = 0, torch.float32, FIRST_BYTES
+    numel, dtype, buffer = 0, torch.float32, FIRST_BUCKET_BYTES
     for index in reversed(range(len(spec.tensors))):
         tensor = spec.tensors[index]
         if tensor.part != part or tensor.group == FROZEN:
             continue
-        own = wide(dtype_of(tensor.dtype))
-        if tensors and (own != dtype or (numel + tensor.numel) * own.itemsize > room):
+        own = sum_dtype(dtype_of(tensor.dtype))
+        if tensors and (own != dtype or (numel + tensor.numel) * own.itemsize > buffer):
             yield Bucket(tuple(tensors), tuple(starts), numel, dtype)
-            tensors, starts, numel, room = [], [], 0, BUCKET_BYTES
+            tensors, starts, numel, buffer = [], [], 0, BUCKET_BYTES
         tensors.append(index)
         starts.append(numel)
         numel, dtype = numel + tensor.numel, own

@@ -1,4 +1,4 @@
-"""The gradients of a part on their way into the group's sum, and the average that comes of it."""
+"""Copy gradients into buckets, all-reduce them during the backward pass, and clip their average."""
 
 from __future__ import annotations
 
@@ -12,133 +12,142 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from paceline.exchange.allreduce.buckets import Bucket, plan
-from paceline.exchange.allreduce.group import Broken, Group
-from paceline.exchange.left import Watch
-from paceline.state.replica import Replica
+from paceline.exchange.allreduce.buckets import Bucket, plan_buckets
+from paceline.exchange.common.gradient_changes import SentGradients
+from paceline.exchange.groups.base import Group, GroupBroken
+from paceline.model.replica.cpu import Replica
+from paceline.model.tensor_bytes import on_gradient
 
-PATIENCE = 2
-"""So many steps in a row in which gradients changed after they had left, and none leaves early any more."""
+MAX_RESENT_STEPS = 2
+"""Overlap with the backward pass is turned off after this many consecutive steps had to resend gradients."""
 
 
-class Gradients:
-    """Buckets leave in their order, each multiplied by its contribution's share of the weight of all. That is expected
-    to be about what it was in the last sum: a power of two, so that the average has the same bits whatever it was. With
-    `is_early` they leave as soon as backward has filled them and all before them; `foresee` says then what the
-    contribution is going to weigh. `on_first` is called when the first one leaves.
+class GradientReducer:
+    """Computes the weighted average of one optimizer's gradients over a group.
+
+    Gradients are scaled by their weight over an estimate of the total weight. The estimate is a power of two, so it
+    does not affect rounding. With overlap, a bucket is sent once backward has filled it and all earlier ones, using the
+    step's expected weight. `on_first` is called before the first bucket is sent.
     """
 
     def __init__(
-        self, replica: Replica, part: int, is_early: bool, foresee: Callable[[], float], on_first: Callable[[], object]
+        self,
+        replica: Replica,
+        part: int,
+        overlaps: bool,
+        expected_weight: Callable[[], float],
+        on_first: Callable[[], object],
     ) -> None:
-        self.is_early = is_early
-        self.buckets = plan(replica.spec, part)
+        self.overlaps = overlaps
+        self.buckets = plan_buckets(replica.spec, part)
         self._replica = replica
-        self._foresee = foresee
+        self._expected_weight = expected_weight
         self._on_first = on_first
         self._group: Group | None = None
-        self._memories: list[Tensor] = []
+        self._buffers: list[Tensor] = []
         self._views: list[list[Tensor]] = []
-        self._watch = Watch()
-        self._left = 0
+        self._sent = SentGradients()
+        self._sent_buckets = 0
         self._weight = 0.0
         self._total_weight = 1.0
         self._sums: list[Tensor] = []
-        self._came = [0] * len(self.buckets)
-        self._regrets = 0
+        self._ready_counts = [0] * len(self.buckets)
+        self._resent_steps = 0
         self._lock = threading.Lock()
         self._is_on_cpu = replica.device.type == "cpu"
-        for number, bucket in enumerate(self.buckets if is_early else ()):
+        for number, bucket in enumerate(self.buckets if overlaps else ()):
             for index in bucket.tensors:
-                hook = functools.partial(_came, weakref.ref(self), number)
-                replica.parameter(index).register_post_accumulate_grad_hook(hook)
+                hook = functools.partial(_gradient_hook, weakref.ref(self), number)
+                on_gradient(replica.parameter(index), hook)
 
     def __len__(self) -> int:
-        """How many parameters there are."""
+        """Return the number of parameters."""
         return sum(len(bucket.tensors) for bucket in self.buckets)
 
     @property
     def nbytes(self) -> int:
-        """What is summed in a step."""
+        """The payload of one step."""
         return sum(bucket.numel * bucket.dtype.itemsize for bucket in self.buckets)
 
-    def use(self, group: Group) -> None:
-        """Sum in this group from now on; nothing has left."""
+    def set_group(self, group: Group) -> None:
+        """Allocate the buckets in a new group, and abandon the current sum."""
         self._group = group
-        self._memories = [self._empty(group, bucket) for bucket in self.buckets]
-        self._views = [list(self._cut(*both)) for both in zip(self.buckets, self._memories, strict=True)]
+        self._buffers = [self._empty(group, bucket) for bucket in self.buckets]
+        self._views = [list(self._split(*both)) for both in zip(self.buckets, self._buffers, strict=True)]
         self._total_weight = 1.0
-        self.forget()
+        self.reset()
 
     def _empty(self, group: Group, bucket: Bucket) -> Tensor:
-        """Memory where the model is."""
+        """Allocate a bucket on the model's device."""
         if (device := self._replica.device) == group.device:
             return group.empty(bucket.numel, bucket.dtype)
         return torch.empty(bucket.numel, dtype=bucket.dtype, device=device)
 
-    def _cut(self, bucket: Bucket, memory: Tensor) -> Iterator[Tensor]:
+    def _split(self, bucket: Bucket, memory: Tensor) -> Iterator[Tensor]:
         for index, start in zip(bucket.tensors, bucket.starts, strict=True):
             parameter = self._replica.parameter(index)
             yield memory[start : start + parameter.numel()].view(parameter.shape)
 
-    def forget(self) -> None:
-        """The sum is over, or void."""
-        self._left = 0
-        self._came = [0] * len(self.buckets)
+    def reset(self) -> None:
+        """Prepare for the next sum."""
+        self._sent_buckets = 0
+        self._ready_counts = [0] * len(self.buckets)
         self._sums.clear()
-        self._watch.forget()
+        self._sent.clear()
 
-    # Into the sum -----------------------------------------------------------------------------------------------------
+    # Sending ----------------------------------------------------------------------------------------------------------
 
     def on_gradient(self, number: int) -> None:
-        """A backward pass has brought a gradient to this bucket."""
+        """Record that backward has produced one more gradient of bucket `number`."""
         with self._lock:  # PyTorch has a thread for each device of a model
-            self._take(number)
+            self._mark_ready(number)
 
-    def _take(self, number: int) -> None:
-        self._came[number] += 1
-        if not self.is_early or self._group is None:
+    def _mark_ready(self, number: int) -> None:
+        self._ready_counts[number] += 1
+        if not self.overlaps or self._group is None:
             return
-        if self._left == 0:
-            self._weight = self._foresee()
+        if self._sent_buckets == 0:
+            self._weight = self._expected_weight()
         try:
-            while self._weight and self._left < len(self.buckets) and self._is_full(self._left):
-                self._leave(self._weight, None, early=True)
-        except Broken:
-            self._group = None  # the step will find out, and join the next one
+            while self._weight and self._sent_buckets < len(self.buckets) and self._is_full(self._sent_buckets):
+                self._send_bucket(self._weight, None, early=True)
+        except GroupBroken:
+            self._group = None  # the step will notice and regroup
         except RuntimeError:
-            self._replica.check_identity()  # which says what is wrong where the model was moved
+            self._replica.check_identity()  # raises a clearer error if the model was moved
             raise
 
     def _is_full(self, number: int) -> bool:
-        return self._came[number] >= len(self.buckets[number].tensors)
+        return self._ready_counts[number] >= len(self.buckets[number].tensors)
 
-    def finish(self, weight: float, instead: Mapping[str, Tensor] | None) -> bool:
-        """Let all leave that has not yet; `instead` gives gradients by name, in place of the parameters' own. False
-        where some that left early is not what it should be: then all members send all again. Raises Broken."""
-        early = [index for bucket in self.buckets[: self._left] for index in bucket.tensors]
-        is_right = not early or (
-            instead is None
+    def finish(self, weight: float, override: Mapping[str, Tensor] | None) -> bool:
+        """Send the remaining buckets. `override` replaces the parameters' gradients, by name. Raises GroupBroken.
+
+        Return False if a bucket that was sent early is out of date. All members must then resend.
+        """
+        early = [index for bucket in self.buckets[: self._sent_buckets] for index in bucket.tensors]
+        is_current = not early or (
+            override is None
             and weight == self._weight
-            and not self._watch.is_changed([(index, self._replica.gradient(index)) for index in early])
+            and not self._sent.is_changed([(index, self._replica.gradient(index)) for index in early])
         )
         if early:
-            self._regrets = 0 if is_right else self._regrets + 1
-            self.is_early = self.is_early and self._regrets < PATIENCE
-        while self._left < len(self.buckets):
-            self._leave(weight, instead)
-        return is_right
+            self._resent_steps = 0 if is_current else self._resent_steps + 1
+            self.overlaps = self.overlaps and self._resent_steps < MAX_RESENT_STEPS
+        while self._sent_buckets < len(self.buckets):
+            self._send_bucket(weight, override)
+        return is_current
 
     @torch.no_grad()
-    def _leave(self, weight: float, instead: Mapping[str, Tensor] | None, early: bool = False) -> None:
+    def _send_bucket(self, weight: float, override: Mapping[str, Tensor] | None, early: bool = False) -> None:
         if self._group is None:
-            raise Broken("the group broke during the backward pass")
-        if self._left == 0:
+            raise GroupBroken("the group broke during the backward pass")
+        if self._sent_buckets == 0:
             self._on_first()
-        bucket, memory = self.buckets[self._left], self._memories[self._left]
+        bucket, memory = self.buckets[self._sent_buckets], self._buffers[self._sent_buckets]
         factor = 1.0 if self._group.size == 1 else weight / self._total_weight
-        for index, view in zip(bucket.tensors, self._views[self._left], strict=True):
-            gradient = self._gradient(index, instead) if weight else None
+        for index, view in zip(bucket.tensors, self._views[self._sent_buckets], strict=True):
+            gradient = self._gradient(index, override) if weight else None
             if gradient is None:
                 view.zero_()
             elif (
@@ -152,44 +161,46 @@ class Gradients:
             if gradient is not None:
                 self._sums.append(view.sum())  # while it is in the processor's cache
                 if early and gradient.layout is torch.strided:
-                    self._watch.note(index, gradient)
-        self._left += 1
+                    self._sent.record(index, gradient)
+        self._sent_buckets += 1
         self._group.begin(torch.view_as_real(memory).view(-1) if memory.is_complex() else memory)
 
-    def _gradient(self, index: int, instead: Mapping[str, Tensor] | None) -> Tensor | None:
-        if instead is None:
+    def _gradient(self, index: int, override: Mapping[str, Tensor] | None) -> Tensor | None:
+        if override is None:
             return self._replica.gradient(index)
-        return instead.get(self._replica.spec.tensors[index].name)
+        return override.get(self._replica.spec.tensors[index].name)
 
-    def present(self, weight: float, instead: Mapping[str, Tensor] | None) -> list[bool]:
-        """Which parameters have a gradient, in the order of the buckets."""
+    def present(self, weight: float, override: Mapping[str, Tensor] | None) -> list[bool]:
+        """Return whether each parameter has a gradient, in bucket order."""
         indices = [index for bucket in self.buckets for index in bucket.tensors]
-        return [weight > 0 and self._gradient(index, instead) is not None for index in indices]
+        return [weight > 0 and self._gradient(index, override) is not None for index in indices]
 
-    # Out of it --------------------------------------------------------------------------------------------------------
+    # The average ------------------------------------------------------------------------------------------------------
 
     def sum(self) -> float:
-        """Of all elements that have left. It is not finite if one of them is not."""
+        """Return the sum of all sent elements, which is not finite if any element is not."""
         return float(torch.stack([total.real for total in self._sums]).cpu().double().sum()) if self._sums else 0.0
 
     @torch.no_grad()
     def divide(self, weight: float) -> bool:
-        """Make the sum the average, which has this weight. False when a value has become infinite."""
+        """Turn the sum into the average, given the total weight. Return False on overflow."""
         assert self._group is not None
         before, self._total_weight = self._total_weight, 2.0 ** math.ceil(math.log2(weight))
         if self._group.size == 1 or before == weight:  # an average of finite values
             return True
-        for memory in self._memories:
+        for memory in self._buffers:
             memory.mul_(before / weight)
-        return all(bool(memory.sum().isfinite()) or bool(memory.isfinite().all()) for memory in self._memories)
+        return all(bool(memory.sum().isfinite()) or bool(memory.isfinite().all()) for memory in self._buffers)
 
     @torch.no_grad()
     def clip(self, max_norm: float, max_value: float, others_squared: float = 0.0) -> float | None:
-        """Clip the average by its L2 norm, then each of its elements, as `torch.nn.utils` does; 0: not at all. The
-        answer is the norm, where it clips by that. `others_squared` is added to the squared norm."""
-        parts, norm = [torch.view_as_real(m) if m.is_complex() else m for m in self._memories], None
+        """Clip the average by L2 norm, then by value, as `torch.nn.utils` does. A limit of 0 means no clipping.
+
+        Return the norm if `max_norm` is set. `others_squared` is added to the squared norm.
+        """
+        parts, norm = [torch.view_as_real(m) if m.is_complex() else m for m in self._buffers], None
         if max_norm:
-            wide = None if self._replica.device.type == "mps" else torch.float64  # which that does not know
+            wide = None if self._replica.device.type == "mps" else torch.float64  # MPS has no float64
             squared = sum(float(torch.linalg.vector_norm(part, dtype=wide)) ** 2 for part in parts)
             norm = (squared + others_squared) ** 0.5
             if (scale := max_norm / (norm + 1e-6)) < 1:
@@ -201,8 +212,8 @@ class Gradients:
         return norm
 
     @contextlib.contextmanager
-    def given(self, present: Sequence[float]) -> Iterator[None]:
-        """Meanwhile each parameter has its average as its gradient, where `present` says that any member had one."""
+    def as_gradients(self, present: Sequence[float]) -> Iterator[None]:
+        """Temporarily set each `.grad` to the average, or to None if no member had a gradient."""
         parameters = [self._replica.parameter(index) for bucket in self.buckets for index in bucket.tensors]
         own = [parameter.grad for parameter in parameters]
         views = (view for views in self._views for view in views)
@@ -215,7 +226,7 @@ class Gradients:
                 parameter.grad = gradient
 
 
-def _came(gradients: weakref.ref[Gradients], number: int, _: Tensor) -> None:
-    """What a parameter calls, which does not keep the run's memory after its end."""
+def _gradient_hook(gradients: weakref.ref[GradientReducer], number: int, _: Tensor) -> None:
+    """The reference is weak so that the model does not keep the buckets alive after the run."""
     if (found := gradients()) is not None:
         found.on_gradient(number)

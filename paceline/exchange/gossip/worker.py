@@ -1,7 +1,6 @@
-"""`via = "gossip"`, a worker's side: it runs the user's optimizer on a model of its own, and after each step averages
-that with its neighbours' (decentralised SGD: Lian et al. 2017, arXiv 1705.09056).
+"""The worker's side of `via = "gossip"`: decentralised SGD (Lian et al. 2017, arXiv 1705.09056).
 
-What a script evaluates is its worker's own model. When all have finished, the run's model is the average of all.
+A script evaluates its own worker's model. The run's final model is the average over all workers.
 """
 
 from __future__ import annotations
@@ -14,161 +13,165 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from paceline import via, wire
-from paceline.client.client import Client
-from paceline.collectives import gossip
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.comm import transport
+from paceline.comm.collectives import gossip_graphs
+from paceline.config import backends
 from paceline.errors import OptimizerError
-from paceline.exchange.allreduce.group import Broken
-from paceline.exchange.alone import is_sound, report
-from paceline.exchange.archive import Archive
-from paceline.exchange.core import Contribution, Exchange
-from paceline.exchange.from_cut import take_in
-from paceline.exchange.gossip.circle import Circle
-from paceline.exchange.gossip.rounds import Rounds
-from paceline.exchange.own_optimizer import clip_and_step
+from paceline.exchange.client.connection import Client
+from paceline.exchange.common.checkpoint_restore import restore_replica
+from paceline.exchange.common.frozen_archive import FrozenArchive
+from paceline.exchange.common.independent_step import has_usable_gradient, report_step
+from paceline.exchange.common.optimizer_control import clip_and_step
+from paceline.exchange.gossip.membership import GossipMembership
+from paceline.exchange.gossip.synchronous import SynchronousGossip
+from paceline.exchange.groups.base import GroupBroken
+from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult
 from paceline.job import Job
-from paceline.nn.embedding import refuse_embeddings
+from paceline.log import notice
+from paceline.model.describe import describe
+from paceline.model.layout import lay_out
+from paceline.model.replica.cpu import Replica
+from paceline.model.serialization.model_checkpoint import SavedModel
+from paceline.model.sparse.embedding import refuse_embeddings
 from paceline.policies import BSP
 from paceline.protocol import messages as m
-from paceline.state.describe import describe
-from paceline.state.layout import lay_out
-from paceline.state.replica import Replica
-from paceline.state.saved import Saved
-from paceline.watch.meter import Meter
-from paceline.watch.records import NOTICE, notice
 
 
-class Gossip(Exchange):
-    """The `Exchange` of a worker that averages with its neighbours."""
+class GossipExchange(Exchange):
+    """Steps the script's optimizer on this worker's model, then averages the model with its neighbours'."""
 
     def __init__(self, job: Job, client: Client, meter: Meter) -> None:
-        assert isinstance(job.exchange, via.Gossip)
+        assert isinstance(job.exchange, backends.Gossip)
         self.steps: list[int] = []
         self._job = job
         self._client = client
         self._meter = meter
-        self._graph = gossip.parse(job.exchange.graph)
-        self._circle: Circle | None = None
-        self._has_stopped = False
-        self._saved: Saved | None = None
-        self._begun_with: Tensor | None = None
-        """What a worker has taken over that came when others were in the middle, until its first step."""
+        self._graph = gossip_graphs.parse(job.exchange.graph)
+        self._membership: GossipMembership | None = None
+        self._has_joined = self._has_stopped = False
+        self._saved: SavedModel | None = None
+        self._weights_at_join: Tensor | None = None
+        """The weights that a late joiner received, kept until its first step."""
 
     @property
     def version(self) -> int:
-        """Each worker's model has one of its own: the steps that it has made."""
+        """The number of steps that this worker has made, since gossip has no global version."""
         return sum(self.steps)
 
-    # Taking part ------------------------------------------------------------------------------------------------------
+    # Lifecycle --------------------------------------------------------------------------------------------------------
 
     def join(
-        self,
-        model: nn.Module,
-        optimizers: Sequence[torch.optim.Optimizer],
-        data: m.DataSpec,
-        foresee: Callable[[], float],
-    ) -> m.Go:
-        fix = 'use torch.nn.Embedding there, or via = "servers"'
-        refuse_embeddings(model, 'via = "gossip" has none that hold rows', fix)
+        self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
+    ) -> JoinResult:
+        fix = 'use torch.nn.Embedding instead, or via = "servers"'
+        refuse_embeddings(model, 'via = "gossip" has no parameter servers', fix)
         if len(optimizers) > 1:
-            what = f'{len(optimizers)} optimizers that take turns, with via = "gossip": each step averages all'
+            what = f'{len(optimizers)} optimizers with via = "gossip", which averages the whole model at every step'
             raise OptimizerError(what, 'use via = "allreduce" or "servers"')
         self.spec = describe(model, optimizers, here=True)
         self._replica = Replica(model, lay_out(self.spec, 1, self._job.piece_bytes), self.spec)
         self._optimizers = optimizers
         self.steps = [0]
-        self._archive = Archive(self._client, self._replica)
+        self._archive = FrozenArchive(self._client, self._replica)
         if self._saved is not None:
-            take_in(self._saved, self._replica, optimizers, self._archive)
-        self._circle = circle = Circle(self._job, self._client, self._graph, self._replica, optimizers)
-        self._client.duties |= {
-            m.Group: circle.join, m.Go: self._hear, m.Fill: self._fill, m.Average: self._average
-        }  # fmt: skip
-        self._client.on_break = circle.abort
-        self._register = m.Register(self.spec, data, circle.address, wire.host())
-        return self._client.persist(self._enter)
+            restore_replica(self._saved, self._replica, optimizers, self._archive)
+        self._membership = membership = GossipMembership(
+            self._job, self._client, self._graph, self._replica, optimizers
+        )
+        self._client.request_handlers |= {
+            m.Group: membership.join,
+            m.Release: self._on_release,
+            m.ContributeZeros: self._mix_without_batch,
+            m.AverageModels: self._average,
+        }
+        self._client.abort_group = membership.abort
+        self._register = m.Register(self.spec, data, membership.address, transport.host())
+        result = self._client.retry(self._enter)
+        self._has_joined = True
+        return result
 
     @property
-    def _among(self) -> Circle:
-        """The circle, once this worker takes part."""
-        assert self._circle is not None
-        return self._circle
+    def _members(self) -> GossipMembership:
+        assert self._membership is not None
+        return self._membership
 
-    def _enter(self) -> m.Go:
+    def _enter(self, is_first_entry: bool = True) -> JoinResult:
         self._client.tell(self._archive.with_digests(self._register))
-        go: m.Go = self._client.wait_for(m.Go, others=True)
-        self._hear(go)
-        assert go.group is not None
-        count = len(go.group.members)
-        if self._client.rank == go.group.source and count > 1:
+        release: m.Release = self._client.wait_for(m.Release, others=True)
+        self._on_release(release)
+        assert release.group is not None
+        count = len(release.group.members)
+        if self._client.rank == release.group.source and count > 1:
             what = f"each worker averages its model with its neighbours' ({self._job.via})"
-            factor = (gossip.shrinking if self._job.when == BSP() else gossip.shrinking_in_pairs)(self._graph, count)
-            notice(f"{NOTICE}{what}; {gossip.in_words(factor)}")
-        if not any(go.versions):  # at the very start, all make sure that they hold the same
-            self._client.tell(m.Digest(self._replica.digest(), self._among.generation))
+            factor = (gossip_graphs.contraction if self._job.when == BSP() else gossip_graphs.pairwise_contraction)(
+                self._graph, count
+            )
+            notice(f"{what}; {gossip_graphs.describe_gap(factor)}")
+        if not any(release.versions) and is_first_entry:
+            # Verify that all workers start alike. The source of a later group may have made an unreported step.
+            if self._members.generation == 0:
+                self._client.tell(m.WeightsDigest(self._replica.digest(), self._members.generation))
         elif self._saved is None:
-            self._replica.note()
-            self._begun_with = self._among.mixture.read()
-        return go
+            self._replica.mark_clean()
+            self._weights_at_join = self._members.weights.read()
+        return JoinResult.from_message(release)
 
-    def _hear(self, go: m.Go) -> None:
-        """The others count on this worker from now on, also where the user has interrupted it before it heard so; or
-        training ends."""
-        self._has_stopped = self._has_stopped or go.stop
-        if go.group is not None:
-            self._among.join(go.group)
+    def _on_release(self, release: m.Release) -> None:
+        """Handle a stop or an admission. The others rely on this worker even if Ctrl-C interrupted its wait."""
+        self._has_stopped = self._has_stopped or release.stop
+        if release.group is not None:
+            self._members.join(release.group)
 
-    def come_back(self) -> m.Go | None:
-        if self._circle is None or self._circle.generation < 0:
+    def rejoin(self) -> JoinResult | None:
+        if self._membership is None or not self._has_joined:
             return None
-        self._circle.leave()  # what others still want of the worker that this one was is in vain
-        return self._enter()
+        self._membership.leave()  # abort exchanges with the previous incarnation
+        return self._enter(is_first_entry=False)
 
-    # A step -----------------------------------------------------------------------------------------------------------
+    # Steps ------------------------------------------------------------------------------------------------------------
 
-    def contribute(self, contribution: Contribution) -> m.Go:
-        self.offer(contribution)
+    def contribute(self, contribution: Contribution) -> StepResult:
+        self.submit(contribution)
         return self.collect(contribution.part)
 
-    def offer(self, contribution: Contribution) -> None:
-        """The optimizer steps, and the neighbours get what comes of it."""
-        if self._has_loaded_late():
-            self._client.tell(m.GiveBack(contribution.grants))
+    def submit(self, contribution: Contribution) -> None:
+        """Step the optimizer, and send the new weights to the neighbours."""
+        if self._undo_late_load():
+            self._client.tell(m.ReturnBatches(contribution.grants))
             contribution = replace(contribution, weight=0.0, grants=())
-        self._offered = contribution
-        if is_made := is_sound(self._job, self._client, self._replica, contribution, self.steps[0]):
+        self._submitted = contribution
+        if is_applied := has_usable_gradient(self._job, self._client, self._replica, contribution, self.steps[0]):
             self._step(contribution)
-        self._is_made = is_made
-        with contextlib.suppress(Broken):  # `collect` finds out, and begins again
+        self._is_applied = is_applied
+        with contextlib.suppress(GroupBroken):  # `collect` will notice and regroup
             self._begin()
         self._sent_s = time.perf_counter()
 
-    def collect(self, part: int) -> m.Go:
+    def collect(self, part: int, is_delayed: bool = False) -> StepResult:
         self._meter.sent()
         self._mix()
-        self._meter.let_on()
-        go = report(self._client, self._offered, self.steps[0], 0, self._is_made)
+        self._meter.released()
+        result = report_step(self._client, self._submitted, self.steps[0], 0, self._is_applied)
         self._client.sent_s = self._sent_s
-        return msgspec.structs.replace(go, stop=go.stop or self._has_stopped)
+        return replace(result, stop=result.stop or self._has_stopped)
 
-    def _has_loaded_late(self) -> bool:
-        """Whether this worker has come late, and its script has loaded what the others began from: then it holds again
-        what it has taken over, and its gradient is of no use."""
-        before, self._begun_with = self._begun_with, None
+    def _undo_late_load(self) -> bool:
+        """Undo a late joiner's loading of initial weights. Return True if it did, which invalidates the gradient."""
+        before, self._weights_at_join = self._weights_at_join, None
         if before is None or not any(self._replica.edits(buffers=False)):
             return False
-        self._among.mixture.write(before)
+        self._members.weights.write(before)
         return True
 
     @torch.no_grad()
     def _step(self, contribution: Contribution) -> None:
-        """The optimizer's step. Where this worker holds less than others of what all have, its steps are as much
-        longer, so that all count the same."""
-        weight = self._among.weight
+        """Step the optimizer. The step is divided by the push-sum weight so that all workers count equally."""
+        weight = self._members.weight
         trained = [p for group in self._optimizers[0].param_groups for p in group["params"]] if weight != 1 else []
         before = [parameter.detach().clone() for parameter in trained]
         clip_and_step(self._optimizers[0], self._replica, contribution)
@@ -176,79 +179,63 @@ class Gossip(Exchange):
             parameter.copy_(old.lerp(parameter, 1 / weight))
 
     def _begin(self) -> None:
-        """Give the neighbours this worker's values, and have those without data take part. Raises Broken."""
-        neighbours = self._among.neighbours
-        if isinstance(neighbours, Rounds) and not neighbours.has_begun:
-            self._client.tell(m.Begun(self.steps[0], 0, self._among.generation, neighbours.done))
+        """Send the weights, and have the coordinator wake workers without a batch. Raises GroupBroken."""
+        neighbours = self._members.neighbours
+        if isinstance(neighbours, SynchronousGossip) and not neighbours.has_begun:
+            self._client.tell(m.AllReduceStarted(self.steps[0], 0, self._members.generation, neighbours.done))
             neighbours.begin()
 
     def _mix(self) -> None:
-        """Average once, with whoever is there."""
-        while (neighbours := self._among.neighbours) is not None:
+        """Average once, regrouping as often as needed."""
+        while (neighbours := self._members.neighbours) is not None:
             try:
                 self._begin()
                 neighbours.mix()
-                self._among.went_well()
+                self._members.record_success()
                 return
-            except Broken:
-                self._among.mend()
+            except GroupBroken:
+                self._members.regroup()
 
-    def _fill(self, fill: m.Fill) -> None:
-        """Others average in that round, and this worker has no step to make. Where the workers change meanwhile, they
-        begin anew."""
-        self._has_loaded_late()
-        neighbours = self._among.neighbours
+    def _mix_without_batch(self, fill: m.ContributeZeros) -> None:
+        """Take part in the others' rounds. After a regrouping, the coordinator asks again."""
+        self._undo_late_load()
+        neighbours = self._members.neighbours
         try:
             while neighbours is not None and neighbours.done <= fill.step:
                 neighbours.mix()
-        except Broken:
-            self._among.mend()
+        except GroupBroken:
+            self._members.regroup()
 
-    def drop(self, part: int) -> None:
-        """Nothing leaves before a step is made."""
+    # State ------------------------------------------------------------------------------------------------------------
 
-    # Between the steps ------------------------------------------------------------------------------------------------
-
-    def wait(self) -> None:
-        """The model always holds its own values."""
-
-    def settle(self) -> None:
-        """What the script has changed is in this worker's model, and reaches others from there."""
-
-    def refresh(self, now: m.Now | None = None) -> None:
-        self._has_loaded_late()
-        if (neighbours := self._among.neighbours) is not None:
+    def refresh(self, now: m.WeightsSent | None = None) -> None:
+        self._undo_late_load()
+        if (neighbours := self._members.neighbours) is not None:
             neighbours.refresh()
 
-    def state(self, part: int) -> defaultdict[Tensor, Any]:
+    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
         return self._optimizers[part].state
 
-    # The end ----------------------------------------------------------------------------------------------------------
+    # Leaving ----------------------------------------------------------------------------------------------------------
 
-    def _average(self, average: m.Average) -> None:
-        """All have finished."""
-        self._among.average(average.group, sum(self.steps))
-
-    def take_last(self, versions: Sequence[int]) -> None:
-        """The model holds the average of all."""
+    def _average(self, average: m.AverageModels) -> None:
+        """Average all models once every worker has finished."""
+        self._members.average(average.group, sum(self.steps))
 
     def close(self) -> None:
-        if self._circle is not None:
-            self._circle.close()
+        if self._membership is not None:
+            self._membership.close()
 
-    # Cuts -------------------------------------------------------------------------------------------------------------
+    # Checkpoints ------------------------------------------------------------------------------------------------------
 
-    def go_on_from(self, model: Sequence[Path]) -> None:
-        self._saved = Saved(model)
+    def resume_from(self, model: Sequence[Path]) -> None:
+        self._saved = SavedModel(model)
 
-    def catch_up(self) -> None:
+    def finish_replay(self) -> None:
         if self._saved is not None:
-            take_in(self._saved, self._replica, self._optimizers, self._archive)
+            restore_replica(self._saved, self._replica, self._optimizers, self._archive)
             self._saved = None
 
-    def save(self) -> tuple[None, float]:
-        """No job by gossip asks for cuts."""
+    def snapshot(self) -> tuple[None, float]:
+        """Jobs with gossip cannot enable checkpoints."""
         return None, 0.0
-
-    def own(self) -> dict[str, Any]:
-        return {}

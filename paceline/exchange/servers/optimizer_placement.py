@@ -8,12 +8,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from paceline.errors import OptimizerError
+from paceline.exchange.servers.optimizer_rebuild_check import rebuild_problem
 from paceline.job import Job, label
-from paceline.nn.embedding import find_embeddings
+from paceline.log import notice
+from paceline.model.describe import can_rebuild, check_step
+from paceline.model.sparse.embedding import find_embeddings
 from paceline.policies import BSP
-from paceline.state.describe import can_rebuild, check_step
-from paceline.state.rebuild_check import rebuild_problem
-from paceline.watch.records import NOTICE, notice
 
 
 def runs_on_workers(job: Job, model: nn.Module, optimizers: Sequence[Optimizer], rank: int) -> bool:
@@ -23,7 +23,7 @@ def runs_on_workers(job: Job, model: nn.Module, optimizers: Sequence[Optimizer],
         OptimizerError: The job needs the optimizers on the servers, and one of them cannot be rebuilt there.
     """
     custom = [optimizer for optimizer in optimizers if not can_rebuild(optimizer)]
-    if (need := _need_for_servers(job, model)) is None:
+    if (need := need_for_servers(job, model)) is None:
         return bool(custom)
     setting, fix = need
     for optimizer in custom:
@@ -37,13 +37,13 @@ def runs_on_workers(job: Job, model: nn.Module, optimizers: Sequence[Optimizer],
             )
         if rank == 0:
             notice(
-                f"{NOTICE}{what}. A copy passed a short trial, but it sees no later change outside the param groups. "
+                f"{what}. A copy passed a short trial, but it sees no later change outside the param groups. "
                 f"To step your own object, {fix}. optimizer.rebuild_on_servers = True skips the trial and this notice"
             )
     return False
 
 
-def _need_for_servers(job: Job, model: nn.Module) -> tuple[str, str] | None:
+def need_for_servers(job: Job, model: nn.Module) -> tuple[str, str] | None:
     """Return the settings that need the weights on the servers, and their replacements."""
     needs = {}
     if not isinstance(job.when, BSP):

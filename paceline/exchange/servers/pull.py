@@ -1,25 +1,26 @@
-"""A worker's next parameters on their way: taken in as they come, waited for at the step's end or layer by layer."""
+"""Load new weights from the parameter servers, at the end of a step or layer by layer in the next forward pass."""
 
 from __future__ import annotations
 
 import functools
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import nn
 
-from paceline.client.client import Client
-from paceline.exchange.servers.sharing import Sharing
-from paceline.exchange.servers.values import Values
-from paceline.protocol.contributor import Do
-from paceline.protocol.with_shards import Receive, WithShards
-from paceline.state.replica import Replica
-from paceline.watch.meter import Meter
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.exchange.client.connection import Client
+from paceline.exchange.servers.shared_memory import GradientSegment
+from paceline.exchange.servers.weight_receiver import WeightReceiver
+from paceline.model.replica.cpu import Replica
+from paceline.protocol import messages as m
+from paceline.protocol.worker.requests import Command
+from paceline.protocol.worker.servers import ReceiveWeights, ServerProtocol, Upload
 
 
-class Awaited(dict[str, "nn.Parameter | None"]):
-    """A module's own parameters, of which each look through the module first waits until its values are here."""
+class AwaitedParameters(dict[str, "nn.Parameter | None"]):
+    """Replaces `module._parameters`, so that reading a parameter waits for its new weights."""
 
     def __init__(self, inner: dict[str, nn.Parameter | None], wait: Callable[[], None]) -> None:
         super().__init__(inner)
@@ -42,13 +43,13 @@ class Awaited(dict[str, "nn.Parameter | None"]):
 
 
 class Hooks(OrderedDict[int, Any]):
-    """A module's hooks; copies and pickles of the module are without those that wait for values."""
+    """A module's hook dictionary that omits each `WaitHook` from copies and pickles."""
 
     def __reduce__(self) -> Any:
-        return OrderedDict, ([(key, hook) for key, hook in self.items() if not isinstance(hook, Wait)],)
+        return OrderedDict, ([(key, hook) for key, hook in self.items() if not isinstance(hook, WaitHook)],)
 
 
-class Wait:
+class WaitHook:
     """A hook that calls `wait` and changes nothing."""
 
     def __init__(self, wait: Callable[[], None]) -> None:
@@ -59,86 +60,96 @@ class Wait:
 
 
 class Puller:
-    """Takes the values of one version after another into the model. Once hooked, a module's forward, and whoever takes
-    a parameter from it, waits for the module's own pieces only. Parameters of modules that are not called are
-    waited for before the model's forward."""
+    """Loads chunks into the model as they arrive.
+
+    After `install_hooks`, each module waits only for its own chunks. The model's forward pass first waits for the
+    parameters of modules that are never called.
+    """
 
     def __init__(
         self,
         replica: Replica,
         client: Client,
-        talks: WithShards,
-        values: Values,
-        sharing: Sharing | None,
+        protocol: ServerProtocol,
+        values: WeightReceiver,
+        segment: GradientSegment | None,
         meter: Meter,
     ) -> None:
         self._replica = replica
         self._layout = replica.layout
         self._client = client
-        self._talks = talks
-        self._arrived = talks.arrived
-        self._values = values
-        self._sharing = sharing
+        self._protocol = protocol
+        self._arrived = protocol.arrived
+        self._receiver = values
+        self._segment = segment
         self._meter = meter
-        self._late = False
+        self._is_lazy = False
 
-    def hook(self, model: nn.Module) -> None:
-        """From now on, let the forward passes of the model, or of several in a list, wait."""
-        self._late = True
+    def install_hooks(self, model: nn.Module) -> None:
+        """Defer waiting to the forward passes of the model, or of each model in a ModuleList."""
+        self._is_lazy = True
         tensors = {id(self._replica.parameter(i)): i for i in range(len(self._replica.spec.tensors))}
-        pieces: dict[int, set[int]] = {}
-        buffers = {piece.index for piece in self._layout.pieces if piece.kind == "buffer"}
-        for piece in self._layout.pieces:
-            for part in piece.slices if piece.kind != "buffer" else ():
-                pieces.setdefault(part.tensor, set()).add(piece.index)
-        unused = set(pieces)
+        chunks: dict[int, set[int]] = {}
+        buffers = {chunk.index for chunk in self._layout.chunks if chunk.kind == "buffer"}
+        for chunk in self._layout.chunks:
+            for part in chunk.slices if chunk.kind != "buffer" else ():
+                chunks.setdefault(part.tensor, set()).add(chunk.index)
+        unused = set(chunks)
         called = list(model) if isinstance(model, nn.ModuleList) else [model]
         for module in model.modules():
             own = {tensors[id(p)] for p in module.parameters(recurse=False)}
             if own or module in called:
-                needs = set().union(*(pieces[i] for i in own))
+                needs = set().union(*(chunks[i] for i in own))
                 module._forward_pre_hooks = Hooks(module._forward_pre_hooks)
-                module.register_forward_pre_hook(Wait(functools.partial(self._called, needs, own, unused)))
-                module._parameters = Awaited(module._parameters, functools.partial(self.need, needs))
-        rest = Wait(lambda: self.need(buffers.union(*(pieces[i] for i in unused))))
+                module.register_forward_pre_hook(WaitHook(functools.partial(self._before_forward, needs, own, unused)))
+                module._parameters = AwaitedParameters(module._parameters, functools.partial(self.wait_for, needs))
+        rest = WaitHook(lambda: self.wait_for(buffers.union(*(chunks[i] for i in unused))))
         for module in called:
             module.register_forward_pre_hook(rest, prepend=True)
             module._forward_hooks = Hooks(module._forward_hooks)
-            module.register_forward_hook(Wait(self.finish))
+            module.register_forward_hook(WaitHook(self.finish))
 
-    def _called(self, needs: set[int], own: set[int], unused: set[int]) -> None:
-        """A module with these tensors is about to compute."""
+    def _before_forward(self, needs: set[int], own: set[int], unused: set[int]) -> None:
         unused.difference_update(own)
-        self.need(needs)
+        self.wait_for(needs)
 
     def begin(self) -> None:
-        """New values are coming. Waits for them, unless forward passes do that."""
-        if not self._late:
+        """Wait for a step's new weights, unless the forward hooks will."""
+        if not self._is_lazy:
             self.finish()
 
     def finish(self) -> None:
-        """Wait for all that is still missing."""
-        self.need(self._arrived.missing)
+        """Wait for all missing chunks."""
+        self.wait_for(self._arrived.missing)
 
-    def need(self, pieces: set[int]) -> None:
-        """Wait for these pieces, and take in whatever comes meanwhile."""
-        if self._arrived.missing & pieces:
-            self._client.hold(self._talks.need(pieces), self._do)
+    def wait_for(self, chunks: set[int]) -> None:
+        """Wait for these chunks, rejoining if this worker has timed out."""
+        if self._arrived.missing & chunks:
+            self._client.run(self._protocol.wait_for(chunks), self.execute)
 
-    def _do(self, do: Do) -> None:
-        assert isinstance(do, Receive)
-        self.receive(do.pieces)
+    def execute(self, command: Command) -> None:
+        """Carry out the commands of `ServerProtocol` that move weights, and ignore the others."""
+        if isinstance(command, Upload):
+            upload(self._client, self._replica, command.chunks)
+        elif isinstance(command, ReceiveWeights):
+            self.receive(command.chunks)
 
-    def receive(self, pieces: frozenset[int]) -> None:
-        """Take values into the model as they come, until these pieces are there."""
+    def receive(self, chunks: frozenset[int]) -> None:
+        """Load arriving chunks into the model until none of these is missing."""
         with self._meter.waiting():
-            while self._arrived.missing & pieces:
-                for values, source in self._values.wait():
-                    piece = self._layout.pieces[values.piece]
-                    if source is not None and (piece.kind != "buffer" or piece.part == self._arrived.newest):
-                        self._replica.load(piece, source)
+            while self._arrived.missing & chunks:
+                for values, source in self._receiver.wait():
+                    chunk = self._layout.chunks[values.chunk]
+                    if source is not None and (chunk.kind != "buffer" or chunk.part == self._arrived.newest):
+                        self._replica.load(chunk, source)
         if not self._arrived.missing:
-            self._replica.came()
-            if self._sharing is not None:
-                for server, number in self._values.sent.items():
-                    self._sharing.took(server, number)
+            self._replica.finish_load()
+            if self._segment is not None:
+                for server, number in self._receiver.sent.items():
+                    self._segment.acknowledge(server, number)
+
+
+def upload(client: Client, replica: Replica, indices: Sequence[int] | None = None) -> None:
+    """Seed the servers with the initial weights of the chunks at `indices`, or of all chunks."""
+    chunks = replica.layout.chunks if indices is None else [replica.layout.chunks[index] for index in indices]
+    client.tell_shards([(c.shard, c.index, m.InitialChunk(c.index), replica.values(c)) for c in chunks])

@@ -1,4 +1,4 @@
-"""A worker's gradients on their way: piece by piece while backward still runs, or all at the step."""
+"""Push gradients to the parameter servers, chunk by chunk during the backward pass or all at the step."""
 
 from __future__ import annotations
 
@@ -7,224 +7,209 @@ import math
 import weakref
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
-from paceline.client.client import Client, ToShard
-from paceline.exchange.servers.coded import Coded, Keeps
-from paceline.exchange.servers.constants import Constants
-from paceline.exchange.servers.sharing import Sharing
+from paceline.exchange.client.connection import Client, ShardFrame
+from paceline.exchange.common.gradient_changes import SentGradient
+from paceline.exchange.servers.compression import ChunkCodec, Residuals, offloaded
+from paceline.exchange.servers.frozen_tensors import FrozenTensors
+from paceline.exchange.servers.shared_memory import GradientSegment
+from paceline.model.layout import Chunk
+from paceline.model.replica.cpu import Replica
+from paceline.model.scratch import offload
+from paceline.model.tensor_bytes import as_bytes, dtype_of, from_bytes, on_gradient
 from paceline.protocol import messages as m
-from paceline.state.layout import Piece
-from paceline.state.replica import Replica
-from paceline.state.tensors import as_bytes, dtype_of, from_bytes, on_gradient, same_bytes
 
-PATIENCE = 2
-"""So many steps in a row in which gradients changed after they had left, and none leaves early there any more."""
+MAX_RESENT_STEPS = 2
+"""A phase stops overlapping with backward after this many consecutive steps had to resend gradients."""
 
-Place = tuple[int, int]
-"""A part, and the one that had stepped last when its gradients came: a critic's are of use after a step of the
-generator, and come to nothing in the generator's own backward pass, after a step of the critic."""
-
-Seen = tuple[tuple[int, int] | None, ...]
-"""Which tensors a piece's gradients were, and in which state: (identity, version), None without a gradient."""
+Phase = tuple[int, int]
+"""An optimizer group, and the group that stepped last. In a GAN, the critic's gradients are used after a generator
+step, but those from the generator's backward pass, after a critic step, are discarded."""
 
 
 @dataclass(slots=True)
-class Left:
-    """A piece that has left: what its gradients were then, and what the codec keeps once they are used."""
+class SentChunk:
+    """A sent chunk's sum, the residuals to keep if it is applied and, if it was sent early, its gradients."""
 
-    seen: Seen
-    values: Tensor
     total: float
-    kept: Keeps
-    attempt: int = 0
-    gradients: list[Tensor | None] = field(default_factory=list)
-    """Kept, so that no other tensor gets their identity."""
+    residuals: Residuals
+    attempt: int
+    gradients: list[SentGradient]
 
 
 class Pusher:
-    """Hands the gradients of a step to the shards. With `early`, each piece goes as soon as backward has all of it; if
-    it turns out at the step that a gradient is not the same any more (a second backward, unscaling, clipping), it goes
-    again. `steps`: how many each part has made; `shared`: the servers that read this worker's segment; `coded`: the
-    form in which pieces go to the others, None: as they are."""
+    """Sends a step's gradients to the shards.
+
+    With overlap, a chunk is sent once backward has produced it. It is resent at the step if a second backward pass,
+    unscaling or clipping has changed it. The servers in `shared` read shared memory; the others get encoded chunks.
+    """
 
     def __init__(
         self,
         replica: Replica,
         client: Client,
         steps: Sequence[int],
-        sharing: Sharing | None,
+        segment: GradientSegment | None,
         shared: set[int],
         early: bool,
-        coded: Coded | None,
-        constants: Constants,
+        codec: ChunkCodec | None,
+        frozen: FrozenTensors,
     ) -> None:
         self._replica = replica
         self._client = client
-        self._constants = constants
+        self._frozen = frozen
         self._steps = steps
-        self._early = early
+        self._overlaps = early
         self.is_paused = False
         """While set, no gradient is sent before the step."""
         self._stepped = len(steps) - 1
-        self._places: dict[int, Place] = {}
-        self._regrets: Counter[Place] = Counter()
-        self._pieces = [piece for piece in replica.layout.pieces if piece.kind != "frozen"]
-        self._parts = [[piece for piece in self._pieces if piece.part == part] for part in range(len(steps))]
-        self._coded = coded
-        self._kept: dict[int, Keeps] = {piece.index: {} for piece in self._pieces}
+        self._phases: dict[int, Phase] = {}
+        self._resent_steps: Counter[Phase] = Counter()
+        self._chunks = [chunk for chunk in replica.layout.chunks if chunk.kind != "frozen"]
+        self._parts = [[chunk for chunk in self._chunks if chunk.part == part] for part in range(len(steps))]
+        self._codec = codec
+        self._residuals: dict[int, Residuals] = {chunk.index: {} for chunk in self._chunks}
         self._shared = shared
-        self._rooms = {piece.index: self._make_room(piece, sharing) for piece in self._pieces}
-        self._scratches: dict[torch.dtype, Tensor] = {}
-        self._left: dict[int, Left] = {}
+        self._buffers = {chunk.index: self._make_buffer(chunk, segment) for chunk in self._chunks}
+        self._sent: dict[int, SentChunk] = {}
         self._ready: dict[int, int] = {}
         if early:
-            self._hook()
+            self._install_hooks()
 
-    def _make_room(self, piece: Piece, sharing: Sharing | None) -> Tensor | None:
-        """Where a piece is put together: in shared memory, or where small tensors are joined, or where it is kept to
-        know later what has left."""
-        dtype = dtype_of(piece.dtype)
-        if sharing is not None and piece.shard in self._shared:
-            return from_bytes(sharing.gradient(piece.index, piece.nbytes), dtype, (piece.numel,))
-        return torch.empty(piece.numel, dtype=dtype) if self._early or len(piece.slices) > 1 else None
+    def _make_buffer(self, chunk: Chunk, segment: GradientSegment | None) -> Tensor | None:
+        """Allocate a buffer if the chunk goes to shared memory, joins several tensors, or is compared at the step."""
+        dtype = dtype_of(chunk.dtype)
+        if segment is not None and chunk.shard in self._shared:
+            return from_bytes(segment.gradient(chunk.index, chunk.nbytes), dtype, (chunk.numel,))
+        return offload(torch.empty(chunk.numel, dtype=dtype)) if self._overlaps or len(chunk.slices) > 1 else None
 
-    def _hook(self) -> None:
-        pieces: dict[int, list[Piece]] = {}
-        for piece in self._pieces:
-            for part in piece.slices if piece.kind == "param" else ():
-                pieces.setdefault(part.tensor, []).append(piece)
-        for tensor, where in pieces.items():
-            on_gradient(self._replica.parameter(tensor), functools.partial(_came, weakref.ref(self), where))
+    def _install_hooks(self) -> None:
+        chunks: dict[int, list[Chunk]] = {}
+        for chunk in self._chunks:
+            for part in chunk.slices if chunk.kind == "param" else ():
+                chunks.setdefault(part.tensor, []).append(chunk)
+        for tensor, where in chunks.items():
+            on_gradient(self._replica.parameter(tensor), functools.partial(_gradient_hook, weakref.ref(self), where))
 
-    def on_gradient(self, pieces: list[Piece]) -> None:
-        """A backward pass has brought a gradient, of which these pieces hold some."""
-        for piece in pieces:
-            place = piece.part, self._stepped
-            if self.is_paused or self._regrets[place] >= PATIENCE:
+    def on_gradient(self, chunks: list[Chunk]) -> None:
+        """Record a new gradient that belongs to these chunks, and send the complete ones."""
+        for chunk in chunks:
+            phase = chunk.part, self._stepped
+            if self.is_paused or self._resent_steps[phase] >= MAX_RESENT_STEPS:
                 continue
-            count = self._ready[piece.index] = self._ready.get(piece.index, 0) + 1
-            if count == len(piece.slices) and piece.index not in self._left:
-                self._places[piece.part] = place
-                self._leave(piece)
+            count = self._ready[chunk.index] = self._ready.get(chunk.index, 0) + 1
+            if count == len(chunk.slices) and chunk.index not in self._sent:
+                self._phases[chunk.part] = phase
+                self._send_early(chunk)
 
-    def _leave(self, piece: Piece) -> None:
-        """Backward has all of a piece."""
-        self._client.tell_shards([self._frame(piece, None, early=True)])
+    def _send_early(self, chunk: Chunk) -> None:
+        self._client.tell_shards([self._frame(chunk, None, early=True)])
 
     def finish(self, part: int, gradients: Mapping[str, Tensor] | None) -> bool:
-        """Send what of a part has not left yet, and again what has changed; `gradients` by name instead of the
-        parameters' own. False when some value may not be finite."""
+        """Send unsent and changed chunks. `gradients` overrides `.grad`. Return False if a value may not be finite."""
         finite = True
-        notices: list[ToShard] = []  # of what is in shared memory: together, since each would wake the server
-        for piece in self._parts[part]:
-            left = self._left.get(piece.index)
-            if left is None or gradients is not None or self._has_changed(piece, left):
-                frame = self._frame(piece, gradients, 0 if left is None else left.attempt + 1)
-                if piece.shard in self._shared:
+        notices: list[ShardFrame] = []  # batched for shared memory, because each one wakes the server
+        for chunk in self._parts[part]:
+            sent = self._sent.get(chunk.index)
+            if sent is None or gradients is not None or self._has_changed(chunk, sent):
+                frame = self._frame(chunk, gradients, 0 if sent is None else sent.attempt + 1)
+                if chunk.shard in self._shared:
                     notices.append(frame)
                 else:
                     self._client.tell_shards([frame])
-            finite = finite and math.isfinite(self._left[piece.index].total)
+            finite = finite and math.isfinite(self._sent[chunk.index].total)
         if notices:
             self._client.tell_shards(notices)
-        if (place := self._places.pop(part, None)) is not None:
-            self._regrets[place] = self._regrets[place] + 1 if self._was_early_in_vain(part) else 0
+        if (phase := self._phases.pop(part, None)) is not None:
+            self._resent_steps[phase] = self._resent_steps[phase] + 1 if self._was_resent(part) else 0
         return finite
 
-    def _was_early_in_vain(self, part: int) -> bool:
-        return bool(self.redone(part))
+    def _was_resent(self, part: int) -> bool:
+        return bool(self.resend_counts(part))
 
     def total(self, part: int) -> float:
         """The sum of all elements of the step's gradient."""
-        return sum(self._left[piece.index].total for piece in self._parts[part])
+        return sum(self._sent[chunk.index].total for chunk in self._parts[part])
 
-    def redone(self, part: int) -> dict[int, int]:
-        """How often pieces went again in this step, by shard."""
+    def resend_counts(self, part: int) -> dict[int, int]:
+        """Return the number of resent chunks in this step, by shard."""
         counts: dict[int, int] = {}
-        for piece in self._parts[part]:
-            if (left := self._left.get(piece.index)) is not None and left.attempt:
-                counts[piece.shard] = counts.get(piece.shard, 0) + left.attempt
+        for chunk in self._parts[part]:
+            if (sent := self._sent.get(chunk.index)) is not None and sent.attempt:
+                counts[chunk.shard] = counts.get(chunk.shard, 0) + sent.attempt
         return counts
 
-    def used(self, part: int) -> None:
-        """The part's present step is in an update."""
-        for piece in self._parts[part]:
-            if (left := self._left.get(piece.index)) is not None:
-                self._kept[piece.index] = left.kept
+    def commit_residuals(self, part: int) -> None:
+        """Keep the codec's residuals, because the step was applied."""
+        for chunk in self._parts[part]:
+            if (sent := self._sent.get(chunk.index)) is not None:
+                self._residuals[chunk.index] = sent.residuals
 
-    def forget(self, part: int) -> None:
-        """The part has stepped: nothing of its next step has left."""
+    def reset(self, part: int) -> None:
+        """Prepare for an optimizer group's next step."""
         self._stepped = part
         self._ready.clear()
-        for piece in self._parts[part]:
-            self._left.pop(piece.index, None)
+        for chunk in self._parts[part]:
+            self._sent.pop(chunk.index, None)
 
-    def send_plain(self) -> None:
-        """Gradients travel as they are, from the first one on."""
-        self._coded = None
+    def disable_compression(self) -> None:
+        """Send gradients uncompressed. Call this before the first step."""
+        self._codec = None
 
     def state_dict(self) -> dict[str, Any]:
-        """What the codec has kept."""
-        return {} if self._coded is None else self._coded.pack(self._pieces, self._kept)
+        """Return the codec's error-feedback state."""
+        return {} if self._codec is None else self._codec.pack(self._chunks, self._residuals)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on with what a codec had kept."""
-        if self._coded is not None:
-            self._kept = self._coded.unpack(self._pieces, state)
+        if self._codec is not None:
+            self._residuals = self._codec.unpack(self._chunks, state)
 
     def _frame(
-        self, piece: Piece, gradients: Mapping[str, Tensor] | None, attempt: int = 0, early: bool = False
-    ) -> ToShard:
-        found = [self._replica.gradient(s.tensor) for s in piece.slices] if early else []
-        present, values = self._gather(piece, gradients)
-        if piece.kind == "buffer" and self._constants.is_unchanged(piece, [as_bytes(values)]):
+        self, chunk: Chunk, gradients: Mapping[str, Tensor] | None, attempt: int = 0, early: bool = False
+    ) -> ShardFrame:
+        present, values = self._gather(chunk, gradients)
+        if chunk.kind == "buffer" and self._frozen.is_unchanged(chunk, [as_bytes(values)]):
             present, values = (), values[:0]
-        total = _total(values) if piece.kind == "param" else 0.0
-        shared, chunks, kept = piece.shard in self._shared, [values], self._kept[piece.index]
-        coded = None if shared else self._coded
-        if coded is not None:
-            chunks, kept = coded.encode(piece, present, values, kept)
-        self._left[piece.index] = Left(_see(found), values, total, kept, attempt, found)
-        push = m.Push(self._steps[piece.part], piece.index, present, attempt, shared, coded is not None)
-        return piece.shard, piece.index, push, () if shared else [as_bytes(chunk) for chunk in chunks]
+        total = _total(values) if chunk.kind == "param" else 0.0
+        shared, blobs, residuals = chunk.shard in self._shared, [values], self._residuals[chunk.index]
+        codec = None if shared else self._codec
+        if codec is not None:
+            blobs, residuals = codec.encode(chunk, present, values, residuals)
+            residuals = offloaded(residuals)
+        watched = self._watch(chunk, values) if early and present is None else []
+        self._sent[chunk.index] = SentChunk(total, residuals, attempt, watched)
+        push = m.Push(self._steps[chunk.part], chunk.index, present, attempt, shared, codec is not None)
+        return chunk.shard, chunk.index, push, () if shared else [as_bytes(blob) for blob in blobs]
 
-    def _gather(self, piece: Piece, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:
-        """What `Replica.gradients` gives, in the piece's room where it has one."""
-        return self._replica.gradients(piece, gradients, self._rooms[piece.index])
+    def _gather(self, chunk: Chunk, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:
+        """Concatenate a chunk's gradients, into its buffer if it has one."""
+        return self._replica.gradients(chunk, gradients, self._buffers[chunk.index])
 
-    def _has_changed(self, piece: Piece, left: Left) -> bool:
-        """Whether gradients are others, or were written to since; also through `.data`, which leaves no other trace."""
-        if _see([self._replica.gradient(s.tensor) for s in piece.slices]) != left.seen:
-            return True
-        scratch = self._scratch(piece) if len(piece.slices) > 1 else None
-        return not same_bytes(self._replica.gradients(piece, out=scratch)[1], left.values)
+    def _watch(self, chunk: Chunk, values: Tensor) -> list[SentGradient]:
+        copies = values.split_with_sizes([span.numel for span in chunk.slices])
+        return [
+            SentGradient(cast(Tensor, self._replica.gradient(span.tensor)), copy, span.start)
+            for span, copy in zip(chunk.slices, copies, strict=True)
+        ]
 
-    def _scratch(self, piece: Piece) -> Tensor:
-        """Memory in which to put a piece together just to look at it."""
-        dtype = dtype_of(piece.dtype)
-        if dtype not in self._scratches:
-            most = max(p.numel for p in self._pieces if p.dtype == piece.dtype)
-            self._scratches[dtype] = torch.empty(most, dtype=dtype)
-        return self._scratches[dtype][: piece.numel]
+    def _has_changed(self, chunk: Chunk, sent: SentChunk) -> bool:
+        now = (self._replica.gradient(span.tensor) for span in chunk.slices)
+        return not sent.gradients or any(map(SentGradient.is_changed, sent.gradients, now))
 
 
-def _came(pusher: weakref.ref[Pusher], pieces: list[Piece], _: Tensor) -> None:
-    """What a parameter calls, which does not keep the run's memory after its end."""
+def _gradient_hook(pusher: weakref.ref[Pusher], chunks: list[Chunk], _: Tensor) -> None:
+    """The reference is weak so that the model does not keep the buffers alive after the run."""
     if (found := pusher()) is not None:
-        found.on_gradient(pieces)
-
-
-def _see(gradients: Sequence[Tensor | None]) -> Seen:
-    return tuple(None if g is None else (id(g), g._version) for g in gradients)
+        found.on_gradient(chunks)
 
 
 def _total(values: Tensor) -> float:
-    """The sum of a piece's elements: it is not finite if one of them is not."""
+    """Return the sum of the elements, which is not finite if any element is not."""
     if values.is_complex():
         values = torch.view_as_real(values)
     return values.sum(dtype=torch.float64 if values.dtype == torch.float64 else torch.float32).item()

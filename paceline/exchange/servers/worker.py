@@ -1,63 +1,60 @@
-"""`via = "servers"`, a worker's side: gradients go to the shards that hold the pieces, which update them and send the
-new values back."""
+"""The worker's side of `via = "servers"`: push gradients to the parameter servers, and pull the updated weights."""
 
 from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 import msgspec
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from paceline import wire
-from paceline.client.client import Client
-from paceline.client.probe import measure_link
+from paceline.artifacts.events.time_breakdown import Meter
 from paceline.codecs import parse
 from paceline.codecs.core import BLOCK
-from paceline.exchange.allreduce.relayed import ServerLinks
-from paceline.exchange.allreduce.worker import AllReduce
-from paceline.exchange.archive import Archive
-from paceline.exchange.core import Contribution, Exchange, OptimizerHome, check_finite
-from paceline.exchange.servers.co_clipped import send_co_clipped
-from paceline.exchange.servers.coded import Coded
-from paceline.exchange.servers.constants import Constants
-from paceline.exchange.servers.difference import Held
-from paceline.exchange.servers.edits import Edits
-from paceline.exchange.servers.entry import upload
+from paceline.comm import transport
+from paceline.exchange.allreduce.worker import AllReduceExchange
+from paceline.exchange.client.connection import Client
+from paceline.exchange.client.link_probe import measure_link
+from paceline.exchange.common.frozen_archive import FrozenArchive
+from paceline.exchange.groups.relayed import RelayedGroupFactory
+from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, OptimizerHome, StepResult, check_finite
+from paceline.exchange.servers.compression import ChunkCodec
+from paceline.exchange.servers.compression_threshold import should_compress
+from paceline.exchange.servers.device_push import DevicePusher
+from paceline.exchange.servers.frozen_tensors import FrozenTensors
+from paceline.exchange.servers.joint_clipping import send_co_clipped
+from paceline.exchange.servers.model_edits import EditSender
 from paceline.exchange.servers.optimizer_placement import runs_on_workers
-from paceline.exchange.servers.optimizer_state import OptimizerState
+from paceline.exchange.servers.optimizer_state import RemoteOptimizerState
 from paceline.exchange.servers.pull import Puller
 from paceline.exchange.servers.push import Pusher
-from paceline.exchange.servers.sharing import Sharing, share
-from paceline.exchange.servers.staged_push import StagedPusher
-from paceline.exchange.servers.tables import RemoteTables
-from paceline.exchange.servers.values import Values
-from paceline.exchange.servers.worth import worth
+from paceline.exchange.servers.shared_memory import GradientSegment, share_memory
+from paceline.exchange.servers.sparse_tables import RemoteTables
+from paceline.exchange.servers.weight_deltas import DeltaDecoder
+from paceline.exchange.servers.weight_receiver import WeightReceiver
 from paceline.job import Job
-from paceline.nn.embedding import find_embeddings
+from paceline.log import notice
+from paceline.model.describe import describe, enclosing_part, hyperparameters
+from paceline.model.layout import lay_out
+from paceline.model.replica.device import DeviceReplica, replica_of
+from paceline.model.replica.device_transfer import can_overlap
+from paceline.model.sparse.embedding import find_embeddings
 from paceline.protocol import messages as m
-from paceline.protocol.contributor import Do, Lapsed, blocking
-from paceline.protocol.with_shards import Arrived, Digest, Meanwhile, Receive, Upload, WithShards
-from paceline.protocol.with_shards import Edits as FindEdits
-from paceline.state.describe import describe, hyperparameters, part_around
-from paceline.state.layout import lay_out
-from paceline.state.staged_replica import StagedReplica, replica_of
-from paceline.state.staging import can_leave_early
-from paceline.watch.meter import Meter
-from paceline.watch.records import NOTICE, notice
+from paceline.protocol.worker.requests import Command, LeaseExpired
+from paceline.protocol.worker.servers import ChunkArrivals, HashWeights, SendEdits, ServerProtocol
 
-ROUGH = (
-    f"{NOTICE}the codec leaves much of each gradient for later, which misleads optimizers that divide by their size. "
-    'With outer = "sgd:1.0" each worker\'s optimizer steps first, and the codec comes after it'
+LOSSY_CODEC = (
+    "this codec defers much of each gradient through error feedback, which misleads adaptive optimizers. "
+    'Set outer = "sgd:1.0" to compress the update after each worker\'s optimizer step instead'
 )
 
 
-class Servers(Exchange):
-    """The `Exchange` of a worker with parameter servers."""
+class ServerExchange(Exchange):
+    """Exchanges with sharded parameter servers, which run copies of the script's optimizers."""
 
     optimizer_home: OptimizerHome = "servers"
 
@@ -66,7 +63,7 @@ class Servers(Exchange):
         self._job = job
         self._client = client
         self._meter = meter
-        self._sharing: Sharing | None = None
+        self._segment: GradientSegment | None = None
         self._is_ready = False
         self._delta_codec = "none"
 
@@ -74,28 +71,26 @@ class Servers(Exchange):
     def version(self) -> int:
         return sum(self._arrived.versions)
 
-    # Taking part ------------------------------------------------------------------------------------------------------
+    # Lifecycle --------------------------------------------------------------------------------------------------------
 
-    def for_optimizers(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]) -> Exchange:
+    def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> Exchange:
         job, client = self._job, self._client
         if runs_on_workers(job, model, optimizers, client.rank):
-            return AllReduce(job, client, self._meter, lambda device: ServerLinks(client, job.shards, device))
+            return AllReduceExchange(
+                job, client, self._meter, lambda device: RelayedGroupFactory(client, job.shards, device)
+            )
         return self
 
     def join(
-        self,
-        model: nn.Module,
-        optimizers: Sequence[torch.optim.Optimizer],
-        data: m.DataSpec,
-        foresee: Callable[[], float],
-    ) -> m.Go:
+        self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
+    ) -> JoinResult:
         job, client, embeddings = self._job, self._client, find_embeddings(model)
         spec = describe(model, optimizers)
-        if job.merge == "radial":  # for which a tensor must be whole on its server
+        if job.merge == "radial":  # needs each tensor whole on one server
             whole = tuple(msgspec.structs.replace(optimizer, elementwise=False) for optimizer in spec.optimizers)
             spec = msgspec.structs.replace(spec, optimizers=whole)
         tables = tuple(
-            msgspec.structs.replace(module.spec, name=name, part=part_around(model, module, spec))
+            msgspec.structs.replace(module.spec, name=name, part=enclosing_part(model, module, spec))
             for name, module in embeddings.items()
         )
         block = BLOCK if job.autotune else max(parse(codec).block for codec in (job.codec, job.codec_down))
@@ -105,77 +100,69 @@ class Servers(Exchange):
         self.steps = [0] * len(optimizers)
         alone = (job.places == 1 or job.when.in_step) and job.codec_down == "none"
         self._replica = replica = replica_of(model, layout, spec, remember=not alone)
-        self._arrived = arrived = Arrived(layout, len(optimizers))
-        held = None if job.codec_down == "none" else Held(Coded(parse(job.codec_down), spec))
-        self._archive, self._constants = Archive(client, replica), Constants()
-        self._values = values = Values(client, self._arrived, replica, self._constants, held)
-        self._sharing, self._shared = client.persist(lambda: share(job, layout, client))
-        early = job.overlap != "none" and job.accumulate == 1 and can_leave_early(replica.device)
-        coded = None if job.codec == "none" else Coded(parse(job.codec), spec)
+        self._arrived = arrived = ChunkArrivals(layout, len(optimizers))
+        decoder = None if job.codec_down == "none" else DeltaDecoder(ChunkCodec(parse(job.codec_down), spec))
+        self._archive, self._frozen = FrozenArchive(client, replica), FrozenTensors()
+        self._receiver = receiver = WeightReceiver(client, self._arrived, replica, self._frozen, decoder)
+        self._segment, self._shared = client.retry(lambda: share_memory(job, layout, client))
+        early = job.overlap != "none" and job.accumulate == 1 and can_overlap(replica.device)
+        chunk_codec = None if job.codec == "none" else ChunkCodec(parse(job.codec), spec)
         if parse(job.codec).rough and client.rank == 0 and not all(isinstance(o, torch.optim.SGD) for o in optimizers):
-            notice(ROUGH)
-        push: type[Pusher] = StagedPusher if isinstance(replica, StagedReplica) else Pusher
-        self._pusher = push(replica, client, self.steps, self._sharing, self._shared, early, coded, self._constants)
-        link = client.persist(lambda: measure_link(job, client)) if job.autotune or job.codec == "auto" else None
-        self._talks = WithShards(client.place, lambda: self._registration(data, link), self._arrived)
-        self._puller = Puller(replica, client, self._talks, values, self._sharing, self._meter)
-        self._state = OptimizerState(optimizers, replica, client)
-        self._edits = Edits(replica, self._state, client, self._constants)
+            notice(LOSSY_CODEC)
+        push: type[Pusher] = DevicePusher if isinstance(replica, DeviceReplica) else Pusher
+        self._pusher = push(replica, client, self.steps, self._segment, self._shared, early, chunk_codec, self._frozen)
+        link = client.retry(lambda: measure_link(job, client)) if job.autotune or job.codec == "auto" else None
+        self._protocol = ServerProtocol(client.protocol, lambda: self._registration(data, link), self._arrived)
+        self._puller = Puller(replica, client, self._protocol, receiver, self._segment, self._meter)
+        self._state = RemoteOptimizerState(optimizers, replica, client)
+        self._edits = EditSender(replica, self._state, client, self._frozen)
         modules = list(embeddings.values())
-        self._tables = RemoteTables(modules, tables, layout.shards, client, arrived.versions, len(layout.pieces))
+        self._tables = RemoteTables(modules, tables, layout.shards, client, arrived.versions, len(layout.chunks))
         self._is_ready = True
-        go = client.hold(self._talks.join(), self._do)
+        release = client.run(self._protocol.join(), self._execute)
         if job.codec == "auto":
-            self._choose(sum(piece.nbytes for piece in layout.pieces if piece.kind == "param"), link)
+            self._choose_codec(sum(chunk.nbytes for chunk in layout.chunks if chunk.kind == "param"), link)
         if job.overlap == "full":
-            self._puller.hook(model)
-        return go
+            self._puller.install_hooks(model)
+        return JoinResult.from_message(release)
 
-    def _choose(self, nbytes: int, link: m.LinkSpeed | None) -> None:
+    def _choose_codec(self, nbytes: int, link: m.LinkSpeed | None) -> None:
         """With codec "auto", compress gradients of this size only if the link is slow enough."""
         if link is not None:
-            pays, why = worth(nbytes, nbytes / link.bytes_per_s)
+            pays, why = should_compress(nbytes, nbytes / link.bytes_per_s)
         else:
-            pays, why = False, f"worker and servers share {'a host' if self._sharing is None else 'memory'}"
+            pays, why = False, f"worker and servers share {'a host' if self._segment is None else 'memory'}"
         if not pays:
-            self._pusher.send_plain()
+            self._pusher.disable_compression()
         if self._client.rank == 0:
-            notice(f"{NOTICE}gradients travel {'in 8 bits a number' if pays else 'as they are'}: {why}")
+            notice(f"gradients are {'quantized to 8 bits' if pays else 'not compressed'}: {why}")
 
     def _registration(self, data: m.DataSpec, link: m.LinkSpeed | None) -> m.Register:
-        self._constants.reset(self._replica)
-        return self._archive.with_digests(m.Register(self.spec, data, host=wire.host(), link=link))
+        self._frozen.reset(self._replica)
+        return self._archive.with_digests(m.Register(self.spec, data, host=transport.host(), link=link))
 
-    def come_back(self) -> m.Go | None:
-        if self._sharing is not None:
-            self._sharing.offer(self._client)
+    def rejoin(self) -> JoinResult | None:
+        if self._segment is not None:
+            self._segment.offer(self._client)
         if not self._is_ready:
             return None
         for part in range(len(self.steps)):
-            self._pusher.forget(part)
-        self._tables.forget_asked()
-        self._state.forget()
+            self._pusher.reset(part)
+        self._tables.drop_prefetches()
+        self._state.invalidate()
         self._announce_codec({})
-        return self._client.hold(self._talks.come_back(), self._do)
+        return JoinResult.from_message(self._client.run(self._protocol.rejoin(), self._execute))
 
-    def take_last(self, versions: Sequence[int]) -> None:
-        self._client.hold(self._talks.take_last(versions), self._do)
+    def load_final(self, versions: Sequence[int]) -> None:
+        self._client.run(self._protocol.load_final(versions), self._execute)
 
-    def _do(self, do: Do) -> Any:
-        """What the conversations want to be done with the model."""
-        match do:
-            case Upload(indices):
-                upload(self._client, self._replica, indices)
-            case Receive(pieces):
-                self._puller.receive(pieces)
-            case Digest():
-                return self._replica.digest()
-            case FindEdits():
-                return self._edits.hand_in(buffers=True)
-            case Meanwhile():
-                self._meter.sent()
-                self._replica.check_identity()
-        return None
+    def _execute(self, command: Command) -> Any:
+        """Carry out a command of `ServerProtocol`."""
+        if isinstance(command, HashWeights):
+            return self._replica.digest()
+        if isinstance(command, SendEdits):
+            return self._edits.send(buffers=True)
+        return self._puller.execute(command)
 
     # Switching to local steps (`preset = "auto"`) ---------------------------------------------------------------------
 
@@ -183,25 +170,27 @@ class Servers(Exchange):
         """Set whether gradients may be sent while the backward pass still runs."""
         self._pusher.is_paused = not is_allowed
 
-    def exchange_deltas(self, anchor: nn.Module, outers: Sequence[torch.optim.Optimizer], codec: str) -> None:
+    def exchange_deltas(self, anchor: nn.Module, outers: Sequence[Optimizer], codec: str) -> None:
         """Replace the script's model by `anchor`, which holds the same weights, and its optimizers by `outers`. Both
         directions are compressed with `codec` from now on. No exchange may be in flight."""
         client, layout = self._client, self._replica.layout
-        coded = None if codec == "none" else Coded(parse(codec), self.spec)
-        held = None if coded is None else Held(coded)
-        self._replica = replica = replica_of(anchor, layout, self.spec, remember=held is not None)
-        replica.keep([piece for piece in layout.pieces if piece.kind != "frozen"])
+        chunk_codec = None if codec == "none" else ChunkCodec(parse(codec), self.spec)
+        decoder = None if chunk_codec is None else DeltaDecoder(chunk_codec)
+        self._replica = replica = replica_of(anchor, layout, self.spec, remember=decoder is not None)
+        replica.accept_edits([chunk for chunk in layout.chunks if chunk.kind != "frozen"])
         self._optimizers, self._delta_codec = outers, codec
-        self._values.redirect(replica, held)
-        self._archive = Archive(client, replica)
+        self._receiver.redirect(replica, decoder)
+        self._archive = FrozenArchive(client, replica)
         replica.digests()  # lets the anchor recognise frozen weights that are rewritten with the same values
-        self._pusher = Pusher(replica, client, self.steps, self._sharing, self._shared, False, coded, self._constants)
-        self._puller = Puller(replica, client, self._talks, self._values, self._sharing, self._meter)
-        self._state = OptimizerState(outers, replica, client)
-        self._edits = Edits(replica, self._state, client, self._constants)
-        if held is not None:
-            hashes = {p.index: held.start_from(p, replica.values(p)) for p in layout.pieces if held.covers(p)}
-            with contextlib.suppress(Lapsed):  # rejoining announces it again
+        self._pusher = Pusher(
+            replica, client, self.steps, self._segment, self._shared, False, chunk_codec, self._frozen
+        )
+        self._puller = Puller(replica, client, self._protocol, self._receiver, self._segment, self._meter)
+        self._state = RemoteOptimizerState(outers, replica, client)
+        self._edits = EditSender(replica, self._state, client, self._frozen)
+        if decoder is not None:
+            hashes = {p.index: decoder.start_from(p, replica.values(p)) for p in layout.chunks if decoder.covers(p)}
+            with contextlib.suppress(LeaseExpired):  # rejoining announces it again
                 self._announce_codec(hashes)
 
     def _announce_codec(self, hashes: dict[int, str]) -> None:
@@ -212,43 +201,46 @@ class Servers(Exchange):
             self._client.wait_for(m.UseCodec)
 
     def has_arrived(self, part: int) -> bool:
-        """Whether the weights that answer the last `offer` are here, so that `collect` will not wait for them.
+        """Whether the weights that answer the last `submit` are here, so that `collect` will not wait for them.
 
         An answer that stops training does not count, because all workers must read it at the same step.
         """
-        return self._client.place.is_released and self._arrived.has_next(part)
+        return self._client.protocol.is_released and self._arrived.has_next(part)
 
-    # A step -----------------------------------------------------------------------------------------------------------
+    # Steps ------------------------------------------------------------------------------------------------------------
 
     def wait(self) -> None:
         self._puller.finish()
 
-    def contribute(self, contribution: Contribution) -> m.Go:
-        self.offer(contribution)
+    def contribute(self, contribution: Contribution) -> StepResult:
+        self.submit(contribution)
         return self.collect(contribution.part)
 
-    def offer(self, contribution: Contribution) -> None:
-        self._client.hold(self._talks.offer(lambda: blocking(lambda: self._push(contribution))), self._do)
+    def submit(self, contribution: Contribution) -> None:
+        if self._arrived.missing:  # not `wait`, which would rejoin after a timeout and let a stale gradient through
+            self._puller.receive(frozenset(self._arrived.missing))
+        self._client.tell(self._push(contribution))
+        self._meter.sent()
+        self._replica.check_identity()  # overlaps with the servers' update
 
-    def stand(self, part: int) -> None:
-        self._client.tell(m.Awaited(part, self._arrived.versions[part]))
-
-    def collect(self, part: int) -> m.Go:
-        go = self._client.hold(self._talks.collect(part), self._do)
-        self._meter.let_on()
-        if not go.discarded:
-            self._pusher.used(part)
-        self._pusher.forget(part)
+    def collect(self, part: int, is_delayed: bool = False) -> StepResult:
+        if is_delayed:
+            self._client.tell(m.AwaitingRelease(part, self._arrived.versions[part]))
+        release = self._client.run(self._protocol.collect(part), self._execute)
+        self._meter.released()
+        if not release.discarded:
+            self._pusher.commit_residuals(part)
+        self._pusher.reset(part)
         self._puller.begin()
-        return go
+        return StepResult.from_message(release)
 
     def _push(self, contribution: Contribution) -> m.Announce:
-        """Send what has not left yet of the gradient, and what the script has changed in the model."""
+        """Send the remaining gradients and the script's edits, and return the step's announcement."""
         part, weight, gradients = contribution.part, contribution.weight, contribution.gradients
         pusher, step, bad = self._pusher, self.steps[part], None
         if weight > 0:
             if not pusher.finish(part, gradients):
-                bad = self._replica.finite(gradients, part)
+                bad = self._replica.first_nonfinite(gradients, part)
             frames, bad_table = self._tables.frames(part, step, contribution.rows)
             self._client.tell_shards(frames)
             bad = bad or bad_table
@@ -266,38 +258,32 @@ class Servers(Exchange):
             max_norm=contribution.max_norm,
             max_value=contribution.max_value,
             pushed=pushed,
-            redone=pusher.redone(part) if pushed else {},
+            redone=pusher.resend_counts(part) if pushed else {},
             table_lrs=self._tables.lrs,
-            changed=self._edits.hand_in(),
+            changed=self._edits.send(),
             total=pusher.total(part) if pushed else 0.0,
             given=contribution.given,
         )
 
-    def close(self) -> None:
-        """The client ends all links."""
+    def discard(self, part: int) -> None:
+        self._pusher.reset(part)
 
-    def drop(self, part: int) -> None:
-        self._pusher.forget(part)
+    def publish_edits(self) -> None:
+        self._client.run(self._protocol.publish_edits(), self._execute)
 
-    def settle(self) -> None:
-        self._client.hold(self._talks.settle(), self._do)
+    def refresh(self, now: m.WeightsSent | None = None) -> None:
+        self._client.run(self._protocol.refresh(now), self._execute)
 
-    def refresh(self, now: m.Now | None = None) -> None:
-        self._client.hold(self._talks.refresh(now), self._do)
-
-    def go_on_from(self, model: Sequence[Path]) -> None:
-        """The shards have it."""
-
-    def catch_up(self) -> None:
+    def finish_replay(self) -> None:
         self.refresh()
 
-    def save(self) -> tuple[None, float]:
-        self.settle()
+    def snapshot(self) -> tuple[None, float]:
+        self.publish_edits()
         return None, 0.0
 
-    def own(self) -> dict[str, Any]:
+    def stateful(self) -> dict[str, Any]:
         is_coded = self._job.codec != "none" or self._delta_codec != "none"
         return {"codec": self._pusher} if self._is_ready and is_coded else {}
 
-    def state(self, part: int) -> defaultdict[Tensor, Any]:
-        return self._state.look(part)
+    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
+        return self._state.fetch(part)

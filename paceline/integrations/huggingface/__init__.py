@@ -1,9 +1,11 @@
-"""Distributed training for transformers' Trainer, its subclasses, and accelerate loops. See docs/huggingface.md."""
+"""Distributed training for transformers' Trainer classes and accelerate loops. See docs/guides/huggingface.md."""
 
 from importlib.util import find_spec
 
 if not (find_spec("accelerate") and find_spec("transformers")):
-    raise ModuleNotFoundError("This integration needs transformers and accelerate: pip install 'paceline[huggingface]'")
+    raise ModuleNotFoundError(
+        "transformers and accelerate are needed: pip install '.[huggingface]' in paceline's clone"
+    )
 
 from paceline.integrations.huggingface.accelerator import Accelerator
 from paceline.integrations.huggingface.trainer import distributed

@@ -13,15 +13,21 @@ import torch
 from torch import Tensor
 
 from paceline.errors import DataError, ScriptError, Stopped
+from paceline.integrations.checkpoints import RESUME_FIX, LoopCheckpoints
 from paceline.integrations.huggingface import process_state
+from paceline.integrations.huggingface.library_state import AcceleratorProgress
 from paceline.integrations.lockstep import TIMEOUT_S, BatchInfo, Lockstep
 from paceline.integrations.sharding import ShardedLoader
-from paceline.train.schedules import Schedules
+from paceline.log import notice
+from paceline.train.checks.schedule_length import ScheduleLengthCheck
+from paceline.train.patches import clipping
+from paceline.train.resume import object_registry
+from paceline.train.resume.script_loops import RetryDetector
+from paceline.train.resume.variable_capture import register_missed_schedulers
 from paceline.train.worker import Worker
-from paceline.watch.records import NOTICE, notice
 
 CACHED = (
-    f"{NOTICE}training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
+    "training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
     "may count too much. Iterate over the loader again instead"
 )
 
@@ -56,9 +62,10 @@ class Accelerator(accelerate.Accelerator):
         process_state.refuse_sharding(kwargs)
         self._lockstep = Lockstep(worker, timeout_s)
         self.worker = self._lockstep.worker
+        self._checkpoints = LoopCheckpoints(self._lockstep, AcceleratorProgress(self))
         self._epochs = epochs
         self._training_loader: TrainingLoader | None = None
-        self._schedule_checks: list[Schedules] = []
+        self._schedule_checks: list[ScheduleLengthCheck] = []
         self._watched_optimizers: list[torch.optim.Optimizer] = []
         self._batches_in_step = 0
         self._has_run_backward = False
@@ -73,10 +80,13 @@ class Accelerator(accelerate.Accelerator):
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         """Prepare as accelerate does. Training starts together once an optimizer and its model are prepared."""
         prepared = super().prepare(*args, **kwargs)
+        for each in filter(None, (self.scaler, *(wrapper.scheduler for wrapper in self._schedulers))):
+            object_registry.register(each)
         wrappers = [wrapper for wrapper in self._optimizers if not getattr(wrapper.optimizer, "is_prepared", False)]
         trained = {p for wrapper in wrappers for group in wrapper.param_groups for p in group["params"]}
         if models := [model for model in self._models if not trained.isdisjoint(model.parameters())]:
-            self._watched_optimizers = [*wrappers, *(wrapper.optimizer for wrapper in wrappers)]
+            self._watched_optimizers = [wrapper.optimizer for wrapper in wrappers]
+            register_missed_schedulers(self._watched_optimizers)
             self._watch_schedulers()
             process_state.prepare_optimizers(self._lockstep, models, wrappers)
             wrappers[0].optimizer.register_step_pre_hook(self._check_step)
@@ -84,17 +94,19 @@ class Accelerator(accelerate.Accelerator):
 
     def _watch_schedulers(self) -> None:
         """Check the schedulers that exist once both the optimizers and the training loader are prepared."""
-        if (loader := self._training_loader) is not None:
+        if (loader := self._training_loader) is not None and self._checkpoints.saved is None:
             with contextlib.suppress(TypeError):  # The loader has no length.
                 batches = len(loader.unsharded), len(loader)
-                self._schedule_checks = [Schedules(optimizer, *batches) for optimizer in self._watched_optimizers]
+                self._schedule_checks = [
+                    ScheduleLengthCheck(optimizer, *batches) for optimizer in self._watched_optimizers
+                ]
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Split the first loader among the workers, and leave later ones whole."""
         loader = super().prepare_data_loader(data_loader, *args, **kwargs)
         if self._training_loader is not None:
             return EvaluationLoader(loader, self._lockstep)
-        self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches)
+        self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches, self._checkpoints)
         self._watch_schedulers()
         if self._epochs:
             with contextlib.suppress(TypeError):  # The loader has no length.
@@ -128,13 +140,18 @@ class Accelerator(accelerate.Accelerator):
                 "call accelerator.backward() once for each batch; to skip a batch, call worker.weight(0) before that",
             )
         for check in self._schedule_checks:
-            check.stepped(self._batches_in_step)
+            check.on_step(self._batches_in_step)
         self._batches_in_step = 0
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Tensor:
         """Clip the averaged gradient. After the step, the returned tensor holds that gradient's norm."""
         self.unscale_gradients()
-        return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
+        return clipping.clip_grad_norm_(parameters, max_norm, norm_type)
+
+    def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
+        """Clamp the averaged gradient."""
+        self.unscale_gradients()
+        clipping.clip_grad_value_(parameters, clip_value)
 
     def wait_for_everyone(self) -> None:
         """Exchange pending local steps, and wait for all workers."""
@@ -161,15 +178,31 @@ class Accelerator(accelerate.Accelerator):
         """Return whether any worker has called `set_trigger`."""
         return any(self._lockstep.gather("check_trigger", super().check_trigger()).values())
 
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Also save the objects in paceline's checkpoints."""
+        first = len(self._custom_objects)
+        super().register_for_checkpointing(*objects)
+        if any(self.worker.job.saves) or self._checkpoints.saved is not None:
+            for index, each in enumerate(objects, first):
+                self.worker.keep(f"accelerate {index}", each)
+
     def load_state(self, *args: Any, **kwargs: Any) -> None:
         """Raise ScriptError: the position in the sharded data cannot be restored."""
-        raise ScriptError("paceline cannot resume with load_state()", "load the saved weights before prepare()")
+        raise ScriptError("paceline cannot resume with load_state()", RESUME_FIX)
 
 
 class TrainingLoader(ShardedLoader):
     """A shard of the training data. An iteration that starts with gradients disabled reads all data."""
 
-    _is_exhausted = False
+    def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
+        super().__init__(loader, lockstep, split_batches)
+        self._is_exhausted = False
+        self._checkpoints, self._retries = checkpoints, RetryDetector()
+        self.open_pass, checkpoints.loader = checkpoints.batches, self
+
+    def skip_epoch(self) -> None:
+        super().skip_epoch()
+        self._loader.iteration += 1  # accelerate passes it to the sampler's set_epoch().
 
     def begin_backward(self) -> None:
         """Match a backward pass with the oldest batch that had none, or else with the same batch as the last one."""
@@ -186,6 +219,11 @@ class TrainingLoader(ShardedLoader):
             return
         if lockstep.worker.stopped:
             raise Stopped
+        if self._checkpoints.skip_completed_epoch():
+            if not self._retries.is_retry():
+                return
+            while self._checkpoints.skip_completed_epoch():
+                pass
         self._is_exhausted = False
         for batch in super().__iter__():
             if lockstep.worker.stopped:

@@ -14,9 +14,13 @@ import transformers
 from torch import Tensor, nn
 
 from paceline.errors import ScriptError
+from paceline.integrations.checkpoints import RESUME_FIX, LoopCheckpoints
 from paceline.integrations.huggingface import process_state
+from paceline.integrations.huggingface.library_state import TrainerProgress
 from paceline.integrations.lockstep import BatchInfo, Lockstep
 from paceline.integrations.sharding import ShardedLoader
+from paceline.train.patches import clipping
+from paceline.train.resume import object_registry
 from paceline.train.worker import Worker
 
 if TYPE_CHECKING:
@@ -63,6 +67,7 @@ class DistributedTrainer(Base):
         self._window_tokens: float | None = None
         self._losses = LossHistory(self._lockstep)
         self._best_weights: list[tuple[Tensor, Tensor]] = []
+        self._progress = TrainerProgress(self)
         with process_state.launcher_hidden():
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self._lockstep, self._losses))
@@ -84,8 +89,11 @@ class DistributedTrainer(Base):
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         if resume_from_checkpoint:
-            what = f"paceline cannot resume a Trainer: resume_from_checkpoint={resume_from_checkpoint!r}"
-            raise ScriptError(what, "load the checkpoint's weights with from_pretrained(), and start a new run")
+            what = f"paceline cannot resume from Trainer's files: resume_from_checkpoint={resume_from_checkpoint!r}"
+            raise ScriptError(what, RESUME_FIX)
+        self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
+        if self.args.ignore_data_skip and self._checkpoints.saved is not None:
+            raise ScriptError("ignore_data_skip=True would train on some examples twice", "remove it")
         output = super().train(None, *args, **kwargs)
         return output and output._replace(training_loss=output.metrics["train_loss"])
 
@@ -118,11 +126,38 @@ class DistributedTrainer(Base):
     def _clip_grad_norm(self, model: nn.Module) -> Tensor:
         # accelerate returns a norm of its own, which would not become the averaged gradient's after the step.
         self.accelerator.unscale_gradients()
-        return torch.nn.utils.clip_grad_norm_(model.parameters(), self.args.max_grad_norm)
+        return clipping.clip_grad_norm_(model.parameters(), self.args.max_grad_norm)
+
+    # Resuming ---------------------------------------------------------------------------------------------------------
+
+    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        start = super()._init_training_state(*args, **kwargs)
+        if (saved := self._checkpoints.saved) is None:
+            return start
+        self._progress.load_progress(saved["state"])
+        return saved["state"]["epoch"], saved["drawn"]
+
+    def _run_epoch(self, **kwargs: Any) -> None:
+        self._progress.epoch = kwargs["epoch"]
+        kwargs["train_dataloader"].open_pass = self._checkpoints.batches
+        for each in filter(None, (self.lr_scheduler, self.accelerator.scaler)):
+            object_registry.register(each)
+        if self._checkpoints.saved is not None:
+            kwargs["resume_from_checkpoint"] = "paceline"  # Trainer then counts from the saved batch.
+        super()._run_epoch(**kwargs)
+
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        """Return the loader unchanged, because it skips the completed batches itself."""
+        return dataloader
+
+    def _load_rng_state(self, checkpoint: Any) -> None:
+        """Read no file, because the random state is part of the worker state."""
 
     # Evaluation, logging and checkpoints ------------------------------------------------------------------------------
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        if self._checkpoints.saved is not None:
+            return {}  # eval_on_start was done when the run first started.
         self._lockstep.synchronize()
         return super()._evaluate(*args, **kwargs)
 
@@ -149,9 +184,7 @@ class DistributedTrainer(Base):
         self.state.best_model_checkpoint = best
         if best != before and self.args.load_best_model_at_end and not self.args.should_save:
             # This worker may be on a host that cannot read the checkpoint.
-            trained = [p for group in self.optimizer.param_groups for p in group["params"]]
-            state = self.model.state_dict(keep_vars=True)
-            tensors = [*trained, *(buffer for name, buffer in self.model.named_buffers() if name in state)]
+            tensors = self._progress.trained_tensors()
             self._best_weights = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
 
     def _load_best_model(self) -> None:
@@ -187,6 +220,12 @@ class LossHistory:
         self._unlogged.append((loss * weight, weight) if is_valid else (0.0, 0.0))
         if is_valid:
             self._lockstep.worker.log(loss=loss)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"unlogged": self._unlogged, "means": self._means}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._unlogged, self._means = state["unlogged"], state["means"]
 
     def recent_mean(self) -> float:
         """Return the mean loss of all workers over the steps since the last call."""

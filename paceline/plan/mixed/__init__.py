@@ -1,1 +1,1 @@
-"""Plans for devices of several kinds: who gets how much of a batch, or which layers."""
+"""Planning for heterogeneous clusters: divide examples or layers among several device types."""

@@ -1,4 +1,4 @@
-"""What a plan for several kinds of devices says."""
+"""Result types for heterogeneous plans."""
 
 from __future__ import annotations
 
@@ -6,53 +6,48 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from paceline.plan.memory_use import MemoryUse
+from paceline.plan.estimate.choices import Recompute
+from paceline.plan.estimate.memory_use import MemoryUse
+from paceline.plan.estimate.step_time import StepTime
+from paceline.plan.estimate.strategy import Strategy
 from paceline.plan.search import Plan
-from paceline.plan.step_time import StepTime
-from paceline.plan.strategy import Strategy
-from paceline.plan.words import Recompute
 
 RECOMPUTE: tuple[Recompute, ...] = ("none", "full")
-"""What each kind may do: one with less memory may recompute where another does not."""
+"""Chosen per pool, because only pools with little memory may need it."""
 
-Way = Literal["examples by speed", "equal shares", "layers by speed", "alone"]
-"""Replicas with as many examples as they are fast, or all with as many, as PyTorch's DDP has them; a pipeline whose
-faster stages have more layers; or one kind without the others."""
+SplitMode = Literal["examples by speed", "equal shares", "layers by speed", "alone"]
+"""Speed-proportional batches, equal batches (as in DDP), speed-proportional pipeline stages, or one pool only."""
 
 
 @dataclass(frozen=True)
-class Part:
-    """What the devices of one kind do: `given` are the examples of a step of each replica, or the layers of each stage,
-    and `busy_s` the seconds of a step in which the busiest of them works for its own batch or stage. `room` is the
-    memory of a device."""
+class PoolPlan:
+    """One pool's share of a plan. `assigned` is the examples per replica or the layers per stage, and `busy_s` is the
+    busiest device's working time per step."""
 
     name: str
     devices: int
     strategy: Strategy
-    given: tuple[int, ...]
+    assigned: tuple[int, ...]
     busy_s: float
     memory: MemoryUse
-    room: float
+    capacity_bytes: float
 
     @property
-    def filled(self) -> float:
-        """The part of a device's memory that it needs."""
-        return self.memory.total / self.room
+    def memory_fraction(self) -> float:
+        return self.memory.total / self.capacity_bytes
 
 
 @dataclass(frozen=True)
 class MixedPlan(Plan):
-    """A plan with a part for each kind, in the order of a pipeline's stages. `strategy` and `time` are those of the
-    slowest part, for which all wait, `memory` that of the part which fills its devices most. Each replica has
-    `micro_batches` in a step."""
+    """A plan with one entry per pool, in pipeline order. `strategy` and `time` come from the slowest pool, and `memory`
+    from the fullest."""
 
-    way: Way = "alone"
-    parts: tuple[Part, ...] = ()
+    way: SplitMode = "alone"
+    parts: tuple[PoolPlan, ...] = ()
     micro_batches: int = 1
 
     @property
-    def fullest(self) -> Part:
-        """The one that `memory` is of."""
+    def fullest(self) -> PoolPlan:
         return max(self.parts, key=_filled)
 
     def __str__(self) -> str:
@@ -70,12 +65,12 @@ class MixedPlan(Plan):
         return f"{names}, {self.way}: {', '.join(words)}" + (f"; {self.pace}" if self.pace.when != "bsp" else "")
 
 
-def _filled(part: Part) -> float:
-    return part.filled
+def _filled(part: PoolPlan) -> float:
+    return part.memory_fraction
 
 
-def combined(way: Way, parts: Sequence[Part], time: StepTime, batch: int, micro_batches: int) -> MixedPlan:
-    """A synchronous plan of these parts."""
+def combined(way: SplitMode, parts: Sequence[PoolPlan], time: StepTime, batch: int, micro_batches: int) -> MixedPlan:
+    """Combine pool plans into one synchronous plan."""
     slowest = max(parts, key=lambda part: part.busy_s)
     devices = sum(part.devices for part in parts)
     fullest = max(parts, key=_filled)

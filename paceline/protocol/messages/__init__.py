@@ -1,30 +1,33 @@
-"""What workers, shards and the sequencer say to each other. Every message is a typed msgspec Struct; tensors travel
-as raw bytes behind a message, never in it. Each module has what is said between two of them."""
+"""Wire messages between workers, shards and the coordinator. Tensors follow a message as a raw payload."""
 
 # ruff: noqa: F403, F405
 
 import msgspec
 
-from paceline.protocol.messages.answers import *
 from paceline.protocol.messages.autotune import *
-from paceline.protocol.messages.core import *
+from paceline.protocol.messages.base import *
+from paceline.protocol.messages.connection import *
+from paceline.protocol.messages.from_worker import *
 from paceline.protocol.messages.gather import *
-from paceline.protocol.messages.links import *
-from paceline.protocol.messages.pieces import *
-from paceline.protocol.messages.shards import *
-from paceline.protocol.messages.sums import *
-from paceline.protocol.messages.workers import *
+from paceline.protocol.messages.progress import *
+from paceline.protocol.messages.relay import *
+from paceline.protocol.messages.shard_control import *
+from paceline.protocol.messages.tensors import *
+from paceline.protocol.messages.to_worker import *
 
 MESSAGES = (
-    Hello | Beat | Register | Digest | Order | Take | GiveBack | Leave | Stop | Announce | Changed | FetchState
-    | Finished | Saved | Failed | Provide | Go | Granted | Empty | Over | Fetch | Now | Bye | Abort | Init | Push | Edit
-    | EditState | Edited | OptimizerState | Values | Pull | Rows | Share | Shared | Slot | Setup | SetUp | Initialised
-    | Staged | Reduce | Reduced | Update | Hurry | Drop | Send | Adopt | SendState | Forget | Keep | Kept | Close
-    | Lapsed | Interrupted | Begun | Group | Fill | Parted | Welcome | Write | Written | CaughtUp | Taken | Suspend
-    | Read | Found | CutDue | SaveCut | CutSaved | Awaited | Average
-    | Halt | Halted | Copied
-    | WriteArchive | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec
-    | Relay | Relayed | CoClipped
+    Hello | Heartbeat | Register | WeightsDigest | EpochOrder | RequestBatch | ReturnBatches | LeaveEpoch | Stop
+    | Announce | ModelEdited | FetchOptimizerState | Finished | WeightsSaved | Failed | UploadWeights | Release | Batch
+    | NoBatch | EpochOver | FetchWeights | WeightsSent | Goodbye | Abort | InitialChunk | Push | EditWeights
+    | EditOptimizerState | EditReceived | OptimizerState | Weights | PullRows | Rows | OfferSegment | SegmentMapped
+    | WeightSegment | SetUpShard | ShardReady | ShardInitialised | Staged | ComputeNorm | PartialNorm | Update
+    | FlushStaged | DropGradient | SendWeights | ResolveEdit | SendOptimizerState | ForgetWorker | SaveTables
+    | TablesSaved | Shutdown | LeaseExpired | Interrupted | AllReduceStarted | Group | ContributeZeros | GroupBroken
+    | Welcome | WriteFile | FileWritten | CaughtUp | StateCaptured | Suspend | ReadFile | FileData | CheckpointDue
+    | SaveCheckpoint | CheckpointSaved | AwaitingRelease | AverageModels | Halt | Halted | SnapshotTaken | WriteArchive
+    | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
+    | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader
+    | Progress | FetchProgress | RunProgress | SendLargeState | LargeState
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from paceline.protocol.messages.core import Message
+from paceline.protocol.messages.base import Message
 
 
-class Probe(Message, frozen=True):
+class Probe(Message, frozen=True, tag="Probe"):
     """Bytes that a server sends straight back, so that a worker can time its link."""
 
     data: bytes
@@ -20,7 +20,7 @@ class LinkSpeed(Struct, frozen=True):
     round_trip_s: float
 
 
-class Timing(Message, frozen=True):
+class Timing(Message, frozen=True, tag="Timing"):
     """How a worker spent its last `steps` steps: computing, and blocked on an exchange. `run_steps` is the length of
     the run, or 0 if the script has not declared it."""
 
@@ -30,7 +30,7 @@ class Timing(Message, frozen=True):
     run_steps: int = 0
 
 
-class SyncPlan(Message, frozen=True):
+class SyncPlan(Message, frozen=True, tag="SyncPlan"):
     """How workers synchronise. With `every = 1` they average gradients. Otherwise they take local steps, starting at
     update number `since`, and compress model deltas with `codec`. After a plan that `is_final`, measuring ends."""
 
@@ -44,9 +44,9 @@ class SyncPlan(Message, frozen=True):
         return self.every > 1
 
 
-class UseCodec(Message, frozen=True):
+class UseCodec(Message, frozen=True, tag="UseCodec"):
     """A worker tells a shard that it compresses in both directions from now on. `hashes` identify the weights that it
-    holds, by piece, so that the shard need not send them whole first."""
+    holds, by chunk, so that the shard need not send them whole first."""
 
     codec: str
     hashes: dict[int, str]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from paceline.protocol.messages.core import Message
+from paceline.protocol.messages.base import Message
 
 
-class Gather(Message, frozen=True):
+class Gather(Message, frozen=True, tag="Gather"):
     """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`."""
 
     name: str
     value: Any = None
 
 
-class Gathered(Message, frozen=True):
+class Gathered(Message, frozen=True, tag="Gathered"):
     """The request of each worker, by rank. It is empty for a worker that started after training began."""
 
     requests: dict[int, Gather]

@@ -1,0 +1,74 @@
+"""A seeded fault campaign on real processes in separate network namespaces. It needs root and iproute2.
+
+`python -m benchmarks.faults SEED...` repeats single trials, and keeps the folders of those that fail.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from multiprocessing.connection import wait
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from typing import Any
+
+from benchmarks.faults import cluster
+from benchmarks.faults.trial import Plan, Trial
+from benchmarks.harness import Unavailable, row
+from paceline.comm.emulation import namespaces
+from paceline.config.cpu_count import cores
+
+TRIALS, LONG = 100, 400
+
+
+def run(long: bool = False) -> Iterator[dict[str, Any]]:
+    """Kill, preempt and disconnect processes in separate network namespaces, also during saves: each run finishes, uses
+    every example once at its scheduled learning rate, and loses no committed checkpoint."""
+    count, began_s = LONG if long else TRIALS, time.monotonic()
+    failed = campaign(range(count))
+    yield row(
+        "runs that survive seeded faults / all",
+        ([count - len(failed)], [count]),
+        1.0,
+        "runs",
+        cases=("survived", "all"),
+        how=f"2 or 3 workers and two faults a run; {time.monotonic() - began_s:.0f} s for all trials",
+        higher_is_better=True,
+    )
+
+
+def campaign(seeds: Iterable[int]) -> list[int]:
+    """Run trials side by side, since they mostly wait, and return the seeds that failed."""
+    if reason := namespaces.why_unavailable():
+        raise Unavailable(reason)
+    cluster.warm_up()
+    waiting, running, failed = list(seeds), dict[int, BaseProcess](), []
+    while waiting or running:
+        while waiting and len(running) < 2 * cores():
+            seed = waiting.pop(0)
+            running[seed] = multiprocessing.get_context("fork").Process(target=_run_trial, args=(seed,), daemon=True)
+            running[seed].start()
+        wait([process.sentinel for process in running.values()], 1.0)
+        for seed in [seed for seed, process in running.items() if not process.is_alive()]:
+            if running.pop(seed).exitcode:
+                failed.append(seed)
+    return sorted(failed)
+
+
+def _run_trial(seed: int) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Unwinding deletes the namespaces.
+    plan, folder, began_s = Plan.of(seed), Path(tempfile.mkdtemp(prefix=f"paceline-faults-{seed}-")), time.monotonic()
+    try:
+        with cluster.Cluster(folder, plan.settings) as hosts:
+            offset = Trial(plan, hosts).run()
+    except AssertionError as error:
+        sys.exit(f"seed {seed} FAILED ({plan}): {error}; see {folder}")
+    print(
+        f"seed {seed} passed in {time.monotonic() - began_s:.0f} s ({plan}), {offset:.2f} epochs off", file=sys.stderr
+    )
+    shutil.rmtree(folder, ignore_errors=True)

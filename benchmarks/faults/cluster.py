@@ -1,0 +1,179 @@
+"""Run `paceline serve` and `paceline join` on emulated hosts, and restart them as a cluster scheduler would.
+
+Importing PyTorch would cost more than a whole trial. Wherever paceline would start a new interpreter, a process that
+has imported it is forked instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import traceback
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from benchmarks.faults import workload
+from paceline import cli
+from paceline.artifacts.events.event_log import stream
+from paceline.comm.emulation import namespaces
+from paceline.errors import AddressError, Suspended
+from paceline.runtime.cluster import invitation
+from paceline.runtime.process import fork_client, fork_server, setup
+
+SCRIPT = f"{workload.__file__}:train"
+
+STARTED = "--- started ---"
+
+EXEC = 99
+"""The exit code of a process that asks to be replaced by a new interpreter."""
+
+
+def warm_up() -> None:
+    setup.use_threads(1)
+    fork_server.warm_up()
+    for name in ("join", "launch", "serve"):
+        importlib.import_module(f"paceline.runtime.api.{name}")
+    for name in ("allreduce", "servers", "shared"):
+        importlib.import_module(f"paceline.exchange.{name}.worker")
+    gc.freeze()
+
+
+class Cluster(contextlib.ExitStack):
+    """Host 0 runs the launcher and the servers. Each worker has its own host, unless the workers share memory."""
+
+    def __init__(self, folder: Path, settings: Mapping[str, Any]) -> None:
+        super().__init__()
+        self.folder, self.run = folder, folder / "runs" / "run"
+        self.pids: dict[int, int] = {}
+        """The running command of each host."""
+        self._is_served = settings.get("via") != "shared"
+        self._settings = {**settings, "name": self.run.name}
+        if self._is_served:
+            self._settings["listen"] = f"{namespaces.address(0)}:7000"
+        self._invitation = ""
+        self._hosts = self.enter_context(namespaces.star(1 + settings["workers"] * self._is_served, 1e9))
+        self.callback(self._stop)
+        self._start(0)
+
+    def poll(self) -> dict[int, int]:
+        """Restart killed and preempted commands, and return the exit codes of any others that have ended, by host."""
+        if self._is_served and not self._invitation and (self.run / invitation.FILE).exists():
+            self._invitation = (self.run / invitation.FILE).read_text().strip()
+            for host in range(1, len(self._hosts)):
+                self._start(host)
+        ended = {}
+        for host, pid in list(self.pids.items()):
+            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            if not has_ended:
+                continue
+            del self.pids[host]
+            if (code := os.waitstatus_to_exitcode(status)) == EXEC:
+                self._start(host, json.loads((self.folder / f"exec-{host}").read_text()))
+            elif code in (-signal.SIGKILL, Suspended.exit_code) or self._came_too_early(host, code):
+                self._start(host)
+            else:
+                ended[host] = code
+        return ended
+
+    def _came_too_early(self, host: int, code: int) -> bool:
+        """A new `paceline join` fails if the server is not up yet. One that has joined must wait for it."""
+        if not host or code != AddressError.exit_code or 0 not in self.pids:
+            return False
+        return "joined" not in (self.folder / f"host-{host}.log").read_text().rpartition(STARTED)[2]
+
+    def processes(self, role: str) -> list[int]:
+        """Return the process ids of the launcher, the servers or the workers."""
+        if role == "launcher" or (role == "worker" and self._is_served):
+            return [pid for host, pid in sorted(self.pids.items()) if bool(host) == (role == "worker")]
+        spawned = {event["name"]: event["pid"] for event in stream(self.run / "events" / "launcher.jsonl", "spawn")}
+        return [pid for name, pid in sorted(spawned.items()) if name.startswith(role)]
+
+    def set_link(self, host: int, state: str) -> None:
+        subprocess.run(["ip", "-n", self._hosts[host], "link", "set", "eth0", state], check=True, timeout=30)
+
+    def kill_next_writer(self, kind: str) -> Path:
+        """Kill the next process that is about to finish such a checkpoint file. It deletes the returned marker."""
+        marker = self.folder / f"kill-{kind}"
+        marker.touch()
+        return marker
+
+    def _start(self, host: int, variables: Mapping[str, str] | None = None) -> None:
+        self.pids[host] = _fork(lambda: self._command(host, variables or {}))
+
+    def _command(self, host: int, variables: Mapping[str, str]) -> int:
+        os.setsid()  # Linux divides a busy CPU among sessions, so hosts in one session would miss their heartbeats.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        namespaces.enter(self._hosts[host])
+        os.chdir(self.folder)
+        _redirect(f"host-{host}.log")
+        if not variables:
+            print(STARTED, flush=True)
+        sys.addaudithook(self._on_audit)
+        with mock.patch("tempfile.tempdir", str(self.folder)):
+            return self._join(host, variables) if host else self._launch()
+
+    def _join(self, host: int, variables: Mapping[str, str]) -> int:
+        def restart(_path: str, _argv: list[str], environment: Mapping[str, str]) -> None:
+            ours = {key: value for key, value in environment.items() if key.startswith("PACELINE_")}
+            (self.folder / f"exec-{host}").write_text(json.dumps(ours))
+            os._exit(EXEC)
+
+        os.environ.update({invitation.VARIABLE: self._invitation, **variables})
+        with mock.patch("os.execve", restart):
+            return cli.run(["join", SCRIPT])
+
+    def _launch(self) -> int:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+        def serve_forks() -> int:
+            ours.close()
+            _redirect(os.devnull)
+            return fork_server.main(theirs)
+
+        with theirs:
+            _fork(serve_forks)
+        settings = [f"--set={key}={value}" for key, value in self._settings.items()]
+        words = ["--resume", str(self.run)] if self.run.exists() else [SCRIPT, *settings]
+        with mock.patch.object(fork_client, "_start", return_value=fork_client.ForkServer(ours)):
+            return cli.run(["serve" if self._is_served else "train", *words])
+
+    def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.rename" and "/cuts/" in (path := str(arguments[0])) and path.endswith(".part"):
+            with contextlib.suppress(FileNotFoundError):
+                (self.folder / f"kill-{Path(arguments[1]).stem.partition('-')[0]}").unlink()
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    def _stop(self) -> None:
+        for pid in self.pids.values():
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+
+
+def _fork(main: Callable[[], int]) -> int:
+    if pid := os.fork():
+        return pid
+    code = 1
+    try:
+        setup.die_with_parent()
+        code = main()
+    except SystemExit as leaving:
+        code = leaving.code if isinstance(leaving.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(code)
+
+
+def _redirect(path: str) -> None:
+    with open(path, "a+b") as file:
+        for descriptor in (1, 2):
+            os.dup2(file.fileno(), descriptor)

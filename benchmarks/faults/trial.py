@@ -1,0 +1,175 @@
+"""Draw a trial's backend and faults from its seed, inject the faults, and check the finished run."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from benchmarks.faults.cluster import Cluster
+from benchmarks.faults.workload import EPOCHS, EXAMPLES, RECOVERED
+from benchmarks.kills import examples
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.event_log import stream
+from paceline.artifacts.run import Run
+
+LEASE_S = 3.0
+HANGS_S = 40.0
+
+BACKENDS: dict[str, dict[str, Any]] = {
+    "servers": {"servers": 2},
+    "all-reduce": {"via": "allreduce"},
+    "ssp": {"when": "ssp:2"},
+    "custom optimizer": {"args.optimizer": "custom"},
+    "shared memory": {"via": "shared", "args.optimizer": "sgd"},
+    "local steps": {"every": 2, "outer": "sgd:1.0"},
+    "replicas": {"replicas": 1},
+}
+
+SYNCHRONOUS = ("servers", "all-reduce", "custom optimizer", "replicas")
+
+TARGETS = {
+    "SIGKILL": ("worker", "server", "launcher", "all", "all workers"),
+    "SIGTERM": ("worker", "server", "launcher", "all", "all workers"),
+    "death while saving": ("worker", "model", "manifest"),
+    "link down": ("worker", "server"),
+}
+
+
+@dataclass(frozen=True)
+class Plan:
+    """Each fault is a key of `TARGETS` and one of its values."""
+
+    seed: int
+    backend: str
+    workers: int
+    faults: tuple[tuple[str, str], ...]
+
+    @classmethod
+    def of(cls, seed: int) -> Plan:
+        """Backends and the first kind of fault take turns. Everything else is random."""
+        rng, backend = random.Random(seed), list(BACKENDS)[seed % len(BACKENDS)]
+        kinds = [kind for kind in TARGETS if (backend, kind) != ("shared memory", "link down")]
+        faults = tuple((kind, rng.choice(TARGETS[kind])) for kind in (kinds[seed % len(kinds)], rng.choice(kinds)))
+        return cls(seed, backend, rng.choice((2, 2, 3)), faults)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        common = {"save_every": 4, "lease_s": LEASE_S, "on_failure": "restart", "threads": 1, "args.optimizer": "adam"}
+        return common | {"workers": self.workers, "servers": 1} | BACKENDS[self.backend]
+
+    def __str__(self) -> str:
+        return "; ".join([f"{self.backend}, {self.workers} workers", *map(": ".join, self.faults)])
+
+
+class Trial:
+    """Runs a plan. Every violated expectation raises AssertionError."""
+
+    def __init__(self, plan: Plan, cluster: Cluster) -> None:
+        self._plan, self._cluster = plan, cluster
+        self._rng = random.Random(plan.seed)
+        self._newest: checkpoint_folder.Checkpoint | None = None
+        self._committed: dict[int, float] = {}
+        """The time at which each committed checkpoint began, by number."""
+
+    def run(self) -> float:
+        """Return how far the learning rate strayed from its schedule, in epochs."""
+        self._wait_until_healthy("the start")
+        for kind, target in self._plan.faults:
+            self._pause(self._rng.uniform(0, 0.3))
+            self._inject(kind, target)
+            self._wait_until_healthy(f"{kind}: {target}")
+        (self._cluster.folder / RECOVERED).touch()
+        self._wait(lambda: not self._cluster.pids, "all processes to exit")
+        self._check_logs()
+        return self._check_weights()
+
+    def _inject(self, kind: str, target: str) -> None:
+        cluster, rng = self._cluster, self._rng
+        if kind == "link down":
+            host = rng.randint(1, self._plan.workers) if target == "worker" else 0
+            cluster.set_link(host, "down")
+            self._pause(rng.uniform(0.3, 3) * LEASE_S)
+            cluster.set_link(host, "up")
+        elif kind == "death while saving":
+            assert self._newest is not None
+            model = self._newest.model_files[0].name.partition("-")[0]
+            marker = cluster.kill_next_writer(model if target == "model" else target)
+            self._wait(lambda: not marker.exists(), "a save")
+        else:
+            roles = {"all": ("launcher", "server", "worker"), "all workers": ("worker",)}.get(target, (target,))
+            pids = [pid for role in roles for pid in cluster.processes(role)]
+            pids = rng.sample(pids, len(pids) if target.startswith("all") else 1)
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):  # It has died with its launcher.
+                    os.kill(pid, signal.Signals[kind])
+            self._wait(
+                lambda: not any(pid in pids for role in roles for pid in cluster.processes(role)),
+                f"a restart after {kind}: {target}",
+            )
+
+    def _wait_until_healthy(self, after: str) -> None:
+        """Wait for two new checkpoints, the last of all workers. The first may hold state from before the fault."""
+        since_s = time.time()
+
+        def is_healthy() -> bool:
+            is_full = self._newest is not None and len(self._newest.workers) == self._plan.workers
+            return is_full and sum(began_s > since_s for began_s in self._committed.values()) >= 2
+
+        self._wait(is_healthy, f"a checkpoint of all workers after {after}")
+
+    def _pause(self, seconds: float) -> None:
+        until_s = time.monotonic() + seconds
+        self._wait(lambda: time.monotonic() > until_s, "the next event")
+
+    def _wait(self, is_done: Callable[[], bool], what: str) -> None:
+        until_s = time.monotonic() + HANGS_S
+        while not is_done():
+            assert self._cluster.pids, f"the run ended while waiting for {what}"
+            assert time.monotonic() < until_s, f"waited {HANGS_S:g} s for {what}"
+            time.sleep(0.02)
+            self._watch_checkpoints()
+            for host, code in self._cluster.poll().items():
+                assert code == 0, f"host {host} exited with code {code} while waiting for {what}"
+
+    def _watch_checkpoints(self) -> None:
+        numbers = checkpoint_folder.committed(self._cluster.run)
+        if numbers and numbers[0] not in self._committed:
+            self._newest = checkpoint_folder.resumable(self._cluster.run)
+            number = self._newest.manifest.number
+            assert number >= numbers[0], f"checkpoint {numbers[0]} was committed, but is damaged"
+            history = self._history()
+            assert number in history, f"checkpoint {number} was committed, but not logged"
+            self._committed[number] = history[number]
+
+    def _history(self) -> dict[int, float]:
+        """Return the checkpoints in the coordinator's log. Rolling the run back past one removes it from there."""
+        return {event["cut"]: event["t"] for event in stream(self._cluster.run / "events" / "server-0.jsonl", "cut")}
+
+    def _check_logs(self) -> None:
+        lost = dict(self._committed.items() - self._history().items())
+        assert not lost, f"the committed checkpoints {sorted(lost)} were lost"
+        expected = {epoch: Counter(range(EXAMPLES)) for epoch in range(EPOCHS)}
+        assert examples(self._cluster.run) == expected, "the updates do not list every example once"
+        for log in self._cluster.folder.glob("*.log"):
+            assert "Traceback" not in log.read_text(), f"{log.name} has a traceback"
+
+    def _check_weights(self) -> float:
+        weights = Run(self._cluster.run).weights()
+        uses, is_synchronous = weights["uses"], self._plan.backend in SYNCHRONOUS
+        # The other backends scale or average steps, so their weights show only whether an example was used.
+        wrong = (uses - 1).abs() > 1e-4 if is_synchronous else uses < 1e-2
+        assert not wrong.any(), f"the examples {wrong.nonzero().tolist()} were used {uses[wrong].tolist()} times"
+        rates = (weights["rates"] / uses).sort(descending=True).values.flatten()
+        offsets = (rates - torch.linspace(1, 0, len(rates))).abs() * EPOCHS
+        offset, epoch = float(offsets.max()), int(offsets.argmax()) // EXAMPLES
+        assert offset <= 0.5, f"in epoch {epoch}, the learning rate was {offset:.2f} epochs off its schedule"
+        return offset

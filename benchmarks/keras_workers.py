@@ -1,0 +1,65 @@
+"""Throughput of two Keras workers against one plain Keras process, each on a core of its own."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import paceline
+from benchmarks.harness import Unavailable, row
+
+BATCH, STEPS, EPOCHS = 128, 8, 4
+
+
+def step_s(core: int, worker: Any = None) -> float:
+    """Return the time of a step, without the first epoch's compilation."""
+    os.sched_setaffinity(0, {core})  # before the backend sizes its thread pools
+    import keras
+
+    from paceline.integrations.keras import PacelineCallback
+
+    layers = [keras.layers.Conv2D(48, 3, padding="same", activation="relu") for _ in range(3)]
+    head = [keras.layers.GlobalAveragePooling2D(), keras.layers.Dense(10, "softmax")]
+    model = keras.Sequential([keras.Input((24, 24, 3)), *layers, *head])
+    model.compile(keras.optimizers.SGD(0.01, momentum=0.9), "sparse_categorical_crossentropy")
+    rng, ends_s = np.random.default_rng(core), []
+    x, y = rng.random((BATCH * STEPS, 24, 24, 3), "float32"), rng.integers(10, size=BATCH * STEPS)
+    clock = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: ends_s.append(time.perf_counter()))
+    model.fit(x, y, BATCH, epochs=EPOCHS, verbose=0, callbacks=[PacelineCallback(worker), clock] if worker else [clock])
+    return (ends_s[-1] - ends_s[0]) / (STEPS * (EPOCHS - 1))
+
+
+def train(worker: Any) -> None:
+    found = step_s(worker.args["cores"][worker.rank], worker)
+    Path(worker.args["folder"], f"{worker.rank}.txt").write_text(str(found))
+
+
+def run(long: bool = False) -> Iterator[dict[str, Any]]:
+    """Examples a second of two synchronous Keras workers against plain Keras on one core."""
+    if len(cores := sorted(os.sched_getaffinity(0))) < 2:
+        raise Unavailable("two workers need two cores")
+    one, two = [], []
+    for _ in range(5 if long else 2):
+        with multiprocessing.get_context("spawn").Pool(1) as pool:
+            one.append(BATCH / pool.apply_async(step_s, cores[:1]).get(600))
+        with tempfile.TemporaryDirectory() as folder:
+            args = {"cores": cores, "folder": folder}
+            paceline.launch(train, workers=2, threads=1, args=args, runs=folder, progress=False)
+            two.append(2 * BATCH / max(float(file.read_text()) for file in Path(folder).glob("*.txt")))
+    yield row(
+        "keras: throughput of two workers / one plain process",
+        (two, one),
+        1.6,
+        unit="examples/s",
+        cases=("two workers", "plain Keras"),
+        how=f"a CNN of 43,000 parameters on {os.environ.get('KERAS_BACKEND', 'the default backend')}, with one core "
+        f"and {BATCH} images a step for each process; a plain step takes {1000 * BATCH / max(one):.0f} ms",
+        higher_is_better=True,
+    )

@@ -1,0 +1,1 @@
+"""The run folder: checkpoints, event logs, reports and exported weights."""

@@ -1,0 +1,141 @@
+"""Write and read the JSON-lines event log of each process, also while it grows."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.artifacts.events.best_effort_file import UNRECORDED, BestEffortFile
+from paceline.errors import PacelineError
+
+Event = dict[str, Any]
+
+_encode = msgspec.json.Encoder(enc_hook=str).encode
+_decode = msgspec.json.Decoder(Event).decode
+
+
+class EventLog(BestEffortFile):
+    """A thread-safe event writer. It first terminates any partial line left by a killed process."""
+
+    def __init__(self, path: Path, clock: Callable[[], float] = time.time) -> None:
+        super().__init__(path)
+        self._clock = clock
+        if _has_partial_line(path):
+            self.append(b"\n")
+
+    def write(self, kind: str, **fields: Any) -> None:
+        """Add one event, with the time in unix seconds."""
+        event = {"t": self._clock(), "kind": kind, **fields}
+        try:
+            line = _encode(event) + b"\n"
+        except UnicodeEncodeError:  # a lone surrogate, as from a file name that is not UTF-8
+            line = _encode({key: _printable(value) for key, value in event.items()}) + b"\n"
+        self.append(line)
+
+    def write_error(self, error: Exception, text: str = "") -> None:
+        """Add an `error` event for the launcher to report. `text` is the traceback."""
+        what = error.what if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}"
+        fix = getattr(error, "fix", "")
+        self.write(
+            "error",
+            type=type(error).__name__,
+            message=what,
+            fix=fix,
+            exit_code=getattr(error, "exit_code", 1),
+            traceback=text or "".join(traceback.format_exception(error)),
+        )
+        self.flush()
+        if self.lost:
+            fields = (" ".join(text.split()) for text in (type(error).__name__, what, fix))
+            print(UNRECORDED + "\t".join(fields), file=sys.stderr, flush=True)
+
+
+def stream(path: Path, *kinds: str) -> Iterator[Event]:
+    """Yield a file's events, or only those of `kinds`. Missing files and partial lines are ignored. Timestamps are
+    shifted to exclude the downtime before each resume."""
+    wanted = re.compile(f'"kind": ?"(?:{"|".join(("resume", *kinds))})"'.encode()).search if kinds else None
+    paused_s = 0.0
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        for event in parse(line for line in file if wanted is None or wanted(line)):
+            if event["kind"] == "resume":
+                paused_s += event["pause_s"]
+            event["t"] -= paused_s
+            if event["kind"] != "resume" or not kinds or "resume" in kinds:
+                yield event
+
+
+def read(path: Path) -> list[Event]:
+    return list(stream(path))
+
+
+def paths(folder: Path) -> dict[str, Path]:
+    """The event files of a run, by the name of the process."""
+    return {path.stem: path for path in sorted((folder / "events").glob("*.jsonl"))}
+
+
+def read_all(folder: Path) -> dict[str, list[Event]]:
+    """The events of every process of a run, by process name."""
+    return {name: read(path) for name, path in paths(folder).items()}
+
+
+class Tail:
+    """Follows all event logs of a run, like `tail -f`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder / "events"
+        self._offsets: dict[Path, int] = {}
+
+    def skip(self) -> None:
+        """Ignore all events written so far."""
+        self._offsets = {path: path.stat().st_size for path in self._folder.glob("*.jsonl")}
+
+    def poll(self) -> list[tuple[str, Event]]:
+        """The events written since the last call, with the names of their processes."""
+        found = []
+        for path in sorted(self._folder.glob("*.jsonl")):
+            try:
+                with path.open("rb") as file:
+                    file.seek(self._offsets.get(path, 0))
+                    data = file.read()
+            except OSError:  # A network file system may be briefly unavailable.
+                continue
+            whole = data.rfind(b"\n") + 1
+            self._offsets[path] = self._offsets.get(path, 0) + whole
+            found += [(path.stem, event) for event in parse(data[:whole].split(b"\n"))]
+        return found
+
+
+def _has_partial_line(path: Path) -> bool:
+    try:
+        with path.open("rb") as file:
+            file.seek(-1, 2)
+            return file.read(1) != b"\n"
+    except OSError:  # it is missing, or empty
+        return False
+
+
+def _printable(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_printable(key): _printable(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_printable(item) for item in value]
+    return value if isinstance(value, int | float | None) else str(value).encode("utf-8", "backslashreplace").decode()
+
+
+def parse(lines: Iterable[bytes]) -> Iterator[Event]:
+    """Decode lines, and skip those that are not events."""
+    for line in lines:
+        try:
+            event = _decode(line)
+        except msgspec.DecodeError:
+            continue
+        if "t" in event and "kind" in event:
+            yield event

@@ -1,0 +1,65 @@
+"""Export a run's weights as a safetensors file that loads without paceline."""
+
+from __future__ import annotations
+
+import logging
+from math import prod
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.export_pretrained import find_pretrained, write_pretrained
+from paceline.errors import ModelError
+from paceline.model.serialization import state_dicts
+from paceline.model.serialization.model_checkpoint import SavedModel
+from paceline.model.serialization.tensor_file import save_tensors
+from paceline.model.serialization.weights_file import load_weights
+
+logger = logging.getLogger(__name__)
+
+FILE_SUFFIXES = (".safetensors", ".st", ".pt", ".pth", ".bin")
+"""A Hugging Face model is exported as a folder for `from_pretrained`, unless the name ends in one of these."""
+
+
+def export(run: Path, out: Path) -> str:
+    """Write the final weights, or else the newest checkpoint's, and describe which were written. Raises JobError if
+    there are none, ModelError for an unsupported dtype, and SaveError."""
+    final = run / "model.safetensors"
+    if final.exists():
+        weights, which = load_weights(final), "the final weights"
+    else:
+        checkpoint = checkpoint_folder.resumable(run)
+        weights, which = _weights(checkpoint), f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
+    if out.suffix not in FILE_SUFFIXES and (pretrained := find_pretrained(run)) is not None:
+        write_pretrained(pretrained, weights, out)
+        return f"{which}, for from_pretrained()"
+    write_plain(weights, out)
+    return which
+
+
+def write_plain(weights: dict[str, Tensor], out: Path) -> None:
+    """Write a state dict without paceline's header. Raises ModelError for an unsupported dtype, and SaveError."""
+    tensors: dict[str, Tensor] = {}
+    for name, value in weights.items():
+        if not isinstance(value, Tensor):
+            logger.warning("%s leaves out %s, which is not a tensor", out.name, name)
+        elif value.dtype is torch.complex128:
+            raise ModelError(f"{name} is complex128, which safetensors does not support", "use run.weights() in Python")
+        else:
+            tensors[name] = value.clone(memory_format=torch.contiguous_format)
+    save_tensors(tensors, out, {"format": "pt"})
+
+
+def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:
+    saved, spec = SavedModel(checkpoint.model_files), checkpoint.manifest.spec
+    shapes = {tensor.name: tensor.shape for tensor in spec.tensors} | {b.name: b.shape for b in spec.buffers}
+    if checkpoint.workers:
+        names = state_dicts.read(checkpoint.folder / checkpoint.state_file_for(0))["names"]
+    else:
+        logger.warning(
+            "the checkpoint was saved without workers: names keep wrapper prefixes, and tied ones occur once"
+        )
+        names = {name: name for name in shapes}
+    return {name: saved.values(place, 0, prod(shapes[place])).view(shapes[place]) for name, place in names.items()}

@@ -1,0 +1,1 @@
+"""The progress display for terminals and notebooks."""

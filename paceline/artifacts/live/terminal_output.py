@@ -1,0 +1,127 @@
+"""A minimal terminal emulator that separates a process's finished lines from its progress bars."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+
+MAX_LINE_BYTES = 2000
+"""Longer lines are truncated, to bound memory."""
+
+MAX_LINES = 16
+"""Only this many lines at the bottom can be redrawn."""
+
+MOVE = re.compile(rb"\n|\r|\x1b\[(\d*)([AK])")
+"""Matches newline, carriage return, cursor up and erase line."""
+
+PARTIAL_ESCAPE = re.compile(rb"\x1b(?:\[\d*)?\Z")
+
+
+@dataclass(slots=True)
+class Line:
+    """The first bytes of a line, and its full length. The next text replaces it after a carriage return (`returned`) or
+    a newline from above (`entered`). `rewritten` marks a progress bar. `stayed` means that the cursor has not moved up
+    from the line since it was written."""
+
+    text: bytearray = field(default_factory=bytearray)
+    length: int = 0
+    returned: bool = False
+    entered: bool = False
+    rewritten: bool = False
+    stayed: bool = False
+
+    def clear(self) -> None:
+        self.text, self.length = bytearray(), 0
+
+    def __str__(self) -> str:
+        if self.length <= MAX_LINE_BYTES:
+            return self.text.decode(errors="replace")
+        return f"{self.text.decode(errors='ignore')}… and {self.length - MAX_LINE_BYTES:,} more bytes in the log"
+
+
+class Screen:
+    """The last lines of a process's output. Nested progress bars move down by newlines and then back up, so a newline
+    does not finish a bar. A bar is finished once a lower line is redrawn without the cursor moving further up."""
+
+    def __init__(self) -> None:
+        self._lines = [Line()]
+        self._row = 0
+        self._moved_up = False
+        self._partial = b""
+        self._finished: list[str] = []
+
+    @property
+    def unfinished(self) -> list[str]:
+        """The lines that may still change, without empty ones."""
+        return [text for line in self._lines if (text := str(line)).strip()]
+
+    def feed(self, data: bytes) -> list[str]:
+        """Process output, and return the lines that it finishes."""
+        data = self._partial + data
+        torn = PARTIAL_ESCAPE.search(data, max(0, len(data) - 8))
+        data, self._partial = (data[: torn.start()], torn[0]) if torn else (data, b"")
+        start = 0
+        for move in MOVE.finditer(data):
+            self._write(data, start, move.start())
+            start = move.end()
+            line = self._lines[self._row]
+            if move[0] == b"\n":
+                self._next_line()
+            elif move[0] == b"\r":
+                line.returned = True
+            elif move[2] == b"A":
+                self._up(int(move[1] or 1))
+            elif move[1] == b"2" or line.returned:
+                line.clear()
+                line.rewritten = True
+        self._write(data, start, len(data))
+        finished, self._finished = self._finished, []
+        return finished
+
+    def end(self) -> list[str]:
+        """Flush and return the unfinished lines."""
+        left = self.unfinished
+        self._lines, self._row = [Line()], 0
+        return left
+
+    def _write(self, data: bytes, start: int, end: int) -> None:
+        if start == end:
+            return
+        line = self._lines[self._row]
+        if self._moved_up or (line.stayed and line.returned):
+            self._finish(self._row)
+        if line.returned or (line.entered and line.length):
+            line.clear()
+            line.rewritten = line.returned
+        line.returned = line.entered = False
+        line.text += data[start : min(end, start + MAX_LINE_BYTES - len(line.text))]
+        line.length += end - start
+        line.stayed = True
+
+    def _next_line(self) -> None:
+        line = self._lines[self._row]
+        if self._moved_up:
+            self._finish(self._row)
+        self._row += 1
+        if line.length and not line.rewritten:
+            self._finish(self._row)
+        elif self._row > MAX_LINES:
+            self._finish(1)
+        if self._row == len(self._lines):
+            self._lines.append(Line())
+        self._lines[self._row].entered = True
+
+    def _up(self, count: int) -> None:
+        again = min(count - self._row, MAX_LINES - len(self._lines))  # Reopen lines that were considered finished.
+        if again > 0:
+            self._lines[:0] = [Line(rewritten=True) for _ in range(again)]
+            self._row += again
+        self._row, self._moved_up = max(0, self._row - count), True
+        for line in self._lines[self._row + 1 :]:
+            line.stayed = False
+
+    def _finish(self, count: int) -> None:
+        """Finish the first `count` lines, dropping progress bars that were erased."""
+        done, self._lines = self._lines[:count], self._lines[count:]
+        self._row, self._moved_up = self._row - count, False
+        self._finished += [str(line) for line in done if not line.rewritten or line.text.strip()]

@@ -1,0 +1,75 @@
+"""Read the `pipeline` events of a run: when each rank computed during one step, and the size of the bubble."""
+
+from __future__ import annotations
+
+from collections import deque
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from paceline.artifacts.events.event_log import Event, stream
+
+
+class StageSpan(Struct, array_like=True):
+    """One computation of a pipeline rank. Times count from the start of the step's first span."""
+
+    rank: int
+    stage: int
+    micro_batch: int
+    kind: str
+    start_s: float
+    end_s: float
+
+
+class Timeline(Struct):
+    """One step of a worker's pipeline.
+
+    Attributes:
+        seconds: The time from the start of the first span to the end of the last.
+        idle: The share of that time in which each rank has no span.
+        bubble: The mean of `idle`.
+    """
+
+    worker: int
+    step: int
+    seconds: float
+    idle: list[float]
+    bubble: float
+    spans: list[StageSpan]
+
+    def strip(self, rank: int, width: int) -> str:
+        """Draw a rank's step as text: F is forward, B is backward, and a dot is idle."""
+        cells = ["."] * width
+        for span in self.spans:
+            if span.rank == rank:
+                start, end = (round(width * time_s / self.seconds) for time_s in (span.start_s, span.end_s))
+                cells[start:end] = span.kind[0].upper() * (end - start)
+        return "".join(cells)
+
+    @property
+    def title(self) -> str:
+        return f"Pipeline of worker {self.worker}, step {self.step}: bubble {self.bubble:.0%}"
+
+
+def last_timeline(worker: int, path: Path) -> Timeline | None:
+    """Return the last recorded step in a worker's event file, or None if there is none."""
+    events = deque(stream(path, "pipeline"), 1)
+    return to_timeline(worker, events[0]) if events else None
+
+
+def to_timeline(worker: int, event: Event) -> Timeline | None:
+    """Convert a `pipeline` event. Return None if it has no spans."""
+    spans = msgspec.convert(event["spans"], list[StageSpan])
+    seconds = max((span.end_s for span in spans), default=0.0)
+    if seconds <= 0:
+        return None
+    ranks = 1 + max(span.rank for span in spans)
+    busy_s = [sum(span.end_s - span.start_s for span in spans if span.rank == rank) for rank in range(ranks)]
+    idle = [max(0.0, 1 - time_s / seconds) for time_s in busy_s]
+    return Timeline(worker, event["step"], seconds, idle, sum(idle) / ranks, spans)
+
+
+def most_idle(timelines: list[Timeline], count: int = 4) -> list[Timeline]:
+    """Select the timelines to draw: those with the largest bubbles, ordered by worker."""
+    return sorted(sorted(timelines, key=lambda each: -each.bubble)[:count], key=lambda each: each.worker)

@@ -1,0 +1,129 @@
+"""Compare a run's measured step time, traffic and memory with the prediction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from paceline.artifacts.events.event_log import Event, stream
+from paceline.artifacts.report.downsampling import Downsampled
+
+WARM_UP = 2
+"""Each worker's first steps are excluded, because they import, allocate and fill caches."""
+
+
+class StepTimes(Struct, frozen=True):
+    """Timings of one step. `others_s` lasts from the last byte sent to the release. Byte counts are cumulative."""
+
+    worker: int
+    step: int
+    compute_s: float
+    others_s: float
+    total_s: float
+    bytes_in: int
+    bytes_out: int
+
+
+class StepProfile(Struct, frozen=True):
+    """The average step. `step_s` is the sum of computation, non-overlapped communication, waiting for other workers and
+    the server's update. Traffic is per worker and step. Peak memory is the largest process's, or 0 if unknown."""
+
+    step_s: float
+    compute_s: float
+    exchange_s: float
+    others_s: float
+    update_s: float
+    bytes_in: int = 0
+    bytes_out: int = 0
+    worker_peak_bytes: int = 0
+    server_peak_bytes: int = 0
+
+
+class Calibration(Struct, frozen=True):
+    """A prediction and its measurement. `errors` holds `predicted / measured - 1` wherever both are nonzero.
+    `computing` is "profile" if compute time was predicted, or "run" if the hardware profile lacks this model."""
+
+    computing: str
+    predicted: StepProfile
+    measured: StepProfile
+    errors: dict[str, float]
+
+
+def mean_step(
+    steps: list[StepTimes], update_s: float, worker_peak_bytes: int = 0, server_peak_bytes: int = 0
+) -> StepProfile | None:
+    """Return the interquartile mean of the steps after warm-up, if any. `update_s` is a server's mean update time."""
+    settled = sorted((step for step in steps if step.step >= WARM_UP), key=lambda step: step.total_s)
+    trim = len(settled) // 4
+    kept = settled[trim : len(settled) - trim]
+    if not kept:
+        return None
+    step_s, compute_s, others_s = (
+        sum(getattr(step, key) for step in kept) / len(kept) for key in ("total_s", "compute_s", "others_s")
+    )
+    update_s = min(update_s, max(0.0, step_s - compute_s - others_s))
+    bytes_in, bytes_out = (_step_bytes(settled, key) for key in ("bytes_in", "bytes_out"))
+    exchange_s = max(0.0, step_s - compute_s - others_s - update_s)
+    return StepProfile(
+        step_s, compute_s, exchange_s, others_s, update_s, bytes_in, bytes_out, worker_peak_bytes, server_peak_bytes
+    )
+
+
+def measured(events: Mapping[str, Iterable[Event]]) -> StepProfile | None:
+    """Return a run's average step, or None if it made too few steps."""
+    steps: list[StepTimes] = []
+    workers: list[Event] = []
+    servers: list[Event] = []
+    for name, rows in events.items():
+        if name.startswith("worker-"):
+            mine = Downsampled[StepTimes]()
+            for event in rows:
+                if event["kind"] == "step":
+                    mine.add(_times(int(name[7:]), event))
+                elif event["kind"] == "end":
+                    workers.append(event)
+            steps += mine
+        elif name.startswith("server-"):
+            servers += [event for event in rows if event["kind"] == "end"]
+    update_s = max((end["apply_s"] / end["updates"] for end in servers if end["updates"]), default=0.0)
+    peaks = (max((end.get("peak_bytes", 0) for end in ends), default=0) for ends in (workers, servers))
+    return mean_step(steps, update_s, *peaks)
+
+
+def calibrate(launcher: list[Event], files: Mapping[str, Path]) -> Calibration | None:
+    """Compare a run with its logged prediction. Return None if it has none, or made too few steps."""
+    logged = next((event for event in launcher if event["kind"] == "prediction"), None)
+    if (
+        logged is None
+        or (found := measured({name: stream(path, "step", "end") for name, path in files.items()})) is None
+    ):
+        return None
+    return compare(logged["computing"], msgspec.convert(logged["account"], StepProfile), found)
+
+
+def compare(computing: str, predicted: StepProfile, found: StepProfile) -> Calibration:
+    errors = {key: _error(getattr(predicted, key), getattr(found, key)) for key in StepProfile.__struct_fields__}
+    return Calibration(computing, predicted, found, {k: e for k, e in errors.items() if e is not None})
+
+
+def _times(worker: int, event: Event) -> StepTimes:
+    total_s = sum(event[key] for key in ("compute_s", "send_s", "wait_s", "idle_s"))
+    others_s, bytes_in, bytes_out = (event.get(key, 0) for key in ("others_s", "bytes_in", "bytes_out"))
+    return StepTimes(worker, event["step"], event["compute_s"], others_s, total_s, bytes_in, bytes_out)
+
+
+def _step_bytes(steps: list[StepTimes], key: str) -> int:
+    """Return the mean bytes per step, from the workers' cumulative counters."""
+    count = total = 0
+    for worker in {step.worker for step in steps}:
+        mine = sorted((step for step in steps if step.worker == worker), key=lambda step: step.step)
+        count += mine[-1].step - mine[0].step
+        total += getattr(mine[-1], key) - getattr(mine[0], key)
+    return round(total / count) if count else 0
+
+
+def _error(predicted: float, found: float) -> float | None:
+    return round(predicted / found - 1, 4) if predicted and found else None

@@ -1,0 +1,212 @@
+"""Create, reopen and read a run folder."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+import os
+import platform
+import shutil
+import sys
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from paceline._version import __version__
+from paceline.artifacts import checkpoint_folder, folder_lock
+from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.events import resumed_runs
+from paceline.artifacts.events.best_effort_file import to_json
+from paceline.artifacts.report.summary import load_summary
+from paceline.atomic_files import atomic_write
+from paceline.config.cpu_count import cores
+from paceline.config.local_sgd import Outer
+from paceline.errors import JobError
+from paceline.job import Job, label, load, to_table, to_toml
+from paceline.utf8 import to_utf8
+
+if TYPE_CHECKING:
+    import numpy as np
+    import torch
+
+
+class Run:
+    """The results of a run. `launch` returns one, and `Run("runs/NAME")` opens an existing folder.
+
+    Args:
+        folder: The run folder.
+    """
+
+    def __init__(self, folder: str | os.PathLike[str]) -> None:
+        self.folder = Path(folder)
+
+    def __repr__(self) -> str:
+        return f"Run({str(self.folder)!r})"
+
+    @cached_property
+    def job(self) -> Job:
+        """The settings that the run used."""
+        try:
+            return load(self.folder / "job.toml")
+        except JobError as error:
+            with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+                if (version := json.loads((self.folder / "environment.json").read_bytes())["paceline"]) != __version__:
+                    error.fix = f"paceline {version} wrote this run, and this is {__version__}: install that version"
+            raise
+
+    @cached_property
+    def metrics(self) -> dict[str, Any]:
+        """The contents of `metrics.json`: throughput, staleness and totals for each worker and server."""
+        found: dict[str, Any] = json.loads(to_json(load_summary(self.folder)))
+        return found
+
+    def weights(self) -> dict[str, torch.Tensor]:
+        """Load the final weights.
+
+        Returns:
+            A state dict without the prefixes of wrappers such as `torch.compile`. If several models were trained, the
+                keys start with "0.", "1." and so on. `load_into` handles both cases.
+        """
+        from paceline.model.serialization.weights_file import load_weights
+
+        return load_weights(self.folder / "model.safetensors")
+
+    def load_into(self, *models: torch.nn.Module) -> None:
+        """Load the final weights into models, which may be wrapped by `torch.compile` or `DataParallel`.
+
+        Args:
+            *models: Models like the trained ones, in the order in which they were passed to `prepare`.
+
+        Raises:
+            RuntimeError: The models do not match the weights.
+        """
+        from torch.nn import ModuleList
+
+        from paceline.model.serialization.weights_file import bare_names
+
+        model = models[0] if len(models) == 1 else ModuleList(models)
+        own = {bare: name for name, bare in bare_names(model).items()}
+        model.load_state_dict({own.get(name, name): value for name, value in self.weights().items()})
+
+    def table(self, name: str) -> tuple[np.ndarray, torch.Tensor]:
+        """Load the rows of a sparse table that training touched.
+
+        Args:
+            name: The name of the table.
+
+        Returns:
+            The row ids in ascending order, of shape [n], and their weights, of shape [n, dim].
+        """
+        from paceline.model.serialization.table_files import load_table
+
+        return load_table(self.folder / "tables", name)
+
+
+def make_folder(job: Job) -> Path:
+    """Create `runs/NAME`, named by time and method by default. Raises JobError if it exists or cannot be created."""
+    to_utf8(to_table(job))  # Reject invalid text before creating anything.
+    base = Path(job.runs)
+    try:
+        base.mkdir(parents=True, exist_ok=True)
+        if job.name:
+            folder = base / job.name
+            folder.mkdir()
+        else:
+            folder = _make_timestamped(base, job)
+        _populate(folder, job)
+    except FileExistsError as error:
+        what = f"the run folder {error.filename!r} exists"
+        raise JobError(what, "choose another name, or remove the folder") from None
+    except OSError as error:
+        raise JobError(f"cannot make the run folder: {error}", "set `runs` to a folder you may write to") from None
+    except UnicodeEncodeError as error:
+        what = f"cannot make the run folder {job.runs}/{job.name}: this Python's file names are in {error.encoding}"
+        raise JobError(what, "set PYTHONUTF8=1 in the environment") from None
+    return folder
+
+
+def reopen(folder: Path, job: Job) -> Checkpoint:
+    """Roll a run folder back to its newest checkpoint. Raises JobError if there is none, or it does not fit `job`."""
+    to_utf8(to_table(job))
+    checkpoint = checkpoint_folder.resumable(folder)
+    before = Run(folder).job
+    if checkpoint.manifest.plan is not None and not job.autotune:
+        what = 'the checkpoint holds the optimizer state of the local steps that preset = "auto" chose'
+        raise JobError(what, 'resume with preset = "auto", or start a new run from the exported weights')
+    _check_outer(before, job)
+    resumed_runs.rewind(
+        folder, checkpoint.manifest.number, (checkpoint.folder / checkpoint_folder.MANIFEST).stat().st_mtime
+    )
+    checkpoint_folder.remove_newer(folder, checkpoint)
+    if (weights := folder / "model.safetensors").exists():
+        weights.replace(folder / "model.before.safetensors")
+    with atomic_write(folder / "job.toml") as temporary:
+        temporary.write_text(to_utf8(to_toml(job)), "utf-8")
+    return checkpoint
+
+
+@contextlib.contextmanager
+def make_or_reopen(job: Job, resume: Path | None) -> Iterator[tuple[Path, str]]:
+    """Lock the run folder. Yield its absolute path, and the checkpoint folder to start from, or "" for a new run."""
+    folder = (resume or make_folder(job)).absolute()
+    checkpoint_folder.check_run_folder(folder)
+    with folder_lock.locked(folder):
+        yield folder, "" if resume is None else str(reopen(folder, job).folder)
+
+
+def _check_outer(before: Job, now: Job) -> None:
+    """With local steps, a checkpoint holds the outer optimizer's state in place of the script optimizer's."""
+    was, wanted = map(_outer, (before, now))
+    if was != wanted:
+        what = f"the run was saved with {was}, and cannot resume with {wanted}"
+        fix = "restore `every`, `outer` and `parts` to match the optimizer state, or start from the exported weights"
+        raise JobError(what, fix)
+
+
+def _outer(job: Job) -> str:
+    name = Outer.parse(job.outer or "nesterov").name
+    return f"local steps, outer = {name} and parts = {job.parts}" if job.steps_alone else "every = 1"
+
+
+def _populate(folder: Path, job: Job) -> None:
+    """Write the initial files, or remove the folder if that fails."""
+    try:
+        (folder / "events").mkdir()
+        (folder / "log").mkdir()
+        (folder / "job.toml").write_text(to_utf8(to_toml(job)), "utf-8")
+        (folder / "environment.json").write_text(json.dumps(environment(), indent=2) + "\n", "utf-8")
+    except OSError:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+
+
+def _make_timestamped(base: Path, job: Job) -> Path:
+    stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
+    kind = "auto" if job.autotune else label(job.when).replace(":", "-").replace(",", "-")
+    for n in range(1000):
+        folder = base / (f"{stamp}-{kind}" + (f"-{n + 1}" if n else ""))
+        try:
+            folder.mkdir()
+        except FileExistsError:
+            continue
+        return folder
+    raise FileExistsError(None, None, str(base / stamp))
+
+
+def environment() -> dict[str, Any]:
+    """Describe the versions, host and command line, for reproducing the run."""
+    from importlib.metadata import version
+
+    return {
+        "paceline": __version__,
+        "python": platform.python_version(),
+        "torch": version("torch"),
+        "platform": platform.platform(),
+        "host": platform.node(),
+        "cores": cores(),
+        "command": sys.argv,
+        "cwd": os.getcwd(),
+        "started": datetime.datetime.now(datetime.UTC).isoformat(),
+    }

@@ -1,0 +1,115 @@
+"""The tracker's process: send new events until the run's status arrives on standard input."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import sys
+import threading
+import tomllib
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.trackers.clients import TRACKERS
+from paceline.artifacts.trackers.points import PointReader
+from paceline.artifacts.trackers.process import FINISH_S, log_file
+from paceline.atomic_files import atomic_write
+from paceline.log import PREFIX
+
+POLL_S = 1.0
+RETRY_S = 30.0
+
+Result = TypeVar("Result")
+
+
+class Sent(msgspec.Struct):
+    """Lets a resume continue the tracker's run. `until_s` has the time of each process's last forwarded event."""
+
+    run_id: str = ""
+    until_s: dict[str, float] = {}
+
+
+class Forwarder:
+    def __init__(self, name: str, settings_file: Path, warn: Callable[[str], object]) -> None:
+        self._name, self._folder, self._warn = name, settings_file.parent, warn
+        self._settings = tomllib.loads(settings_file.read_text("utf-8"))
+        self._settings.pop("argv", None)  # A command line may hold secrets.
+        self._file = log_file(self._folder, name).with_suffix(".json")
+        self._sent = Sent()
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+            self._sent = msgspec.json.decode(self._file.read_bytes(), type=Sent)
+        self._status, self._ended, self._has_warned = "", threading.Event(), False
+
+    def end(self, status: str) -> None:
+        """Let `run` return once it has sent everything."""
+        self._status = status
+        self._ended.set()
+
+    def run(self) -> None:
+        tracker = self._retry(lambda: TRACKERS[self._name](self._folder, self._settings, self._sent.run_id))
+        self._sent.run_id = tracker.run_id
+        self._retry(self._save)
+        readers: dict[str, PointReader] = {}
+        while True:
+            had_ended, is_idle = self._ended.is_set(), True
+            for name, path in paths(self._folder).items():
+                reader = readers.setdefault(name, PointReader(path, self._sent.until_s.get(name, 0.0)))
+                points = self._retry(reader.read)
+                is_idle &= points is None
+                if points:
+                    self._retry(functools.partial(tracker.log, points))
+                    self._sent.until_s[name] = reader.until_s
+                    self._retry(self._save)
+            if is_idle and had_ended:
+                break
+            if is_idle:
+                self._ended.wait(POLL_S)
+        tracker.close("failed" if any(reader.has_failure for reader in readers.values()) else self._status)
+
+    def _save(self) -> None:
+        with atomic_write(self._file, False) as temporary:
+            temporary.write_bytes(msgspec.json.encode(self._sent))
+
+    def _retry(self, call: Callable[[], Result]) -> Result:
+        """Repeat a failing call while the run lasts, and once more after its end."""
+        while True:
+            had_ended = self._ended.is_set()
+            try:
+                return call()
+            except Exception as error:
+                if not self._has_warned:
+                    self._has_warned = True
+                    self._warn(f"{self._name} failed, which does not affect training: {type(error).__name__}: {error}")
+                if had_ended:
+                    raise
+                traceback.print_exc()
+                self._ended.wait(RETRY_S)
+
+
+def main(name: str, settings_file: str) -> None:
+    terminal = os.dup(2)
+    os.dup2(1, 2)  # The client's output goes to the log file.
+    signal.signal(signal.SIGTERM, lambda *_: None)  # A scheduler signals all processes, and the run then ends this one.
+
+    def warn(text: str) -> None:
+        with contextlib.suppress(OSError):
+            os.write(terminal, f"{PREFIX}{text}\n".encode(errors="backslashreplace"))
+
+    def wait_for_status() -> None:
+        forwarder.end(os.read(0, 64).decode().strip() or "failed")
+        signal.alarm(int(2 * FINISH_S))  # Ends a hanging client even if the run's process was killed.
+
+    forwarder = Forwarder(name, Path(settings_file), warn)
+    threading.Thread(target=wait_for_status, daemon=True).start()
+    forwarder.run()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

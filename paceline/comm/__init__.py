@@ -1,0 +1,1 @@
+"""Communication between processes: transport, collective algorithms and network emulation."""

@@ -1,0 +1,38 @@
+"""Authenticated messaging over Unix sockets, TCP, TLS and shared memory. Nothing is pickled."""
+
+from paceline.comm.transport.address import bind, connect, is_loopback, network_address, own_host
+from paceline.comm.transport.advertised_address import WILDCARD_HOSTS, as_reached, host_of, own_address, with_host
+from paceline.comm.transport.buffer_pool import BufferPool
+from paceline.comm.transport.event_loop import EventLoop
+from paceline.comm.transport.frames import FrameReader, encode_head
+from paceline.comm.transport.link import Link
+from paceline.comm.transport.process_liveness import LivenessProbe, host
+from paceline.comm.transport.request import ask
+from paceline.comm.transport.shared_memory import Segment, aligned_offsets
+from paceline.comm.transport.tls import Identity, identity_of, listener
+
+__all__ = [
+    "WILDCARD_HOSTS",
+    "BufferPool",
+    "EventLoop",
+    "FrameReader",
+    "Identity",
+    "Link",
+    "LivenessProbe",
+    "Segment",
+    "aligned_offsets",
+    "as_reached",
+    "ask",
+    "bind",
+    "connect",
+    "encode_head",
+    "host",
+    "host_of",
+    "identity_of",
+    "is_loopback",
+    "listener",
+    "network_address",
+    "own_address",
+    "own_host",
+    "with_host",
+]

@@ -1,0 +1,26 @@
+"""Reusable receive buffers. Faulting in fresh memory costs more than receiving into it."""
+
+from __future__ import annotations
+
+import weakref
+
+import numpy as np
+
+MIN_BYTES = 4096
+
+
+class BufferPool:
+    """Buffers in four size classes per power of two. A buffer returns to the pool when its last view is released."""
+
+    def __init__(self) -> None:
+        self._free: dict[int, list[np.ndarray]] = {}
+
+    def take(self, nbytes: int) -> memoryview:
+        """Return an uninitialized buffer of `nbytes`."""
+        step = max(MIN_BYTES, 1 << max(0, nbytes.bit_length() - 3))
+        size = -(-nbytes // step) * step
+        free = self._free.setdefault(size, [])
+        buffer = free.pop() if free else np.empty(size, np.uint8)
+        lent = buffer[:nbytes]
+        weakref.finalize(lent, free.append, buffer).atexit = False
+        return lent.data

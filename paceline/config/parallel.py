@@ -1,0 +1,154 @@
+"""The `parallel` setting: how each worker splits its model over several ranks."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from paceline.config import tensor_styles, values
+from paceline.errors import JobError, nearest
+from paceline.user_input import canonical
+
+DIMENSIONS = ("pipeline", "fsdp", "tensor")
+"""The dimensions of a worker's rank mesh, outermost first. Tensor ranks communicate most, so they are neighbours."""
+
+MAX_RANKS = 65_536
+SYNONYMS = {"pp": "pipeline", "tp": "tensor", "tp_plan": "tensor_plan"}
+
+
+@dataclass(frozen=True)
+class Parallel:
+    """How each worker splits its model. A worker consists of `fsdp * pipeline * tensor` processes, called ranks.
+
+    Raises:
+        JobError: A value has the wrong type, is out of range, or contradicts another one.
+
+    >>> Parallel(fsdp=2, pipeline=4).ranks
+    8
+    """
+
+    fsdp: int = 1
+    """The number of ranks that shard weights, gradients and optimizer state. Each reads its own batch."""
+    pipeline: int = 1
+    """The number of ranks that each hold a part of the model's blocks."""
+    tensor: int = 1
+    """The number of ranks that split the matrix multiplications inside each block."""
+    micro_batches: int = 0
+    """The number of micro-batches into which a pipeline divides a batch; 0 chooses it from the number of stages."""
+    schedule: Literal["auto", "gpipe", "interleaved", "1f1b"] = "auto"
+    """The pipeline schedule. "auto" is GPipe under `loss.backward()`, and 1F1B under `worker.backward()`."""
+    blocks: tuple[str, ...] = ()
+    """The names of the model's repeated blocks. By default they are found automatically."""
+    tensor_plan: dict[str, str] = dataclasses.field(default_factory=dict, hash=False)
+    """Tensor-parallel styles by layer name. It replaces the model's own `tp_plan` and the built-in rules."""
+    cuts: tuple[int, ...] = ()
+    """The index of the first block of each pipeline stage after the first. By default, stages are balanced."""
+    replicate: tuple[str, ...] = ()
+    """The names of embeddings or heads that all pipeline stages hold, because the model uses their weights directly."""
+
+    def __post_init__(self) -> None:
+        fields = vars(self)  # The dataclass is frozen.
+        for key in ("blocks", "cuts", "replicate"):
+            if isinstance(fields[key], str | int):
+                fields[key] = str(fields[key]).replace(",", " ").split()
+        fields["tensor_plan"] = tensor_styles.parse_table(fields["tensor_plan"])
+        for key, kind in values.field_types(Parallel).items():
+            fields[key] = values.convert(f"parallel.{key}", kind, fields[key])
+        for key in DIMENSIONS:
+            if fields[key] < 1:
+                raise JobError(f"parallel.{key} = {fields[key]}", "give a number of ranks, 1 or more")
+        if self.ranks > MAX_RANKS:
+            raise JobError(f"parallel = {self} needs {self.ranks:,} ranks per worker", f"use at most {MAX_RANKS:,}")
+        if self.micro_batches < 0:
+            raise JobError(f"parallel.micro_batches = {self.micro_batches}", "give 1 or more, or 0 for the default")
+        if self.cuts:
+            self._check_cuts()
+
+    def _check_cuts(self) -> None:
+        what, stages = f"parallel.cuts = {list(self.cuts)}", len(self.cuts) + 1
+        if self.cuts[0] < 1 or list(self.cuts) != sorted(set(self.cuts)):
+            raise JobError(what, "give increasing block indices, 1 or more")
+        if self.pipeline == 1:
+            raise JobError(f"{what} without a pipeline", f"set parallel.pipeline = {stages}")
+        if self.schedule == "interleaved" and (stages % self.pipeline or stages == self.pipeline):
+            fix = f"give {2 * self.pipeline - 1} cuts for two stages per rank, or {3 * self.pipeline - 1} for three"
+            raise JobError(f"{what} makes {stages} stages, which {self.pipeline} ranks cannot interleave", fix)
+        if self.schedule != "interleaved" and stages != self.pipeline:
+            fix = f"give {self.pipeline - 1}, one for each stage after the first"
+            raise JobError(f"{what} has {len(self.cuts)} cuts for pipeline = {self.pipeline}", fix)
+
+    @property
+    def ranks(self) -> int:
+        """The number of processes in one worker."""
+        return self.fsdp * self.pipeline * self.tensor
+
+    def to_table(self) -> dict[str, Any]:
+        """Return the settings that differ from their defaults, as plain values."""
+        defaults = vars(Parallel())
+        changed = {key: value for key, value in dataclasses.asdict(self).items() if value != defaults[key]}
+        return {key: list(value) if isinstance(value, tuple) else value for key, value in changed.items()}
+
+    def __str__(self) -> str:
+        table = self.to_table()
+        lists = {key: ",".join(map(str, value)) for key, value in table.items() if isinstance(value, list)}
+        return ",".join(f"{key}={value}" for key, value in (table | lists).items()) or "none"
+
+
+def canonical_key(typed: str) -> str:
+    """Return the field of `Parallel` that `typed` spells, or else `typed` itself."""
+    return canonical(typed, values.field_types(Parallel), SYNONYMS)
+
+
+def given_settings(value: Any) -> dict[str, Any]:
+    """Return the settings that a table or a short form names, under their field names. Raises JobError.
+
+    >>> given_settings("PP=2, micro-batches=8")
+    {'pipeline': '2', 'micro_batches': '8'}
+    """
+    if isinstance(value, Parallel):
+        return dataclasses.asdict(value)
+    if value is None or (isinstance(value, str) and value.strip().lower() in ("", "none", "off")):
+        return {}
+    if isinstance(value, str) and re.match(r"\s*[\w-]+\s*[=:]", value):
+        words = re.split(r"(?:^|[,\s])\s*([\w-]+)\s*[=:]\s*", value.strip())
+        pairs = list(zip(words[1::2], words[2::2], strict=True))
+    elif isinstance(value, Mapping):
+        pairs = list(value.items())
+    else:
+        fix = 'give a table such as {"fsdp": 2}, or text such as "pipeline=2,micro_batches=8"'
+        raise JobError(f"parallel = {value!r}", fix)
+    known, given = list(values.field_types(Parallel)), dict[str, Any]()
+    for typed, item in pairs:
+        if (key := canonical_key(str(typed))) not in known:
+            raise JobError(f"unknown setting 'parallel.{key}'", nearest(key, known))
+        if given.setdefault(key, item) != item:
+            raise JobError(f"parallel.{key} is given as both {given[key]!r} and {item!r}", "give it once")
+    return given
+
+
+def parse(value: Any) -> Parallel:
+    """Return the split that a `Parallel`, a table or a short form describes. Raises JobError."""
+    return value if isinstance(value, Parallel) else Parallel(**given_settings(value))
+
+
+def check(job: Any) -> None:
+    """Raise JobError if a Job combines a split model with a setting that does not support one."""
+    if job.parallel.ranks == 1:
+        return
+    unsupported = (
+        (job.exchange.kind in ("shared", "gossip"), f'via = "{job.via}"', 'use via = "servers" or "allreduce"'),
+        (job.autotune, 'preset = "auto"', "remove the preset, and set every and codec yourself"),
+        (job.overlap == "full", 'overlap = "full"', "leave overlap out"),
+    )
+    for is_set, setting, fix in unsupported:
+        if is_set:
+            raise JobError(f"{setting} does not support a split model (parallel = {job.parallel})", fix)
+
+
+def require_unsplit(job: Any, feature: str, fix: str = "leave `parallel` out") -> None:
+    """Raise JobError if the job's workers have several ranks, which `feature` cannot run."""
+    if job.parallel.ranks > 1:
+        raise JobError(f"{feature} does not support a split model (parallel = {job.parallel})", fix)

@@ -1,0 +1,121 @@
+"""Reject jobs whose settings are out of range or contradict each other. Backends and codecs add their own checks."""
+
+from __future__ import annotations
+
+import math
+import os
+from typing import Any
+
+from paceline.config import parallel, presets
+from paceline.config.local_sgd import Outer
+from paceline.config.values import label
+from paceline.errors import JobError
+from paceline.user_input import check_nesting
+
+MIN_BITS_PER_S = 10_000.0
+RANGES = {
+    "workers": (1, 1_000_000), "most_workers": (0, 1_000_000), "lanes": (1, 64), "threads": (0, 4096),
+    "accumulate": (1, math.inf), "piece_bytes": (1, math.inf), "keep": (1, math.inf), "batch_size": (0, math.inf),
+    "recompute": (0, math.inf),
+}  # fmt: skip
+MAX_SERVERS = 65_535
+MAX_NAME_BYTES = 255
+
+
+def check(job: Any) -> None:
+    """Raise JobError for the first invalid setting of a Job."""
+    for step in (_check_ranges, _check_autotune, _check_local_sgd, job.paths.check, _check_servers, _check_links):
+        step(job)
+    parallel.check(job)
+    if job.precision == "fp16" and not job.patch_torch:
+        what = 'precision = "fp16" with patch_torch = false: loss.backward() would not be scaled'
+        raise JobError(what, 'use "bf16", or leave `precision` out and use autocast and a GradScaler in the script')
+
+
+def _check_ranges(job: Any) -> None:
+    for key, (low, high) in RANGES.items():
+        if not low <= (value := getattr(job, key)) <= high:
+            bound = f"{low} or more" if value < low else f"{low} to {high:,}"
+            raise JobError(f"{key} = {value}", f"{key} must be {bound}")
+    for key in ("lease_s", "start_s"):
+        if not (value := getattr(job, key)) > 0:
+            raise JobError(f"{key} = {value}", f"{key} must be more than 0 seconds")
+    if not job.reconnect_s >= 0:
+        raise JobError(f"reconnect_s = {job.reconnect_s}", "reconnect_s must be 0 or more seconds")
+    if job.saves[0] < 0:
+        raise JobError(f"save_every = {job.save_every}", 'give a number of updates, or a time such as "60s"')
+    for rank, factor in job.slow.items():
+        if not 0 <= rank < job.places:
+            raise JobError(f"slow names worker {rank}", f"workers are 0 to {job.places - 1}")
+        if not 1 <= factor < math.inf:
+            raise JobError(f"slow.{rank} = {factor}", "give a factor of 1 or more")
+    if job.name in (".", "..") or {os.sep, "\0"} & set(job.name):
+        raise JobError(f"name = {job.name!r}", "give a single folder name, and set `runs` to choose its location")
+    if len(job.name.encode(errors="replace")) > MAX_NAME_BYTES:
+        raise JobError(f"name = {job.name[:40]!r}... is too long", f"use at most {MAX_NAME_BYTES} bytes")
+    check_nesting(job.args, "args")
+
+
+def _check_autotune(job: Any) -> None:
+    given = {key: getattr(job, key) for key in presets.PLAIN if key != "autotune"} | {"when": label(job.when)}
+    clashes = {key: value for key, value in given.items() if value != presets.PLAIN[key]}
+    clashes |= {"overlap": job.overlap} if job.overlap == "full" else {}
+    if job.autotune and clashes:
+        settings = ", ".join(f"{key} = {value!r}" for key, value in clashes.items())
+        raise JobError(
+            f'preset = "auto" chooses how workers synchronise, and cannot be combined with {settings}',
+            f"remove {', '.join(clashes)}, or remove the preset and set every, codec and delay yourself",
+        )
+
+
+def _check_local_sgd(job: Any) -> None:
+    most = job.cadence.most
+    if job.outer:
+        Outer.parse(job.outer)
+    if not job.steps_alone and (job.parts, job.delay, job.mix) != (1, 0, 1.0):
+        raise JobError("parts, delay or mix with every = 1", "they apply to local SGD: set every to 2 or more")
+    if not 1 <= job.parts <= most:
+        what = f"parts = {job.parts} with every = {job.every!r}"
+        raise JobError(what, f"give 1 to {most}: a step sends at most one fragment")
+    if not 0 <= job.delay * job.parts < max(2, most):
+        what = f"delay = {job.delay} with every = {job.every!r} and {job.parts} parts"
+        raise JobError(what, "a fragment must return before the next is sent: give less than every / parts")
+    if not 0 < job.mix <= 1:
+        raise JobError(f"mix = {job.mix}", "give more than 0 and at most 1")
+
+
+def _check_servers(job: Any) -> None:
+    if job.shards > MAX_SERVERS:
+        raise JobError(f"the job has {job.shards} servers", f"use at most {MAX_SERVERS:,}")
+    if job.merge != "mean" and job.via != "servers":
+        what = f'merge = "{job.merge}" with via = "{job.via}": only servers see each worker\'s update separately'
+        raise JobError(what, 'leave merge out, or set via = "servers"')
+    if job.servers.placement == "colocated" and job.is_open:
+        what = "colocated servers in a run that others can join"
+        raise JobError(what, 'elastic workers cannot host servers: set servers.placement = "dedicated"')
+    if job.servers.placement == "colocated" and job.when_lost != "stop":
+        what = f'on_failure = "{job.on_failure}" with colocated servers, which fail together with their workers'
+        raise JobError(what, 'set on_failure = "stop", or servers.placement = "dedicated"')
+    if job.replicas and job.when_lost != "restart":
+        what = f'replicas = {job.replicas} with on_failure = "{job.on_failure}": the replica would never be used'
+        raise JobError(what, 'set on_failure = "restart"')
+
+
+def _check_links(job: Any) -> None:
+    last_port = 65536 - job.shards
+    if not 0 <= job.port <= last_port:
+        raise JobError(f"port = {job.port}", f"give 1 to {last_port}, or 0 for free ports")
+    for key, is_set in (("servers.hosts", job.servers.hosts), ("listen", job.listen)):
+        if is_set and job.link in ("shm", "unix"):
+            raise JobError(f'link = "{job.link}" with {key}', 'hosts are reached over TCP: leave link at "auto"')
+    host, _, port = job.listen.rpartition(":")
+    if job.listen and not (host and port.isdecimal() and int(port) <= last_port):
+        raise JobError(f"listen = {job.listen!r}", 'write it as HOST:PORT, as in "0.0.0.0:7000"')
+    if job.link_bits_per_s and job.link == "shm":
+        raise JobError("link_bits_per_s with shared memory", 'there is nothing to slow down: set link = "tcp"')
+    if job.link_bits_per_s and not MIN_BITS_PER_S <= job.link_bits_per_s < math.inf:
+        fix = f"give {MIN_BITS_PER_S:g} or more bits per second, which heartbeats need, or 0 for no limit"
+        raise JobError(f"link_bits_per_s = {job.link_bits_per_s:g}", fix)
+    for key, default in (("lanes", 1), ("host", "127.0.0.1"), ("port", 0)):
+        if getattr(job, key) != default and not job.over_tcp:
+            raise JobError(f"{key} = {getattr(job, key)!r} without TCP", f'{key} is for link = "tcp"')

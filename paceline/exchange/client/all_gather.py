@@ -1,0 +1,50 @@
+"""The worker's side of an all-gather of small values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from paceline.errors import ScriptError, TimedOut, WorkerLost
+from paceline.exchange.client.connection import Client
+from paceline.protocol import messages as m
+
+SAME_CALLS = "make this call on every worker at the same step; to end training from one worker, call worker.stop()"
+
+
+def check_plain(name: str, value: Any) -> None:
+    """Raise ScriptError if `value` cannot be sent."""
+    try:
+        msgspec.msgpack.encode(value)
+    except (TypeError, OverflowError) as error:
+        raise ScriptError(
+            f"cannot share the value of {name!r}: {error}", "use numbers, strings, lists and dicts"
+        ) from None
+
+
+def all_gather(client: Client, name: str, value: Any, timeout_s: float) -> dict[int, Any]:
+    """Implement `Worker.all_gather`."""
+    check_plain(name, value)
+
+    def request() -> dict[int, m.Gather]:
+        client.tell(m.Gather(name, value))
+        return client.wait_for(m.Gathered, others=True, timeout_s=timeout_s).requests
+
+    try:
+        requests = client.retry(request)
+    except TimedOut as error:
+        if error is client.error:
+            raise
+        raise TimedOut(f"worker {client.rank} waited {timeout_s:g} s for the others at {name!r}", SAME_CALLS) from None
+    if not requests:
+        raise WorkerLost(
+            f"worker {client.rank} started after training began, and its script cannot skip to the current step",
+            "start a new run from the last saved weights",
+        )
+    for rank, other in requests.items():
+        if other.name != name:
+            raise ScriptError(
+                f"worker {client.rank} is at {name!r}, but worker {rank} is at {other.name!r}", SAME_CALLS
+            )
+    return {rank: requests[rank].value for rank in sorted(requests)}

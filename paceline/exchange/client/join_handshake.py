@@ -1,0 +1,94 @@
+"""The worker's side of the handshake for joining a run that did not launch it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from paceline.artifacts import checkpoint_folder
+from paceline.atomic_files import ARCHIVE
+from paceline.comm import transport
+from paceline.errors import by_name
+from paceline.protocol import messages as m
+
+REPLY_TIMEOUT_S = 30.0
+
+
+def request_slot(address: str, token: bytes, wanted: int = -1) -> tuple[socket.socket, m.Welcome]:
+    """Ask server 0 for rank `wanted`, or any rank if it is -1. Return the open connection and the reply.
+
+    Raises AddressError, AuthError, TimedOut, JobError for another protocol, or NoPlace if the run is full or has ended.
+    """
+    sock = transport.connect(address, token, REPLY_TIMEOUT_S)
+    try:
+        hello = m.Hello("worker", wanted, -1, pid=os.getpid(), host=transport.host(), protocol=m.PROTOCOL)
+        answer = transport.ask(sock, hello, m.DECODER, (m.Welcome, m.Abort), REPLY_TIMEOUT_S)
+        if isinstance(answer, m.Abort):
+            raise by_name(answer.error)(answer.what, answer.fix)
+        m.check_protocol(m.PROTOCOL, answer.protocol)
+    except BaseException:
+        sock.close()
+        raise
+    return sock, answer
+
+
+def find_leader(address: str, token: bytes, key: str) -> m.Leader:
+    """Ask server 0 for the leader that has announced `key`. Raises AddressError, AuthError, FrameError or TimedOut."""
+    with transport.connect(address, token, REPLY_TIMEOUT_S) as sock:
+        leader: m.Leader = transport.ask(sock, m.FindLeader(key), m.DECODER, (m.Leader,), REPLY_TIMEOUT_S)
+    return leader
+
+
+@contextlib.contextmanager
+def holding_slot(sock: socket.socket, leader: m.Leader, period_s: float) -> Iterator[None]:
+    """Announce a leader on its handshake connection, and send heartbeats while the block waits for its followers."""
+    is_over = threading.Event()
+
+    def send() -> None:
+        with contextlib.suppress(OSError):  # The worker notices a closed link when it starts.
+            sock.sendall(transport.encode_head(msgspec.msgpack.encode(leader), 0))
+            while not is_over.wait(period_s):
+                sock.sendall(transport.encode_head(msgspec.msgpack.encode(m.Heartbeat()), 0))
+
+    thread = threading.Thread(target=send, name="paceline-slot", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join(REPLY_TIMEOUT_S)
+
+
+def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> Path:
+    """Download this worker's files of the resumed checkpoint, and return their folder.
+
+    Raises TimedOut, FrameError, or SaveError for an invalid file name or checksum.
+    """
+    folder = into / "cut"
+    folder.mkdir()
+    _download(sock, checkpoint_folder.MANIFEST, folder)
+    checkpoint = checkpoint_folder.load(folder)
+    # Workers wrote the `replica-` files. That includes `via = "servers"` with an optimizer that steps on the workers.
+    needs_all = welcome.job["via"].startswith(("allreduce", "gossip"))
+    model = [path.name for path in checkpoint.model_files if needs_all or path.name.startswith("replica-")]
+    state = [checkpoint.state_file_for(welcome.index)] if checkpoint.workers else []
+    for file in (*state, *model):
+        if file != ARCHIVE:  # It is downloaded later, and only if this worker's frozen weights differ.
+            _download(sock, file, folder)
+            checkpoint_folder.verify_download(folder / file)
+    return folder
+
+
+def _download(sock: socket.socket, file: str, folder: Path) -> None:
+    with (folder / file).open("wb") as copy:
+        while True:
+            found = transport.ask(sock, m.ReadFile(file, copy.tell()), m.DECODER, (m.FileData,), REPLY_TIMEOUT_S)
+            copy.write(found.data)
+            if copy.tell() >= found.size or not found.data:
+                return

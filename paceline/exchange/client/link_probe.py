@@ -1,0 +1,37 @@
+"""Measure the latency and bandwidth of a worker's link to the servers."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from paceline.exchange.client.connection import Client
+from paceline.job import Job
+from paceline.protocol import messages as m
+
+PROBE_BYTES = (8_000, 128_000, 512_000)
+"""Growing sizes open TCP's congestion window, and keep the probe short on a very slow link."""
+
+ENOUGH_S = 0.5
+
+
+def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
+    """Time a few echoes from a server. Return None if all servers are on this host and no limit is emulated."""
+    is_paced = bool(job.pace("worker", client.rank))
+    server = next((index for index in range(job.shards) if is_paced or not client.is_local(index)), None)
+    if server is None:
+        return None
+
+    def echo_s(nbytes: int) -> float:
+        probe = m.Probe(os.urandom(nbytes))  # random, because a tunnel may compress
+        began_s = time.perf_counter()
+        client.tell_server(server, probe)
+        client.wait(lambda: client.heard(m.Probe), job.start_s, "the answer to its bandwidth probe")
+        return time.perf_counter() - began_s
+
+    round_trip_s = min(echo_s(0), echo_s(0))
+    for nbytes in PROBE_BYTES:
+        transfer_s = max(echo_s(nbytes) - round_trip_s, 1e-6)
+        if transfer_s > ENOUGH_S + 8 * round_trip_s:  # slow start alone costs several round trips
+            break
+    return m.LinkSpeed(2 * nbytes / transfer_s, round_trip_s)

@@ -1,0 +1,133 @@
+"""Wait for a run whose link has dropped: exponential back-off, a time limit, and the rejoin handshake."""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import socket
+import time
+
+from paceline.comm import transport
+from paceline.errors import AddressError, AuthError, FrameError, Interrupted, ServerLost, TimedOut, WorkerLost
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.job import Job
+from paceline.protocol import messages as m
+
+logger = logging.getLogger(__name__)
+
+FIRST_DELAY_S = 0.1
+MAX_DELAY_S = 5.0
+
+ATTEMPT_S = 10.0
+"""The timeout of one attempt. The kernel's own retries soon become much rarer than this."""
+
+REFUSED_S = 30.0
+"""A closed port means that the server has exited, unless a tunnel is restarting. A run without checkpoints cannot
+resume, so its workers wait only this long."""
+
+UNREACHABLE = (AddressError, AuthError, FrameError, TimedOut)
+"""The errors of a failed attempt. A link that drops during authentication raises AuthError."""
+
+RESTART_FIX = "run this script again to rejoin"
+
+
+class RestartRequired(ServerLost):
+    """The run continues, but this worker can only enter it by running its script again."""
+
+
+class RankTaken(RestartRequired):
+    """Another worker took this worker's rank while it was disconnected. Other ranks are free."""
+
+
+class Backoff:
+    """Spaces out attempts for `limit_s` seconds."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._until_s = time.monotonic() + limit_s
+        self._delay_s = FIRST_DELAY_S
+
+    def sleep(self) -> bool:
+        """Wait until the next attempt is due. Return False if the time is up."""
+        if (left_s := self._until_s - time.monotonic()) <= 0:
+            return False
+        jitter = random.SystemRandom().uniform(0.5, 1.0)  # The global generator belongs to the script.
+        time.sleep(min(left_s, self._delay_s * jitter))
+        self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
+        return True
+
+
+class Reconnector:
+    """Finds server 0 again for a joined worker. `reason` describes the latest failure.
+
+    An outage lasts until `reset`, so a link that breaks right after every handshake also runs into the time limit.
+    """
+
+    def __init__(self, job: Job, interrupts: Interrupts) -> None:
+        self.limit_s = job.reconnect_s
+        self.reason = ""
+        self.is_terminated = False
+        """Set after SIGTERM, when the worker must exit instead of waiting."""
+        self.has_peers = job.exchange.kind in ("allreduce", "gossip")
+        self._can_resume = any(job.saves)
+        self._interrupts = interrupts
+        self._backoff: Backoff | None = None
+
+    def reset(self) -> None:
+        """End the outage, because the new link has proved to work."""
+        self._backoff, self.reason = None, ""
+
+    def dial(self, address: str, token: bytes, request: m.Rejoin) -> socket.socket:
+        """Return an authenticated connection to the server process that this worker left.
+
+        Raises RestartRequired, WorkerLost if the run no longer needs this worker, ServerLost at the time limit, or
+        Interrupted after a signal.
+        """
+        refused_since_s, has_warned = math.inf, False
+        while True:
+            self._wait_for_attempt()
+            try:
+                return _request_rejoin(address, token, request)
+            except UNREACHABLE as error:
+                if isinstance(error, AuthError) and not has_warned:
+                    has_warned = True
+                    logger.warning("%s; if the run has a new invitation, join again with that", error.what)
+                self.reason = error.what
+            refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in self.reason else math.inf
+            if not self._can_resume and time.monotonic() - refused_since_s > REFUSED_S:
+                raise ServerLost(f"the run has ended: {self.reason}", "see its outcome on the serving machine")
+
+    def _wait_for_attempt(self) -> None:
+        if self.is_terminated:
+            raise Interrupted("this worker was ended by SIGTERM while it was disconnected", RESTART_FIX)
+        if self._backoff is None:
+            self._backoff = Backoff(self.limit_s)
+            if self.reason:
+                logger.warning("%s; reconnecting for up to %g s (reconnect_s)", self.reason, self.limit_s)
+        elif self._interrupts.was_received:
+            interrupted = Interrupted("this worker was interrupted while it was disconnected", RESTART_FIX)
+            interrupted.exit_code = 130
+            raise interrupted
+        elif not self._backoff.sleep():
+            what = f"could not reconnect within {self.limit_s:g} s: {self.reason}"
+            raise ServerLost(what, "join again if the run is still served; a larger reconnect_s waits longer")
+
+
+def _request_rejoin(address: str, token: bytes, request: m.Rejoin) -> socket.socket:
+    sock = transport.connect(address, token, ATTEMPT_S)
+    try:
+        taken = f"another worker took rank {request.rank} while this one was disconnected"
+        match transport.ask(sock, request, m.DECODER, (m.RejoinReply,), ATTEMPT_S).status:
+            case "restarted":
+                raise RestartRequired("the run's servers were restarted", RESTART_FIX)
+            case "taken":
+                raise RankTaken(taken, RESTART_FIX)
+            case "full":
+                raise WorkerLost(taken, "serve with a wider range of workers to keep both")
+            case "over":
+                what = f"the run ended while worker {request.rank} was disconnected"
+                raise WorkerLost(what, "see its outcome on the serving machine")
+    except BaseException:
+        sock.close()
+        raise
+    return sock

@@ -1,0 +1,178 @@
+"""Write a worker's files to the run folder, directly or through server 0 if the folder is on another host."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from paceline.errors import SaveError
+from paceline.exchange.client.connection import Client
+from paceline.protocol import messages as m
+
+CHUNK_BYTES = 4 << 20
+
+IN_FLIGHT_BYTES = 4 * CHUNK_BYTES
+"""The limit on uploaded bytes that the server has not acknowledged."""
+
+CLOSE_TIMEOUT_S = 10.0
+
+
+class RunFolder:
+    """A run folder on this host."""
+
+    is_local = True
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.archived: dict[str, str] = {}
+        """The digests of the tensors in the folder's frozen-weight archive, by name."""
+
+    def append_path(self, name: str) -> Path:
+        """Return the path of an append-only file such as `events/worker-3.jsonl`."""
+        return self.path / name
+
+    @contextlib.contextmanager
+    def atomic_path(self, name: str, rejoin: bool = True) -> Iterator[Path]:
+        """Yield a path for the caller to write atomically. After the block, the run folder has the file as `name`.
+
+        With `rejoin`, a worker that times out during the upload rejoins and retries. Raises SaveError.
+        """
+        yield self.path / name
+
+    def attach(self, client: Client) -> None:
+        """Connect the folder to the worker's client."""
+        client.folder = self
+        client.route(m.Archived, self._on_archived, lambda: None)
+
+    def _on_archived(self, _server: int, archived: m.Archived, _payload: memoryview) -> None:
+        self.archived = archived.digests
+
+    def flush(self) -> None:
+        """Upload newly appended records, if the folder is remote. Called in the event loop's thread."""
+
+    def close(self) -> None:
+        """Finish any uploads."""
+
+
+class RemoteRunFolder(RunFolder):
+    """A run folder on another host. Files are written to a temporary folder and uploaded."""
+
+    is_local = False
+
+    def __init__(self) -> None:
+        super().__init__(Path(tempfile.mkdtemp(prefix="paceline-worker-")))
+        self._client: Client | None = None
+        self._appended: list[str] = []
+        self._sent: dict[str, int] = {}
+        self._acknowledged: dict[str, int] = {}
+        self._problem = ""
+        self._thread = 0
+        self._reading = threading.Lock()
+
+    def append_path(self, name: str) -> Path:
+        self._appended.append(name)
+        return self._local_path(name)
+
+    @contextlib.contextmanager
+    def atomic_path(self, name: str, rejoin: bool = True) -> Iterator[Path]:
+        path = self._local_path(name)
+        try:
+            yield path
+            assert self._client is not None
+            if rejoin and threading.get_ident() == self._thread:
+                self._client.retry(lambda: self._upload(name, path))
+            else:
+                self._upload(name, path)
+        finally:
+            path.unlink(missing_ok=True)
+
+    def attach(self, client: Client) -> None:
+        super().attach(client)
+        self._client, self._thread = client, threading.get_ident()
+        client.route(m.FileWritten, self._on_written, self._rewind)
+
+    def flush(self) -> None:
+        client = self._client
+        if client is None or not client.can_write:
+            return
+        for name in self._appended:
+            start = self._sent.get(name, 0)
+            with self._reading:
+                if not self._appended:
+                    return
+                with (self.path / name).open("rb") as file:
+                    file.seek(start)
+                    data = file.read(CHUNK_BYTES)
+            if data:
+                self._sent[name] = start + len(data)
+                client.tell_server(0, m.WriteFile(name, start), [memoryview(data)])
+
+    def close(self) -> None:
+        until_s = time.monotonic() + CLOSE_TIMEOUT_S
+        client = self._client
+        while client is not None and client.can_write and time.monotonic() < until_s and not self._is_flushed():
+            client.call(self.flush)
+            time.sleep(0.005)
+        with self._reading:  # Heartbeats call `flush` until the client closes.
+            self._appended = []
+        shutil.rmtree(self.path, ignore_errors=True)
+
+    def _is_flushed(self) -> bool:
+        return all(self._acknowledged.get(name, 0) == (self.path / name).stat().st_size for name in self._appended)
+
+    def _local_path(self, name: str) -> Path:
+        path = self.path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return path
+
+    def _upload(self, name: str, path: Path) -> None:
+        """Send a file, and wait until the server has written it."""
+        client, size, start = self._client, path.stat().st_size, 0
+        assert client is not None
+        self._acknowledged[name], self._problem = 0, ""
+        incarnation = client.protocol.incarnation
+
+        def send(write: m.WriteFile, data: bytes) -> None:
+            if self._is_linked(incarnation):
+                client.tell_server(0, write, [memoryview(data)])
+
+        with path.open("rb") as file:
+            while data := file.read(CHUNK_BYTES):
+                client.call(send, m.WriteFile(name, start, size), data)
+                start += len(data)
+                self._wait(self._has(name, size if start == size else start - IN_FLIGHT_BYTES), incarnation)
+                if self._problem:
+                    break
+        if self._problem:
+            raise SaveError(self._problem, "free disk space on server 0, or set `runs` to a writable folder")
+
+    def _is_linked(self, incarnation: int) -> bool:
+        """Return whether an upload's link is still up. Continuing on a new one could leave a hole in the file."""
+        return self._client is not None and self._client.can_write and self._client.protocol.incarnation == incarnation
+
+    def _wait(self, ready: Callable[[], bool], incarnation: int) -> None:
+        """Wait for an acknowledgement. Only the script's thread may run the event loop, so other threads poll."""
+        assert self._client is not None
+        if threading.get_ident() == self._thread:
+            self._client.wait(ready)
+        while not ready():
+            if not self._is_linked(incarnation):
+                raise SaveError("the connection to server 0 closed during an upload", "see the server's log")
+            time.sleep(0.005)
+
+    def _has(self, name: str, size: int) -> Callable[[], bool]:
+        return lambda: bool(self._problem) or self._acknowledged[name] >= size
+
+    def _on_written(self, _server: int, written: m.FileWritten, _payload: memoryview) -> None:
+        self._acknowledged[written.name] = written.size
+        self._problem = self._problem or written.problem
+
+    def _rewind(self) -> None:
+        """Resend the unacknowledged records after a rejoin, and fail an upload whose replies will never arrive."""
+        self._problem = "the connection to server 0 closed during an upload"
+        self._sent = {name: self._acknowledged.get(name, 0) for name in self._appended}

@@ -1,0 +1,80 @@
+"""A worker's side of the frozen-weight archive; see `protocol/backends/initial_weights.py`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+from torch import Tensor
+
+from paceline.artifacts.checkpoint_folder import verify_download
+from paceline.atomic_files import ARCHIVE, atomic_write
+from paceline.errors import SaveError
+from paceline.exchange.client.connection import Client
+from paceline.model.layout import Layout
+from paceline.model.serialization.frozen_archive import header_reserve, start_writeback
+from paceline.model.serialization.tensor_file import write_tensors
+from paceline.model.spec import ModelSpec
+from paceline.protocol import messages as m
+from paceline.protocol.backends.initial_weights import archivable
+
+
+class Archivable(Protocol):
+    """The members of a `Replica` that the archive uses."""
+
+    spec: ModelSpec
+    layout: Layout
+
+    def digests(self, names: Collection[str] | None = None) -> dict[str, str]: ...
+
+    def named_tensors(self) -> dict[str, Tensor]: ...
+
+
+class FrozenArchive:
+    """Compares a replica with the archive, and writes the archive when the coordinator asks for it."""
+
+    def __init__(self, client: Client, replica: Archivable) -> None:
+        self._client = client
+        self._replica = replica
+        client.request_handlers[m.WriteArchive] = self._write
+
+    def with_digests(self, register: m.Register) -> m.Register:
+        """Add the model's current hashes and this worker's location to its registration."""
+        client, replica = self._client, self._replica
+        near = tuple(filter(client.is_local, range(replica.layout.shards)))
+        return msgspec.structs.replace(
+            register, digests=replica.digests(), near=near, has_folder=client.folder.is_local
+        )
+
+    def unchanged(self, layout: Layout) -> set[int]:
+        """Return the chunks whose values in the model equal those in the archive."""
+        archived = self._client.folder.archived
+        digests = self._replica.digests(archived)
+        return {chunk.index for chunk in layout.chunks if chunk.matches(self._replica.spec, digests, archived)}
+
+    def download(self, path: Path) -> None:
+        """Copy the archive of the resumed checkpoint from server 0 to `path`."""
+
+        def read(start: int) -> m.FileData:
+            self._client.tell(m.ReadFile(ARCHIVE, start))
+            found: m.FileData = self._client.wait_for(m.FileData)
+            return found
+
+        with atomic_write(path, synced=False) as aside, aside.open("wb") as copy:
+            while data := self._client.retry(lambda: read(copy.tell())).data:
+                copy.write(data)
+        verify_download(path)
+
+    def _write(self, _: m.WriteArchive) -> None:
+        tensors, problem = self._replica.named_tensors(), ""
+        try:
+            with self._client.folder.atomic_path(ARCHIVE, rejoin=False) as path:
+                frozen = {name: tensors[name] for name in archivable(self._replica.spec)}
+                write_tensors(frozen, path, header_reserve(tensors), synced=False)
+            threading.Thread(target=start_writeback, args=(path,), name="paceline-archive", daemon=True).start()
+        except SaveError as error:
+            problem = error.what
+        self._client.tell(m.ArchiveWritten(problem))

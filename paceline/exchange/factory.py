@@ -1,0 +1,24 @@
+"""Build a worker's exchange from the job's `via`, `every` and `preset` settings."""
+
+from __future__ import annotations
+
+import importlib
+from typing import cast
+
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.exchange.autotuned import AutotunedExchange
+from paceline.exchange.client.connection import Client
+from paceline.exchange.interfaces import Exchange
+from paceline.exchange.legacy import LegacyAdapter
+from paceline.exchange.local_sgd.worker import LocalSGD
+from paceline.job import Job
+
+
+def create_exchange(job: Job, client: Client, meter: Meter) -> Exchange:
+    """Call `worker_side` in the backend's module, `paceline.exchange.<kind>`, and add local SGD if the job uses it."""
+    backend = importlib.import_module(f"paceline.exchange.{job.exchange.kind}").worker_side(job, client, meter)
+    if hasattr(backend, "come_back"):
+        backend = LegacyAdapter(backend)
+    if job.steps_alone:
+        return LocalSGD(job, client, meter, backend)
+    return cast(Exchange, AutotunedExchange(job, client, meter, backend) if job.autotune else backend)

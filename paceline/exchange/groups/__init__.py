@@ -1,0 +1,1 @@
+"""All-reduce groups over paceline's own links, `torch.distributed` or the servers, and collectives built on them."""

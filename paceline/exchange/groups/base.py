@@ -1,0 +1,42 @@
+"""The interface of an all-reduce group."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+
+class GroupBroken(Exception):
+    """A member has failed or the group was aborted. The results of unfinished operations are undefined."""
+
+
+class Group(Protocol):
+    """An abortable all-reduce group.
+
+    All members call the same methods in the same order, with equal sizes and dtypes. Only `abort` is thread-safe.
+    """
+
+    rank: int
+    size: int
+    device: torch.device
+    """The device on which tensors are summed and broadcast."""
+
+    def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
+        """Allocate a tensor in the memory that this group sums fastest. It is valid until `close`."""
+
+    def begin(self, values: Tensor) -> None:
+        """Start an in-place sum. Do not read or write `values` until `finish` returns. Raises GroupBroken."""
+
+    def finish(self) -> None:
+        """Wait for all started sums, whose results are bitwise identical on all members. Raises GroupBroken."""
+
+    def broadcast(self, values: Tensor, source: int) -> None:
+        """Overwrite `values` with those of rank `source`. No sum may be in flight. Raises GroupBroken."""
+
+    def abort(self) -> None:
+        """Raise GroupBroken at once in the waits of all members."""
+
+    def close(self) -> None:
+        """Free all resources without waiting for other members, even if the group is broken."""

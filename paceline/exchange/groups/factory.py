@@ -1,0 +1,95 @@
+"""Create a worker's all-reduce groups over the transport that suits its device."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+import torch
+
+from paceline.comm import transport
+from paceline.comm.collectives import by_location, pick, widths
+from paceline.costs.units import Bytes
+from paceline.exchange.groups.base import Group
+from paceline.exchange.groups.device_staging import StagedGroup
+from paceline.exchange.groups.native.group import NativeGroup
+from paceline.exchange.groups.native.peer_links import PeerEndpoint
+from paceline.exchange.groups.nccl import has_nccl
+from paceline.exchange.groups.torch_distributed import TorchGroupFactory
+from paceline.protocol import messages as m
+
+
+class GroupFactory(Protocol):
+    """Creates a group for each generation of members. Peers connect to `address`, or to `gpu` for NCCL."""
+
+    address: str
+    gpu: m.Gpu | None
+
+    def group(self, group: m.Group, rank: int) -> Group:
+        """Create worker `rank`'s end of a group without blocking."""
+
+    def describe(self, group: m.Group, payload: Bytes) -> str:
+        """Explain to the user how a payload of this size will be summed."""
+
+    def close(self) -> None:
+        """Stop listening for peers."""
+
+
+class NativeGroupFactory:
+    """Uses shared memory within a host, and authenticated sockets with the job's `tls` setting between hosts."""
+
+    gpu: m.Gpu | None = None
+
+    def __init__(self, host: str, token: bytes, encryption: str) -> None:
+        self._endpoint = PeerEndpoint(transport.network_address(host, 0, encryption), token)
+        self.address = self._endpoint.address
+
+    def group(self, group: m.Group, rank: int) -> Group:
+        ranks = [member.rank for member in group.members]
+        return NativeGroup(self._endpoint, group.generation, ranks.index(rank), group.members)
+
+    def describe(self, group: m.Group, payload: Bytes) -> str:
+        tree = by_location({member.rank: (member.host,) for member in group.members})
+        return pick(widths(tree), payload).why
+
+    def close(self) -> None:
+        self._endpoint.close()
+
+
+class DeviceGroupFactory:
+    """Uses NCCL if every member has its own GPU, and otherwise stages tensors in host memory for `inner`."""
+
+    def __init__(self, inner: GroupFactory, host: str, device: torch.device, may_use_nccl: bool) -> None:
+        self._inner = inner
+        self._gpus = TorchGroupFactory(host, device) if may_use_nccl and has_nccl(device) else None
+        self.address = inner.address
+        self.gpu: m.Gpu | None = None
+        if self._gpus is not None:
+            self.gpu = m.Gpu(str(torch.cuda.get_device_properties(device).uuid), self._gpus.address)
+
+    def group(self, group: m.Group, rank: int) -> Group:
+        if self._gpus is not None and have_distinct_gpus(group.members):
+            return self._gpus.group(group, rank)
+        return StagedGroup(self._inner.group(group, rank))
+
+    def describe(self, group: m.Group, payload: Bytes) -> str:
+        if self._gpus is not None and have_distinct_gpus(group.members):
+            return self._gpus.describe(group, payload)
+        return f"{self._inner.describe(group, payload)}; device tensors are staged in host memory"
+
+    def close(self) -> None:
+        if self._gpus is not None:
+            self._gpus.close()
+        self._inner.close()
+
+
+def have_distinct_gpus(members: Sequence[m.GroupMember]) -> bool:
+    """Return whether every member has a different GPU, as NCCL requires.
+
+    >>> one, other = m.Gpu("GPU-1", "a:1"), m.Gpu("GPU-2", "b:1")
+    >>> members = [m.GroupMember(rank, 0, "", "", gpu) for rank, gpu in enumerate([one, other, other, None])]
+    >>> have_distinct_gpus(members[:2]), have_distinct_gpus(members[:3]), have_distinct_gpus(members[2:])
+    (True, False, False)
+    """
+    names = {member.gpu.name for member in members if member.gpu is not None}
+    return len(names) == len(members)

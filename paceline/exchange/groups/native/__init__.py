@@ -1,0 +1,1 @@
+"""paceline's own all-reduce over shared memory and sockets."""

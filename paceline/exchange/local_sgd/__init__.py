@@ -1,0 +1,1 @@
+"""Local SGD on top of any backend: workers make several optimizer steps between exchanges."""

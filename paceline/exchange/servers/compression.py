@@ -1,0 +1,114 @@
+"""Apply a codec to the chunks of a model, with error feedback."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.codecs import Codec, Form, label
+from paceline.codecs.error_feedback import FeedbackState, encode
+from paceline.model.layout import ITEMSIZES, Chunk
+from paceline.model.scratch import offload
+from paceline.model.spec import ModelSpec
+from paceline.model.tensor_bytes import Bytes, dtype_of, from_bytes
+
+Residuals = Mapping[int, FeedbackState]
+"""A chunk's error-feedback state, by slice position."""
+
+
+def offloaded(residuals: Residuals) -> Residuals:
+    """Move the errors to temporary files if this process leads a split worker."""
+    return {
+        position: each if each.error is None else FeedbackState(offload(each.error), each.codec_state, each.spare)
+        for position, each in residuals.items()
+    }
+
+
+class ChunkCodec:
+    """Encodes and decodes the parameter chunks of the model in `spec`. Buffers are not compressed."""
+
+    def __init__(self, codec: Codec, spec: ModelSpec) -> None:
+        self._codec = codec
+        self._tensors = spec.tensors
+        self._forms: dict[int, list[Form | None]] = {}
+
+    def forms(self, chunk: Chunk) -> list[Form | None]:
+        """Return the encoding of each slice of a chunk, or None for an uncompressed slice."""
+        if chunk.index not in self._forms:
+            tensors = [self._tensors[part.tensor] for part in chunk.slices] if chunk.kind == "param" else []
+            self._forms[chunk.index] = [
+                self._codec.form(tensor.shape, tensor.dtype, part.numel)
+                for tensor, part in zip(tensors, chunk.slices, strict=False)
+            ] or [None] * len(chunk.slices)
+        return self._forms[chunk.index]
+
+    def encode(
+        self, chunk: Chunk, present: Sequence[int] | None, values: Tensor, kept: Residuals
+    ) -> tuple[list[Tensor], Residuals]:
+        """Encode the concatenated slices at the positions `present`, or all slices if it is None.
+
+        Return the payload, and the residuals to keep if the contribution is applied.
+        """
+        forms = self.forms(chunk)
+        if not any(forms):
+            return [values], kept
+        positions = range(len(forms)) if present is None else present
+        blobs, after = [], dict(kept)
+        for position, part in zip(positions, values.split([chunk.slices[i].numel for i in positions]), strict=True):
+            if (form := forms[position]) is None:
+                blobs.append(part)
+            else:
+                coded, after[position] = encode(self._codec, part, form, kept.get(position, FeedbackState()))
+                blobs += coded
+        return blobs, after
+
+    def pack(self, chunks: Sequence[Chunk], kept: Mapping[int, Residuals]) -> dict[str, Any]:
+        """Return the residuals by parameter name, so that a checkpoint does not depend on the chunk layout."""
+        found: dict[str, Any] = {}
+        for chunk in chunks:
+            for position, each in kept[chunk.index].items():
+                part = chunk.slices[position]
+                tensor = self._tensors[part.tensor]
+                if each.error is not None:
+                    if tensor.name not in found:
+                        error = offload(torch.zeros(tensor.numel, dtype=each.error.dtype))
+                        found[tensor.name] = {"error": error, "own": each.codec_state}
+                    found[tensor.name]["error"][part.start : part.stop] = each.error
+        return {"codec": label(self._codec), "kept": found}
+
+    def unpack(self, chunks: Sequence[Chunk], state: Mapping[str, Any]) -> dict[int, Residuals]:
+        """Invert `pack`. If the codec has changed, keep the residual errors and drop its other state."""
+        same, found = state["codec"] == label(self._codec), state["kept"]
+        return {
+            chunk.index: {
+                position: FeedbackState(
+                    offload(each["error"][part.start : part.stop].clone()), each["own"] if same else None
+                )
+                for position, part in enumerate(chunk.slices)
+                if chunk.kind == "param" and (each := found.get(self._tensors[part.tensor].name))
+            }
+            for chunk in chunks
+        }
+
+    def sizes(self, chunk: Chunk, positions: Sequence[int]) -> list[int]:
+        """Return the encoded size of each slice in bytes."""
+        return [
+            chunk.slices[i].numel * ITEMSIZES[chunk.dtype] if form is None else self._codec.nbytes(form)
+            for i in positions
+            for form in [self.forms(chunk)[i]]
+        ]
+
+    def decode(self, payload: Bytes, chunk: Chunk, positions: Sequence[int]) -> Tensor:
+        """Return the concatenated slices. Raises FrameError if the payload is malformed."""
+        dtype, forms = dtype_of(chunk.dtype), self.forms(chunk)
+        if not any(forms):
+            return from_bytes(payload, dtype, (chunk.numel_of(positions),))
+        sizes = self.sizes(chunk, positions)
+        parts = []
+        for i, data in zip(positions, from_bytes(payload, torch.uint8, (sum(sizes),)).split(sizes), strict=True):
+            data, form = data.clone(), forms[i]  # aligns the data for any dtype
+            parts.append(data.view(dtype) if form is None else self._codec.decode(data, form).to(dtype))
+        return torch.cat(parts) if parts else torch.empty(0, dtype=dtype)

@@ -1,0 +1,1 @@
+"""The exchange of a worker whose model is split over several ranks."""

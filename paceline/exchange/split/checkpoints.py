@@ -1,0 +1,75 @@
+"""Save and restore a split model in the files of an unsplit one. Only the leader reads and writes them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from torch import Tensor
+
+from paceline.exchange.common.checkpoint_restore import shaped_state
+from paceline.exchange.split.commands import Commands
+from paceline.exchange.split.whole_model import WholeModel
+from paceline.model.layout import Chunk, Slice, lay_out
+from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
+from paceline.model.spec import FROZEN
+from paceline.model.tensor_bytes import as_bytes
+from paceline.model.tensor_hashes import digest_of
+from paceline.protocol.backends.initial_weights import archivable
+
+
+class FrozenWeights:
+    """The `Archivable` view of a split model's frozen parameters and buffers. All ranks construct it."""
+
+    def __init__(self, whole: WholeModel, commands: Commands, is_archived: bool) -> None:
+        self.spec, self.layout = whole.spec, lay_out(whole.spec, 1)
+        self._whole = whole
+        self._names = archivable(whole.spec) if is_archived else []
+        self._known: dict[str, tuple[list[str], str]] = {}
+        """The digests of each tensor's shards, and that of the whole tensor."""
+        self._hash_shards = commands.register("hash shards", lambda names: whole.shards.replica.digests(set(names)))
+
+    def digests(self, names: Collection[str] | None = None) -> dict[str, str]:
+        """Hash whole tensors. A tensor is gathered again only after one of its shards has changed."""
+        names = self._names if names is None else names
+        by_rank = self._hash_shards(list(names))
+        for name in names:
+            shards = [digests[name] for digests in by_rank]
+            if name not in self._known or self._known[name][0] != shards:
+                self._known[name] = shards, digest_of(self._whole.read(name))
+        return {name: self._known[name][1] for name in names}
+
+    def named_tensors(self) -> dict[str, Tensor]:
+        tensors = self._whole.empty(self._names)
+        self._whole.read_into(tensors)
+        return tensors
+
+
+def snapshot(whole: WholeModel, names: Collection[str]) -> ModelWriter:
+    """Copy these tensors and their optimizer state to temporary files, from which another thread can write them."""
+    writer, values = ModelWriter(whole.spec), whole.empty(names)
+    whole.read_into(values)
+    for index, tensor in enumerate(whole.spec.tensors):
+        if (value := values.get(tensor.name)) is not None:
+            chunk = Chunk(0, 0, "param", tensor.dtype, value.nbytes, (Slice(index, 0, tensor.numel, 0),), tensor.part)
+            writer.add_values(chunk, as_bytes(value))
+            if tensor.group != FROZEN:
+                writer.add_state(chunk, {0: whole.read_state(index)})
+    for index, buffer in enumerate(whole.spec.buffers):
+        if (value := values.get(buffer.name)) is not None:
+            chunk = Chunk(0, 0, "buffer", buffer.dtype, value.nbytes, (Slice(index, 0, buffer.numel, 0),))
+            writer.add_values(chunk, as_bytes(value))
+    return writer
+
+
+def restore(whole: WholeModel, saved: SavedModel, unchanged: Collection[str]) -> None:
+    """Load one tensor at a time. The model already has the archive's values of `unchanged`. Raises SaveError."""
+    trained = {t.name: (index, t.part) for index, t in enumerate(whole.spec.tensors) if t.group != FROZEN}
+    for name, tensor in whole.specs.items():
+        if not tensor.numel or (name in unchanged and not saved.overrides(name, 0, tensor.numel)):
+            continue
+        values = saved.values(name, 0, tensor.numel).view(tensor.shape)
+        whole.write({name: values})
+        if name in trained:
+            index, part = trained[name]
+            state = saved.state(name, 0, tensor.numel)
+            whole.write_state(index, shaped_state(state, values, whole.spec.optimizers[part].elementwise))

@@ -1,0 +1,177 @@
+"""One rank's share of a split model as an ordinary model, with optimizers that step it."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from paceline.errors import ModelError
+from paceline.exchange.common.optimizer_control import step_optimizer
+from paceline.exchange.local_sgd.anchor import parent_module
+from paceline.exchange.split.optimizer_copies import copy_hyperparameters, copy_optimizer
+from paceline.model import dirty_tracking
+from paceline.model.layout import lay_out
+from paceline.model.replica.cpu import Replica
+from paceline.model.serialization.optimizer_state import State, is_per_element
+from paceline.model.spec import FROZEN
+from paceline.model.weighted_sums import sum_dtype
+from paceline.parallel.shards import TensorShard, to_local
+from paceline.parallel.split_model import SplitModel
+
+
+class RankShards:
+    """Plain tensors that share the memory of this rank's shards, and are empty where it holds nothing.
+
+    Stepping these avoids DTensor's dispatch, allows fused kernels, and lets code for unsplit models run unchanged.
+
+    Attributes:
+        optimizers: Copies of the script's optimizers over `parameters`. They own the optimizer state.
+        placement: The parameter shards at the last `refresh`. Pipeline balancing may have moved some since.
+    """
+
+    def __init__(self, split: SplitModel) -> None:
+        self.split, self.mesh = split, split.mesh
+        self.parameters = [nn.Parameter(self._local(shard).data, requires_grad=False) for shard in split.shards]
+        replacements = {id(shard.parameter): own for shard, own in zip(split.shards, self.parameters, strict=True)}
+        self.optimizers = [copy_optimizer(optimizer, replacements) for optimizer in split.optimizers]
+        self._module = nn.Module()
+        for index, (shard, own) in enumerate(zip(split.shards, self.parameters, strict=True)):
+            parent, attribute = parent_module(self._module, shard.name)
+            parent.register_parameter(attribute, own)
+            state = split.optimizers[split.spec.tensors[index].part].state.get(shard.parameter, {})
+            self.set_state(index, {key: to_local(v) if isinstance(v, Tensor) else v for key, v in state.items()})
+        for optimizer in split.optimizers:
+            optimizer.state = defaultdict(dict)
+        self._buffer_owners = [parent_module(self._module, buffer.name) for buffer in split.buffers]
+        self._aliases = [self._watch(shard.parameter) for shard in split.shards]
+        self._stamps = [self._stamp(index) for index in range(len(self.parameters))]
+        self._follow_script()
+        self._describe()
+
+    # Following the script's objects -----------------------------------------------------------------------------------
+
+    def refresh(self) -> bool:
+        """Take over the script's changes, and return whether tensors have moved between ranks."""
+        self._follow_script()
+        pairs = zip([*self.placement, *self._buffer_placement], [*self.split.shards, *self.split.buffers], strict=True)
+        if has_moved := any(old.regions != new.regions for old, new in pairs):
+            self._describe()
+        return has_moved
+
+    def _follow_script(self) -> None:
+        copy_hyperparameters(self.split.optimizers, self.optimizers)
+        for index, (shard, own) in enumerate(zip(self.split.shards, self.parameters, strict=True)):
+            if shard.parameter.dtype != own.dtype:
+                what = f"parameter {shard.name} is {shard.parameter.dtype} now, and was {own.dtype} at prepare()"
+                raise ModelError(what, "convert the model before prepare()")
+            own.requires_grad = shard.parameter.requires_grad
+            if (stamp := self._stamp(index)) != self._stamps[index]:
+                if stamp[:1] != self._stamps[index][:1]:
+                    own.data = self._local(shard)
+                    self._aliases[index] = self._watch(shard.parameter)
+                torch.autograd.graph.increment_version(own)
+                self._stamps[index] = self._stamp(index)
+        for buffer, (parent, attribute) in zip(self.split.buffers, self._buffer_owners, strict=True):
+            parent._buffers[attribute] = self._local(buffer)
+
+    def _describe(self) -> None:
+        split = self.split
+        self.placement = [copy.copy(shard) for shard in split.shards]
+        self._buffer_placement = [copy.copy(buffer) for buffer in split.buffers]
+        shapes = {shard.name: tuple(self._local(shard).shape) for shard in [*split.shards, *split.buffers]}
+        tensors = tuple(replace(tensor, shape=shapes[tensor.name]) for tensor in split.spec.tensors)
+        buffers = tuple(replace(buffer, shape=shapes[buffer.name]) for buffer in split.spec.buffers)
+        spec = replace(split.spec, tensors=tensors, buffers=buffers)
+        self.replica = Replica(self._module, lay_out(spec, 1), spec)
+
+    def _local(self, shard: TensorShard) -> Tensor:
+        return shard.value if shard.is_held else torch.empty(0, dtype=shard.dtype, device=self.mesh.device)
+
+    @staticmethod
+    def _watch(parameter: Tensor) -> dirty_tracking.Alias:
+        alias = dirty_tracking.aliases[id(parameter)] = dirty_tracking.Alias(parameter)
+        return alias
+
+    def _stamp(self, index: int) -> dirty_tracking.WriteStamp:
+        """A DTensor, its local tensor and its `.data` each count their own writes."""
+        shard, alias = self.split.shards[index], self._aliases[index]
+        if not shard.is_held:
+            return ()
+        value = shard.value
+        return value.data_ptr(), value._version, shard.parameter._version, alias.values._version, alias.writes
+
+    def mark_written(self, indices: Sequence[int]) -> None:
+        """Record that paceline has changed these parameters. Autograd must notice that, but it is not an edit."""
+        torch.autograd.graph.increment_version([self.split.shards[index].parameter for index in indices])
+        for index in indices:
+            self._stamps[index] = self._stamp(index)
+
+    # Optimizer state --------------------------------------------------------------------------------------------------
+
+    def trained(self, part: int) -> list[int]:
+        """Return the indices of the parameters that an optimizer trains."""
+        return [i for i, tensor in enumerate(self.split.spec.tensors) if tensor.part == part and tensor.group != FROZEN]
+
+    def state(self, index: int) -> State:
+        found: State = self.optimizers[self.split.spec.tensors[index].part].state.get(self.parameters[index], {})
+        return found
+
+    def set_state(self, index: int, state: State) -> None:
+        """Replace a parameter's optimizer state. Of tensors with the whole shape, keep this rank's elements."""
+        shard, own = self.split.shards[index], self.parameters[index]
+        states = self.optimizers[self.split.spec.tensors[index].part].state
+        states.pop(own, None)
+        if state and shard.region is not None:
+            for key, value in state.items():
+                if is_per_element(key, value):
+                    is_whole = value.shape == shard.shape != own.shape
+                    value = (shard.region.take(value).clone() if is_whole else value).to(own.device)
+                states[own][key] = value
+
+    # Steps ------------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def with_gradients(self, part: int) -> Iterator[None]:
+        """Share the script's gradients for this block only, so that `zero_grad` frees them."""
+        for index in self.trained(part):
+            gradient = self.split.shards[index].gradient
+            self.parameters[index].grad = None if gradient is None else gradient.to_dense()
+        try:
+            yield
+        finally:
+            for parameter in self.parameters:
+                parameter.grad = None
+
+    def first_nonfinite(self, part: int) -> str | None:
+        """Return the name of a local gradient that is not finite, or None."""
+        sums = [g.sum(dtype=sum_dtype(g.dtype)) for g in self._gradients(part).values()]
+        return None if not sums or torch.stack(sums).sum().isfinite() else self.replica.first_nonfinite(None, part)
+
+    @torch.no_grad()
+    def step(self, part: int, max_norm: float | None, max_value: float | None) -> float | None:
+        """Clip and step. All ranks call this. Return the norm of the whole gradient if `max_norm` is set."""
+        gradients, norm = self._gradients(part), None
+        if max_norm:
+            counted = [g for index, g in gradients.items() if self.split.shards[index].is_primary]
+            norms = [torch.linalg.vector_norm(g, dtype=sum_dtype(g.dtype)) for g in counted]
+            squared = float(torch.stack(norms).cpu().double().square().sum()) if norms else 0.0
+            norm = math.sqrt(self.mesh.sum([squared], "gradient norm")[0])
+            if (scale := max_norm / (norm + 1e-6)) < 1:
+                for gradient in gradients.values():
+                    gradient.mul_(scale)
+        if max_value:
+            for gradient in gradients.values():
+                gradient.clamp_(-max_value, max_value)
+        step_optimizer(self.optimizers[part])
+        self.mark_written(list(gradients))
+        return norm
+
+    def _gradients(self, part: int) -> dict[int, Tensor]:
+        return {i: gradient for i in self.trained(part) if (gradient := self.parameters[i].grad) is not None}

@@ -1,0 +1,169 @@
+"""Let the leader read and write whole tensors of a split model, whichever ranks hold their elements."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+import msgspec
+import torch
+from torch import Tensor
+
+from paceline.exchange.split.commands import Commands
+from paceline.exchange.split.rank_shards import RankShards
+from paceline.model import scratch
+from paceline.model.replica.cpu import unversioned
+from paceline.model.serialization.optimizer_state import State, is_per_element, pack, unpack
+from paceline.model.spec import BufferSpec, StateEntry, TensorSpec
+from paceline.model.tensor_bytes import dtype_name, dtype_of
+from paceline.parallel.region import Region
+from paceline.parallel.shards import TensorShard
+
+StateHeader = tuple[tuple[StateEntry, ...], bytes, dict[str, tuple[str, tuple[int, ...]]]]
+"""A parameter's packed scalar optimizer state, and the dtype and shape of its other tensors."""
+
+
+class WholeModel:
+    """All ranks construct it. Except for `refresh_locally`, only the leader calls its methods, inside `lead`.
+
+    Tensors travel in chunks of a few megabytes. `moves` counts how often pipeline balancing has changed their owners.
+    """
+
+    def __init__(self, shards: RankShards, commands: Commands) -> None:
+        self.shards, self.spec, self.moves = shards, shards.split.spec, 0
+        specs: list[TensorSpec | BufferSpec] = [*self.spec.tensors, *self.spec.buffers]
+        self.specs = {tensor.name: tensor for tensor in specs}
+        self._indices = {name: index for index, name in enumerate(self.specs)}
+        self._split, self._mesh = shards.split, shards.mesh
+        self._tensors: Mapping[str, Tensor] = {}
+        self._state: State = {}
+        """Like `_tensors`, the leader's operand or result of the current command."""
+        self.refresh = commands.register("refresh", self.refresh_locally)
+        self._read = commands.register("read tensors", self._on_read)
+        self._write = commands.register("write tensors", self._on_write)
+        self._read_state = commands.register("read state", lambda i: self._gather_state(i, shards.placement[i]))
+        self._write_state = commands.register("write state", self._scatter_state)
+
+    def refresh_locally(self) -> None:
+        """Take over the script's changes, and let optimizer state follow parameters that moved. All ranks call this."""
+        before = self.shards.placement
+        if self.shards.refresh():
+            self.moves += 1
+            for index, (old, new) in enumerate(zip(before, self.shards.placement, strict=True)):
+                if old.regions != new.regions:
+                    self._gather_state(index, old)
+                    self._scatter_state(index)
+
+    # Weights, buffers and gradients -----------------------------------------------------------------------------------
+
+    def empty(self, names: Iterable[str]) -> dict[str, Tensor]:
+        """Allocate file-backed tensors."""
+        return {name: scratch.empty(self.specs[name].shape, dtype_of(self.specs[name].dtype)) for name in names}
+
+    def read(self, name: str) -> Tensor:
+        """Return a copy of one parameter or buffer in memory."""
+        tensor = torch.empty(self.specs[name].shape, dtype=dtype_of(self.specs[name].dtype), device="cpu")
+        self.read_into({name: tensor})
+        return tensor
+
+    def read_into(self, tensors: Mapping[str, Tensor], gradients: bool = False) -> None:
+        """Fill contiguous CPU tensors with the values or the gradients of these names."""
+        if tensors:
+            self._tensors = tensors
+            self._read(list(tensors), gradients)
+
+    def write(self, tensors: Mapping[str, Tensor]) -> None:
+        """Overwrite the parameters and buffers of these names on all ranks that hold them."""
+        if tensors:
+            self._tensors = tensors
+            self._write(list(tensors))
+
+    def _shard(self, name: str) -> TensorShard:
+        index, count = self._indices[name], len(self.spec.tensors)
+        return self._split.shards[index] if index < count else self._split.buffers[index - count]
+
+    def _on_read(self, names: Sequence[str], gradients: bool) -> None:
+        tensors, self._tensors = self._tensors, {}
+        for name in names:
+            shard = self._shard(name)
+            local = self.shards.parameters[self._indices[name]].grad if gradients else shard.value
+            _gather(shard, local, tensors.get(name))
+
+    def _on_write(self, names: Collection[str]) -> None:
+        tensors, self._tensors = self._tensors, {}
+        for name in names:
+            shard, index = self._shard(name), self._indices[name]
+            local = self.shards.parameters[index] if index < len(self.spec.tensors) else unversioned(shard.value)
+            _scatter(shard, local, tensors.get(name))
+        self.shards.mark_written([self._indices[name] for name in names if isinstance(self.specs[name], TensorSpec)])
+
+    # Optimizer state --------------------------------------------------------------------------------------------------
+
+    def read_state(self, index: int) -> State:
+        """Return a file-backed copy of a parameter's optimizer state."""
+        self._read_state(index)
+        state, self._state = self._state, {}
+        return state
+
+    def write_state(self, index: int, state: State) -> None:
+        """Replace a parameter's optimizer state."""
+        self._state = state
+        self._write_state(index)
+
+    def _gather_state(self, index: int, shard: TensorShard) -> None:
+        local = self.shards.state(index)
+        headers = self._mesh.all_gather("optimizer state", state_header(local) if local else b"")
+        state, tensors = parse_header(next(filter(None, headers), state_header({})))
+        for key, (dtype, shape) in tensors.items():
+            like = _state_shard(shard, dtype, shape)
+            state[key] = scratch.empty(like.shape, dtype) if self._mesh.is_leader else None
+            _gather(like, local.get(key), state[key])
+        self._state = state if self._mesh.is_leader else {}
+
+    def _scatter_state(self, index: int) -> None:
+        whole, self._state = self._state, {}
+        self.shards.set_state(index, {})
+        state, tensors = parse_header(self._mesh.broadcast(state_header(whole)))
+        for key, (dtype, shape) in tensors.items():
+            like = _state_shard(self._split.shards[index], dtype, shape)
+            local_shape = (0,) if like.region is None else like.region.local_shape
+            state[key] = torch.empty(local_shape, dtype=dtype, device=self._mesh.device)
+            _scatter(like, state[key], whole.get(key))
+        self.shards.set_state(index, state)
+
+
+def state_header(state: State) -> bytes:
+    """Encode a `StateHeader`."""
+    tensors = {key: (dtype_name(v.dtype), tuple(v.shape)) for key, v in state.items() if is_per_element(key, v)}
+    entries, payload = pack({0: {key: value for key, value in state.items() if key not in tensors}})
+    return msgspec.msgpack.encode((entries, b"".join(payload), tensors))
+
+
+def parse_header(header: bytes) -> tuple[State, dict[str, tuple[torch.dtype, tuple[int, ...]]]]:
+    """Return the scalar state, and the dtype and shape of the other tensors."""
+    entries, payload, tensors = msgspec.msgpack.decode(header, type=StateHeader)
+    return unpack(entries, payload).get(0, {}), {key: (dtype_of(name), shape) for key, (name, shape) in tensors.items()}
+
+
+def _state_shard(shard: TensorShard, dtype: torch.dtype, shape: tuple[int, ...]) -> TensorShard:
+    """State is split like its parameter. That of an unsplit parameter may have any shape, as in Adafactor."""
+    like = TensorShard(shard.name, shard.shape, dtype, shard.regions, shard.mesh)
+    if like.is_split:
+        return like
+    return replace(like, shape=shape, regions=tuple(region and Region.whole(shape) for region in shard.regions))
+
+
+def _gather(shard: TensorShard, local: Tensor | None, whole: Tensor | None) -> None:
+    for start, stop in shard.chunks():
+        values = shard.gather(local, start, stop)
+        if whole is not None and values is not None:
+            whole.detach().view(-1)[start:stop] = values
+            scratch.evict(whole)
+
+
+def _scatter(shard: TensorShard, local: Tensor, whole: Tensor | None) -> None:
+    values = None if whole is None else whole.detach().reshape(-1)
+    for start, stop in shard.chunks():
+        shard.scatter(local, start, stop, None if values is None else values[start:stop])
+        if values is not None:
+            scratch.evict(values)

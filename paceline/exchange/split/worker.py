@@ -1,0 +1,279 @@
+"""The `Exchange` that every rank of a split worker calls. It runs one of the other exchanges on the leader."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.errors import OptimizerError
+from paceline.exchange import allreduce
+from paceline.exchange.allreduce.model_edits import encode_settings
+from paceline.exchange.client.connection import Client
+from paceline.exchange.groups.step_metadata import digest
+from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
+from paceline.exchange.servers.worker import ServerExchange
+from paceline.exchange.split.allreduce import SplitAllReduce
+from paceline.exchange.split.commands import Commands
+from paceline.exchange.split.local_sgd import SplitLocalSGD
+from paceline.exchange.split.mirror import Mirror
+from paceline.exchange.split.optimizer_placement import steps_on_servers
+from paceline.exchange.split.rank_shards import RankShards
+from paceline.exchange.split.sharded import SingleWorkerExchange
+from paceline.exchange.split.state_view import StateView
+from paceline.exchange.split.weights_file import WeightsFile
+from paceline.exchange.split.whole_model import WholeModel
+from paceline.job import Job
+from paceline.model import scratch
+from paceline.model.serialization.model_checkpoint import ModelWriter
+from paceline.model.sparse.embedding import refuse_embeddings
+from paceline.parallel.split_model import SplitModel
+from paceline.protocol import messages as m
+
+Result = TypeVar("Result")
+
+
+@dataclasses.dataclass(frozen=True)
+class LedState:
+    """A component of the worker state that only the leader has. Followers save and load None."""
+
+    state_dict: Callable[[], Any]
+    load_state_dict: Callable[[Any], None]
+
+
+class SplitExchange(Exchange):
+    """Call `attach` first. A follower's `client` is never started.
+
+    All ranks call `join` and `contribute`. The other methods may also be called by the leader alone, inside `lead`.
+    """
+
+    def __init__(self, job: Job, client: Client, meter: Meter, commands: Commands) -> None:
+        self.steps: list[int] = []
+        self.steps_locally = job.steps_alone
+        self._job, self._client, self._meter, self._commands = job, client, meter, commands
+        self._is_leader = commands.mesh.is_leader
+        self._mirror: Mirror | None = None
+        self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
+        self._evaluations: list[contextlib.ExitStack] = []
+        self._status: Sequence[Any] = 0, True, []
+        """The leader's `version`, `can_checkpoint` and names of `stateful`."""
+        commands.share("exchange", self._read_status, self._write_status)
+
+    def attach(self, split: SplitModel) -> None:
+        """Choose the inner exchange. Raises ModelError or OptimizerError if the job cannot train this model."""
+        job, commands, context = self._job, self._commands, (self._job, self._client, self._meter)
+        refuse_embeddings(split.model, f"parallel = {job.parallel}", "use torch.nn.Embedding, which can be sharded")
+        on_servers = steps_on_servers(job, split)
+        scratch.is_offloading = True
+        self.spec, self._shards = split.spec, RankShards(split)
+        self._whole = whole = WholeModel(self._shards, commands)
+        self._view, self._file = StateView(split, commands), WeightsFile(whole, commands)
+        self._inner: Exchange
+        if on_servers or job.steps_alone:
+            self._mirror = Mirror(whole, commands)
+            self._inner = (
+                ServerExchange(*context) if job.exchange.kind == "servers" else allreduce.worker_side(*context)
+            )
+            if job.steps_alone:
+                self._inner = SplitLocalSGD(*context, self._inner, self._mirror)
+        elif job.places == 1:
+            self._inner = SingleWorkerExchange(*context, whole, commands)
+        else:
+            if split.pipeline is not None:
+                split.pipeline.disable_balancing()  # Measurements would give each worker its own cuts.
+            self._inner = SplitAllReduce(*context, whole, commands)
+        self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
+
+    # Running the inner exchange ---------------------------------------------------------------------------------------
+
+    def _lead(self, name: str, function: Callable[[], Result], kind: Any = None) -> Result:
+        """Call `function` on the leader, with the script's edits applied before it and the shards updated after it."""
+
+        def synchronized() -> Result:
+            if not self._has_joined:
+                return function()
+            self._collect_edits()
+            if isinstance(self._inner, SplitLocalSGD):
+                self._inner.catch_up()
+            result = function()
+            if self._mirror is not None:
+                self._mirror.scatter()
+            return result
+
+        return self._commands.lead(synchronized, kind, name)
+
+    def _collect_edits(self) -> None:
+        if self._is_evaluation_abandoned:
+            self._is_evaluation_abandoned = False
+            while self._evaluations:
+                self._lead("evaluate", self._evaluations.pop().close)
+        if self._mirror is not None:
+            self._mirror.gather_edits()
+        if edited := self._view.close():
+            self._whole.refresh()
+        for index, state in edited.items():
+            if self._mirror is not None and self.optimizer_home == "servers":
+                self._inner.optimizer_state(self.spec.tensors[index].part)[self._mirror.parameters[index]] = state
+            else:
+                self._whole.write_state(index, state)
+
+    def _read_status(self) -> Sequence[Any]:
+        if self._is_leader and self._has_joined:
+            return self._inner.version, self._inner.can_checkpoint, list(self._inner.stateful())
+        return self._status
+
+    def _write_status(self, status: Sequence[Any]) -> None:
+        self._status = status
+
+    # Lifecycle --------------------------------------------------------------------------------------------------------
+
+    def join(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
+    ) -> JoinResult:
+        def join() -> JoinResult:
+            if (mirror := self._mirror) is None:
+                result = self._inner.join(model, optimizers, data, expected_weight)
+            else:
+                mirror.build()
+                for part in range(len(optimizers) if self.optimizer_home == "servers" else 0):
+                    mirror.gather_state(part, release=True)
+                result = self._inner.join(mirror.model, mirror.optimizers, data, expected_weight)
+                mirror.scatter()
+            self.steps, self._has_joined = self._inner.steps, True
+            return result
+
+        self.steps = [0] * len(optimizers)
+        return self._commands.lead(join, JoinResult, "prepare")
+
+    def rejoin(self) -> JoinResult | None:
+        return self._lead("rejoin", self._inner.rejoin, JoinResult | None)
+
+    def load_final(self, versions: Sequence[int]) -> None:
+        self._lead("load final weights", lambda: self._inner.load_final(versions))
+
+    def save_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
+        """Write the whole model to the leader's `path`, like `weights_file.save_weights`."""
+        self._commands.lead(lambda: self._file.write(path, self.version, archived or {}, upload), None, "save")
+
+    def close(self) -> None:
+        scratch.is_offloading = False
+        if self._is_attached:
+            self._inner.close()
+
+    # Steps ------------------------------------------------------------------------------------------------------------
+
+    def contribute(self, contribution: Contribution) -> StepResult:
+        assert contribution.gradients is None
+        assert not contribution.co_clipped
+        self._whole.refresh_locally()
+        with self._shards.with_gradients(contribution.part):
+            found = self._commands.agree("optimizer.step()", lambda: self._inspect(contribution))
+            if len({settings for settings, _ in found}) > 1:
+                raise OptimizerError(
+                    f"the ranks of worker {self._client.rank} have different learning rates or other settings",
+                    "derive them from values that all ranks share, such as a validation loss, not from a rank's batch",
+                )
+            bad = next((name for _, name in found if name is not None), None)
+            check_finite(self._job, self._client.rank, self.steps[contribution.part], bad)
+            counted = contribution if bad is None else dataclasses.replace(contribution, weight=0.0)
+            result = self._commands.lead(lambda: self._contribute(counted), StepResult, "optimizer.step()")
+        return result if bad is None else dataclasses.replace(result, discarded=True)
+
+    def _inspect(self, contribution: Contribution) -> tuple[float, str | None]:
+        """Return a digest of this rank's hyperparameters, and the name of a gradient that is not finite."""
+        self._shards.replica.check_identity()
+        bad = self._shards.first_nonfinite(contribution.part) if contribution.weight > 0 else None
+        return digest([encode_settings(self._shards.optimizers[contribution.part])]), bad
+
+    def _contribute(self, contribution: Contribution) -> StepResult:
+        self._collect_edits()
+        if self._mirror is None or self.steps_locally:
+            return self._inner.contribute(contribution)
+        gradients = self._mirror.gather_gradients() if contribution.weight > 0 else {}
+        result = self._inner.contribute(dataclasses.replace(contribution, gradients=gradients))
+        self._mirror.scatter(is_step=True)
+        return result
+
+    def skip_to(self, steps: Sequence[int]) -> None:
+        super().skip_to(steps)
+        if self._is_leader:
+            self._inner.skip_to(steps)
+
+    def flush(self) -> bool:
+        return self.steps_locally and self._lead("flush", self._inner.flush, bool)
+
+    def discard(self, part: int) -> None:
+        if self._is_leader:
+            self._inner.discard(part)
+
+    # State ------------------------------------------------------------------------------------------------------------
+
+    @property
+    def version(self) -> int:
+        return int(self._read_status()[0])
+
+    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
+        if part not in self._view.parts:
+            self._commands.lead(lambda: self._open_state(part), None, "optimizer.state")
+        return self._shards.split.optimizers[part].state
+
+    def _open_state(self, part: int) -> None:
+        indices = self._shards.trained(part)
+        if self._mirror is not None and self.optimizer_home == "servers":
+            fetched = self._inner.optimizer_state(part)
+            self._view.open(part, {index: fetched.get(self._mirror.parameters[index], {}) for index in indices})
+        else:
+            self._whole.refresh()
+            self._view.open(part, {index: self._whole.read_state(index) for index in indices})
+
+    def publish_edits(self) -> None:
+        self._lead("publish edits", self._inner.publish_edits)
+
+    def refresh(self, now: m.WeightsSent | None = None) -> None:
+        self._lead("refresh", lambda: self._inner.refresh(now))
+
+    @contextlib.contextmanager
+    def latest_weights(self) -> Iterator[None]:
+        evaluation = contextlib.ExitStack()
+        self._lead("evaluate", lambda: evaluation.enter_context(self._inner.latest_weights()))
+        self._evaluations.append(evaluation)
+        try:
+            yield
+        except BaseException:  # Other ranks may not have raised, so the next call of all ranks ends the evaluation.
+            self._is_evaluation_abandoned = True
+            raise
+        if self.steps_locally:
+            self._lead("evaluate", evaluation.close)
+        self._evaluations = [each for each in self._evaluations if each is not evaluation]
+
+    # Checkpoints ------------------------------------------------------------------------------------------------------
+
+    @property
+    def can_checkpoint(self) -> bool:
+        return bool(self._read_status()[1])
+
+    def snapshot(self) -> tuple[ModelWriter | None, float]:
+        return self._lead("checkpoint", self._inner.snapshot) or (None, 0.0)
+
+    def stateful(self) -> dict[str, Any]:
+        return {name: self._led_state(name) for name in self._read_status()[2]}
+
+    def _led_state(self, name: str) -> LedState:
+        return LedState(
+            lambda: self._lead(f"save {name}", lambda: self._inner.stateful()[name].state_dict()),
+            lambda state: self._lead(f"load {name}", lambda: self._inner.stateful()[name].load_state_dict(state)),
+        )
+
+    def resume_from(self, model: Sequence[Path]) -> None:
+        if self._is_leader:
+            self._inner.resume_from(model)
+
+    def finish_replay(self) -> None:
+        self._lead("finish replay", self._inner.finish_replay)

@@ -1,0 +1,64 @@
+"""Federated learning: sites train one model together, and their data stays with them.
+
+The same train function runs in `simulate` on one machine, and with `serve` and `join` on real sites.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from paceline.federated import partitions, privacy
+    from paceline.federated.boundary import Limits
+    from paceline.federated.deployment.joining import join
+    from paceline.federated.deployment.keys import add_site, list_sites, revoke_site
+    from paceline.federated.deployment.serving import Federation, serve
+    from paceline.federated.report import FederatedRun
+    from paceline.federated.settings import Settings
+    from paceline.federated.simulation import SimulatedRun, simulate
+    from paceline.federated.site import FederatedWorker
+
+_HOMES = {
+    "simulate": "simulation",
+    "serve": "deployment.serving",
+    "join": "deployment.joining",
+    "add_site": "deployment.keys",
+    "list_sites": "deployment.keys",
+    "revoke_site": "deployment.keys",
+    "Federation": "deployment.serving",
+    "FederatedWorker": "site",
+    "FederatedRun": "report",
+    "SimulatedRun": "simulation",
+    "Limits": "boundary",
+    "Settings": "settings",
+}
+
+__all__ = [
+    "FederatedRun",
+    "FederatedWorker",
+    "Federation",
+    "Limits",
+    "Settings",
+    "SimulatedRun",
+    "add_site",
+    "join",
+    "list_sites",
+    "partitions",
+    "privacy",
+    "revoke_site",
+    "serve",
+    "simulate",
+]
+
+
+def __getattr__(name: str) -> Any:
+    """Import public names when they are first used, so that a process loads only its own role."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    module = importlib.import_module(f"{__name__}.{_HOMES.get(name, name)}")
+    return getattr(module, name) if name in _HOMES else module
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -1,0 +1,196 @@
+"""The server's credentials, the list of sites, and the key file that each site receives.
+
+Sites are managed only through the run folder, so no network message can add or revoke one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import secrets
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from paceline.artifacts import folder_lock
+from paceline.artifacts.events import event_log
+from paceline.atomic_files import read_private, sync, write_private
+from paceline.comm.transport.tls import Identity, fingerprint
+from paceline.errors import JobError, nearest
+from paceline.user_input import read_json
+
+CREDENTIALS = "credentials"
+SITES = "sites.json"
+KEYS = "keys"
+NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\Z"
+REVOKED = "revoked"
+
+_Secret = TypeVar("_Secret")
+
+
+class Credentials(Struct, frozen=True):
+    """The server's network settings and secrets, which stay the same across restarts.
+
+    All sites share `token`. It only keeps strangers away from the frame parser, and admits nobody to the federation.
+    """
+
+    identity: Identity
+    token: bytes
+    listen: str = "127.0.0.1:0"
+    address: str = ""
+    lease_s: float = 120.0
+    max_model_bytes: int = 16 * 10**9
+    timeout_s: float = 3600.0
+
+    def __repr__(self) -> str:
+        return f"Credentials({self.address!r}, ...)"
+
+
+class SiteKey(Struct, frozen=True):
+    """The content of a key file. A site shows `secret` only to a server whose certificate has this `fingerprint`."""
+
+    name: Annotated[str, Meta(pattern=NAME)]
+    address: str
+    fingerprint: Annotated[str, Meta(min_length=43)]
+    token: bytes
+    secret: bytes
+
+    def __repr__(self) -> str:
+        return f"SiteKey({self.name!r}, ...)"
+
+
+def add_site(folder: str | os.PathLike[str], name: str) -> Path:
+    """Create a site's key. A running server accepts it at once, and the other keys stay valid.
+
+    Args:
+        folder: The server's run folder.
+        name: Up to 64 letters, digits, dots, hyphens and underscores. A revoked name gets a new key.
+
+    Returns:
+        The key file, `keys/NAME.key` in the run folder. Move it to the site: the server needs only its hash.
+
+    Raises:
+        JobError: The name is invalid or in use, or the folder is not a server's.
+    """
+    folder = Path(folder).expanduser()
+    with _editing(folder) as sites:
+        check_names([*(each for each in sites if (each, sites[each]) != (name, REVOKED)), name])
+        server = read_credentials(folder)
+        key = SiteKey(
+            name, server.address, fingerprint(server.identity.certificate), server.token, secrets.token_bytes(32)
+        )
+        sites[name] = digest(key.secret)
+    write(key_file(folder, name), key)  # Last, so that a key file is valid as soon as it exists.
+    return key_file(folder, name)
+
+
+def revoke_site(folder: str | os.PathLike[str], name: str) -> None:
+    """Invalidate a site's key. A running server disconnects the site, and takes no further update from it.
+
+    Args:
+        folder: The server's run folder.
+        name: The site's name.
+
+    Raises:
+        JobError: There is no such site, or the folder is not a server's.
+    """
+    folder = Path(folder).expanduser()
+    with _editing(folder) as sites:
+        if name not in sites:
+            raise JobError(f"{folder} has no site {name!r}", nearest(name, list(sites)))
+        sites[name] = REVOKED
+        key_file(folder, name).unlink(missing_ok=True)
+
+
+def list_sites(folder: str | os.PathLike[str]) -> dict[str, str]:
+    """Describe the sites of a federation, in the order in which they were added.
+
+    Args:
+        folder: The server's run folder.
+
+    Returns:
+        Each site's last recorded status by name: "invited", "connected", "disconnected" or "revoked".
+
+    Raises:
+        JobError: The folder is not a server's.
+    """
+    folder = Path(folder).expanduser()
+    sites, status = read_sites(folder), dict[str, str]()
+    for event in event_log.stream(folder / "events/server.jsonl", "connected", "disconnected", "resume"):
+        status |= {event["client"]: event["kind"]} if "client" in event else dict.fromkeys(status, "disconnected")
+    return {name: REVOKED if sites[name] == REVOKED else status.get(name, "invited") for name in sites}
+
+
+def check_names(names: Iterable[str]) -> None:
+    """Raise JobError unless the names are valid and distinct, also as file names that ignore case."""
+    seen = set()
+    for name in names:
+        if not (isinstance(name, str) and re.match(NAME, name)):
+            raise JobError(f"invalid site name {name!r}", "use up to 64 letters, digits, dots, hyphens and underscores")
+        if name.lower() in seen:
+            raise JobError(f"there is already a site {name!r}", "choose another name, or revoke it to replace its key")
+        seen.add(name.lower())
+
+
+def host_port(setting: str, text: str) -> str:
+    """Return `text`. Raises JobError unless it is HOST:PORT."""
+    found = re.fullmatch(r"(?:(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?|\[[\w:.%]+\]):([0-9]{1,5})", str(text))
+    if not found or int(found[1]) > 65535:
+        raise JobError(f"{setting} = {text!r}", "write it as HOST:PORT, such as 10.0.0.5:7000")
+    return text
+
+
+def digest(secret: bytes) -> str:
+    return hashlib.sha256(secret).hexdigest()
+
+
+def key_file(folder: Path, name: str) -> Path:
+    return folder / KEYS / f"{name}.key"
+
+
+def read_sites(folder: Path) -> dict[str, str]:
+    """Return the digest of each site's secret, or `REVOKED`. Raises JobError."""
+    require_server_folder(folder)
+    try:
+        return msgspec.convert(read_json(folder / SITES, "list of sites"), dict[str, str])
+    except msgspec.ValidationError as error:
+        raise JobError(f"{folder / SITES} is damaged: {error}", "restore it from a backup") from None
+
+
+def require_server_folder(folder: Path) -> None:
+    if not os.path.isfile(folder / SITES):
+        raise JobError(f"{folder} has no {SITES}", "give the run folder of `paceline federate serve`")
+
+
+def read_credentials(folder: Path) -> Credentials:
+    return read(folder / CREDENTIALS, Credentials, "the server's credentials")
+
+
+def read(path: Path, kind: type[_Secret], what: str) -> _Secret:
+    """Read a private JSON file, which errors call `what`. Raises JobError."""
+    try:
+        return msgspec.json.decode(read_private(path, what), type=kind)
+    except msgspec.DecodeError as error:
+        raise JobError(f"{path} does not hold {what}: {error}", "use an unchanged copy of the original file") from None
+
+
+def write(path: Path, value: object) -> None:
+    """Write a private JSON file durably. Raises SaveError."""
+    write_private(path, msgspec.json.format(msgspec.json.encode(value)).decode() + "\n")
+    with contextlib.suppress(OSError):  # Some file systems cannot sync a folder.
+        sync(path.parent)
+
+
+@contextlib.contextmanager
+def _editing(folder: Path) -> Iterator[dict[str, str]]:
+    require_server_folder(folder)
+    with contextlib.suppress(OSError):  # The lock reports a read-only folder.
+        (folder / KEYS).mkdir(0o700)
+    with folder_lock.locked(folder / KEYS):
+        yield (sites := read_sites(folder))
+        write(folder / SITES, sites)

@@ -1,0 +1,119 @@
+"""Split a data set among simulated clients. Each function returns row indices, and uses each row exactly once."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sized
+from numbers import Integral, Real
+from typing import Any
+
+import numpy as np
+
+from paceline.errors import DataError
+
+
+def iid(examples: int | Sized, clients: int, *, seed: int = 0) -> list[list[int]]:
+    """Split rows at random into partitions whose sizes differ by at most one.
+
+    Args:
+        examples: The data set, or its length.
+        clients: The number of partitions.
+        seed: The seed of the split.
+
+    Returns:
+        Each client's row indices, in random order.
+
+    Raises:
+        DataError: There are fewer examples than clients.
+
+    >>> [len(rows) for rows in iid(10, 3)]
+    [4, 3, 3]
+    """
+    count = len(examples) if isinstance(examples, Sized) else examples
+    _check_counts(examples=count, clients=clients, min_size=1, seed=seed)
+    return [rows.tolist() for rows in np.array_split(np.random.default_rng(seed).permutation(count), clients)]
+
+
+def dirichlet(
+    labels: Iterable[Any], clients: int, alpha: float = 0.5, *, min_size: int = 1, seed: int = 0
+) -> list[list[int]]:
+    """Divide each class among the clients in shares drawn from Dirichlet(alpha), which skews labels and sizes.
+
+    Args:
+        labels: The class of each row.
+        clients: The number of partitions.
+        alpha: The concentration. At 0.1 a client has few classes, and at 100 the split is almost IID.
+        min_size: The fewest rows of a client. A smaller client takes rows from the largest, so no draw is repeated.
+        seed: The seed of the split.
+
+    Returns:
+        Each client's row indices, in random order.
+
+    Raises:
+        DataError: `alpha` is not positive, a label is missing, or there are too few rows for `min_size`.
+    """
+    classes = _group(labels, "labels").values()
+    _check_counts(examples=sum(map(len, classes)), clients=clients, min_size=min_size, seed=seed)
+    if not (isinstance(alpha, Real) and 0 < alpha < math.inf):
+        raise DataError(f"alpha = {alpha!r}", "give a finite number above 0")
+    generator = np.random.default_rng(seed)
+    partitions: list[list[int]] = [[] for _ in range(clients)]
+    for rows in classes:
+        owners = generator.choice(clients, len(rows), p=generator.dirichlet(np.full(clients, alpha)))
+        for row, owner in zip(rows, owners, strict=True):
+            partitions[owner].append(row)
+    sizes = np.array([len(rows) for rows in partitions])
+    for client, rows in enumerate(partitions):
+        while len(rows) < min_size:
+            donor = int(sizes.argmax())
+            count = min(min_size - len(rows), sizes[donor] - min_size)
+            rows += [partitions[donor].pop() for _ in range(count)]  # Neighbours share a class, which keeps the skew.
+            sizes[[client, donor]] += count, -count
+    return [generator.permutation(rows).tolist() for rows in partitions]
+
+
+def by_id(ids: Iterable[Any]) -> dict[Any, list[int]]:
+    """Make one client for each natural id, such as a user or a hospital.
+
+    Args:
+        ids: The owner of each row.
+
+    Returns:
+        The row indices of each id, in order of appearance. `simulate` names the clients after the ids.
+
+    Raises:
+        DataError: An id is missing, or is not a single value.
+
+    >>> by_id(["oslo", "lima", "oslo"])
+    {'oslo': [0, 2], 'lima': [1]}
+    """
+    return _group(ids, "ids")
+
+
+def _group(values: Iterable[Any], name: str) -> dict[Any, list[int]]:
+    groups = defaultdict(list)
+    for row, value in enumerate(map(_plain, _plain(values))):
+        try:
+            groups[value].append(row)
+            is_valid = value is not None and bool(value == value)  # NaN differs from itself.
+        except TypeError:
+            is_valid = False
+        if not is_valid:
+            raise DataError(f"{name}[{row}] is {value!r:.60}", "give one number or string for each row")
+    return dict(groups)
+
+
+def _plain(value: Any) -> Any:
+    """Convert arrays to Python values, because equal tensors have different hashes."""
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _check_counts(**counts: int) -> None:
+    for name, value in counts.items():
+        least = int(name == "clients")
+        if not isinstance(value, Integral) or value < least:
+            raise DataError(f"{name} = {value!r}", f"give a whole number of at least {least}")
+    if counts["clients"] * counts["min_size"] > counts["examples"]:
+        what = "{examples} examples cannot give {clients} clients at least {min_size} each".format(**counts)
+        raise DataError(what, "use fewer clients")

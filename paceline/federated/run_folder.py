@@ -1,0 +1,166 @@
+"""The server's run folder: settings, events, the checkpoint and the final weights."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+import torch
+from safetensors import SafetensorError
+from tomlkit.exceptions import ConvertError
+
+from paceline.artifacts import folder_lock
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.trackers.process import tracking
+from paceline.atomic_files import atomic_write, sync
+from paceline.errors import JobError
+from paceline.federated import checkpoint
+from paceline.federated.messages import Tensors
+from paceline.federated.server import Journal, Server, State
+from paceline.federated.server.private_mechanism import check_first_round
+from paceline.federated.settings import Settings
+from paceline.model.serialization.tensor_file import save_tensors
+from paceline.model.serialization.weights_file import encode_header, load_weights
+from paceline.utf8 import to_utf8
+
+SETTINGS = "federation.toml"
+EVENTS = "events/server.jsonl"
+CHECKPOINT = "checkpoint.safetensors"
+WEIGHTS = "model.safetensors"
+SIMULATION = "simulation.json"
+
+
+class RunFolder(Journal):
+    """An open, locked run folder. Use `create` or `reopen` in a `with` statement.
+
+    With `synced`, checkpoints survive a power failure and each event is flushed at once. Simulations need neither.
+    """
+
+    def __init__(self, path: Path, settings: Settings, synced: bool) -> None:
+        self.path, self.settings, self._synced = path, settings, synced
+        self._events = EventLog(path / EVENTS)
+        self.listeners: list[Callable[[str, dict[str, Any]], None]] = []
+        """Each is called with the kind and the fields of every event."""
+
+    @classmethod
+    @contextlib.contextmanager
+    def create(cls, settings: Settings, synced: bool = True) -> Iterator[RunFolder]:
+        """Create `runs/NAME`. Raises JobError if it exists or cannot be written, or `initial_weights` is unreadable."""
+        text = _to_toml(settings)
+        _read_initial_weights(settings)  # Fail before the folder exists.
+        check_first_round(settings)
+        with cls._open(_make_folder(settings), settings, text, synced) as folder:
+            folder.save(State(run=uuid.uuid4().hex))
+            folder.write("start", rounds=settings.rounds, clients=settings.clients)
+            yield folder
+
+    @classmethod
+    @contextlib.contextmanager
+    def reopen(cls, path: str | os.PathLike[str], synced: bool = True, **changes: Any) -> Iterator[RunFolder]:
+        """Open a folder to resume its run. Raises JobError if it is in use, or `changes` do not fit its checkpoint."""
+        path = Path(path).expanduser().absolute()
+        if not (path / SETTINGS).is_file():
+            raise JobError(f"{path} has no {SETTINGS}", "give the run folder of a federation")
+        before = Settings.load(path / SETTINGS)
+        settings = before.replace(**changes)
+        _check_resumable(before, settings)
+        pause_s = time.time() - (path / EVENTS).stat().st_mtime if (path / EVENTS).exists() else 0.0
+        with cls._open(path, settings, _to_toml(settings), synced) as folder:
+            folder.write("resume", round=folder.load().round, rounds=settings.rounds, pause_s=max(pause_s, 0.0))
+            yield folder
+
+    @classmethod
+    @contextlib.contextmanager
+    def _open(cls, path: Path, settings: Settings, text: str, synced: bool) -> Iterator[RunFolder]:
+        with folder_lock.locked(path):
+            with atomic_write(path / SETTINGS, synced) as temporary:
+                temporary.write_text(text, "utf-8")
+                (path / EVENTS).parent.mkdir(exist_ok=True)
+            folder = cls(path, settings, synced)
+            with tracking(settings.log_with, path / SETTINGS), contextlib.closing(folder._events):
+                yield folder
+
+    def server(self) -> Server:
+        """Return a server that continues from this folder's checkpoint and writes to this folder."""
+        state = self.load()
+        return Server(self.settings, self, state, None if state.weights else _read_initial_weights(self.settings))
+
+    def load(self) -> State:
+        """Read the checkpoint. Raises SaveError."""
+        return checkpoint.load(self.path / CHECKPOINT)
+
+    def write(self, kind: str, **fields: Any) -> None:
+        self._events.write(kind, **fields)
+        if self._synced or "client" not in fields:
+            self._events.flush()
+        for listener in self.listeners:
+            listener(kind, fields)
+
+    def save(self, state: State) -> None:
+        checkpoint.save(state, self.path / CHECKPOINT, self._synced)
+        if self._synced:
+            with contextlib.suppress(OSError):  # Some file systems cannot sync a folder.
+                sync(self.path)
+
+    def export(self, state: State) -> None:
+        tensors = state.weights | {alias: state.weights[name] for alias, name in state.aliases.items()}
+        pairs = [name for name, value in tensors.items() if value.dtype == torch.complex128]
+        header = encode_header({"version": state.round, "aliases": state.aliases, "plain": {}, "complex128": pairs})
+        save_tensors(tensors, self.path / WEIGHTS, header)
+
+
+def _make_folder(settings: Settings) -> Path:
+    base = Path(settings.runs).expanduser().absolute()
+    stem = settings.name or f"{time.strftime('%Y%m%d-%H%M%S')}-{settings.method.kind}"
+    numbered = () if settings.name else (f"{stem}-{number}" for number in range(2, 1000))
+    try:
+        base.mkdir(parents=True, exist_ok=True)
+        for name in itertools.chain([stem], numbered):
+            with contextlib.suppress(FileExistsError):
+                (base / name).mkdir()
+                return base / name
+    except (OSError, ValueError) as error:
+        raise JobError(f"cannot make the run folder: {error}", "set `runs` to a folder you may write to") from None
+    raise JobError(f"the run folder {base / stem} exists", "choose another name, or resume that run")
+
+
+def _to_toml(settings: Settings) -> str:
+    """Return the settings without the values that TOML cannot hold, such as None or a data set in `args`."""
+    args = {}
+    for key, value in settings.args.items():
+        with contextlib.suppress(ConvertError):
+            args[key] = tomlkit.item(value)
+    table = settings.to_table() | {"args": args}
+    return to_utf8(tomlkit.dumps({key: value for key, value in table.items() if value is not None}))
+
+
+def _read_initial_weights(settings: Settings) -> Tensors | None:
+    if not settings.initial_weights:
+        return None
+    path = Path(settings.initial_weights).expanduser()
+    try:
+        return load_weights(path / WEIGHTS if path.is_dir() else path)
+    except (OSError, SafetensorError) as error:
+        what = f"cannot read initial_weights = {settings.initial_weights!r}: {error}"
+        raise JobError(what, "give a safetensors file, or the folder of a finished run") from None
+
+
+def _check_resumable(before: Settings, now: Settings) -> None:
+    fixed = {
+        "algorithm": (before.method.kind, now.method.kind),
+        "local_layers": (before.local_layers, now.local_layers),
+        "delta": (before.delta, now.delta),
+    }
+    if bool(before.noise_multiplier) != bool(now.noise_multiplier):  # One round without noise voids the guarantee.
+        fixed["noise_multiplier"] = before.noise_multiplier, now.noise_multiplier
+    for name, (saved, given) in fixed.items():
+        if saved != given:
+            what = f"the run was saved with {name} = {saved!r}, and cannot resume with {given!r}"
+            raise JobError(what, "restore that setting, or start a new run with `initial_weights`")

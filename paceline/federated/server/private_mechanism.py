@@ -1,0 +1,94 @@
+"""Client-level differential privacy: DP-FedAvg (McMahan et al. 2018), with noise added at the server."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from paceline.errors import JobError
+from paceline.federated.privacy import noise
+from paceline.federated.privacy.accounting import Ledger, Release
+from paceline.federated.server.aggregation import Total
+from paceline.federated.server.mechanism import BUDGET_SPENT, Mechanism
+from paceline.federated.settings import Settings
+from paceline.federated.update_layout import UpdateLayout
+from paceline.log import notice
+
+
+def round_release(settings: Settings, population: int) -> Release:
+    """Describe one round to the accountant, with credit for sampling only if the cohort stays secret."""
+    # Whether a round reaches its threshold depends on the cohort, and shows in the weights.
+    has_threshold = settings.min_clients > 1 or settings.secure_aggregation
+    if 0 < settings.clients_per_round < population:
+        if has_threshold or not settings.secret_sampling:
+            notice("ε has no credit for sampling with min_clients, secure_aggregation or secret_sampling = false")
+        elif settings.sampling == "poisson":
+            return Release(settings.noise_multiplier, settings.sampling_rate)
+        else:
+            return Release(settings.noise_multiplier, settings.clients_per_round / population, population)
+    return Release(settings.noise_multiplier)
+
+
+def check_first_round(settings: Settings) -> None:
+    """Raise JobError if a run with noise cannot account for one round, or cannot afford it. Warn of a large δ."""
+    protected = settings.clients if settings.noise_multiplier else 0
+    if settings.delta * max(protected, 100) >= 1:
+        fix = "keep it well below one over the number of protected clients or examples"
+        notice(f"delta = {settings.delta:g} allows a complete leak with that probability, whatever ε is; {fix}")
+    if settings.noise_multiplier:
+        cost = Ledger().plus({round_release(settings, settings.clients): 1}).epsilon(settings.delta)
+        if 0 < settings.max_epsilon < cost:
+            what = f"max_epsilon = {settings.max_epsilon:g}, but one round costs ε {cost:.4g}"
+            raise JobError(what, 'raise noise_multiplier, or sample fewer clients with sampling = "poisson"')
+
+
+class PrivateMechanism(Mechanism):
+    """The ledger is part of the state, so one atomic checkpoint holds the noisy weights and their cost."""
+
+    @property
+    def _population(self) -> int:
+        """Offline and revoked clients are drawn too, so that their absence raises nobody else's chance."""
+        return max(self.settings.clients, len(self.state.clients))
+
+    @property
+    def _ledger(self) -> Ledger:
+        return Ledger(self.state.privacy.get("ledger", ()))
+
+    def stop_reason(self) -> str:
+        settings = self.settings
+        after = self._ledger.plus({round_release(settings, self._population): 1})
+        if settings.max_epsilon and after.epsilon(settings.delta) > settings.max_epsilon:
+            return BUDGET_SPENT
+        return super().stop_reason()
+
+    def sample(self, candidates: Sequence[str], number: int) -> list[str]:
+        settings, state = self.settings, self.state
+        self._release = round_release(settings, self._population)
+        # The divisor is the expected cohort, because the actual one would reveal whether a client took part.
+        self._divisor = settings.sampling_rate * max(settings.clients, len(state.clients) - len(state.revoked))
+        draws = (noise.uniform if settings.secret_sampling else self.generator(number).random)(self._population)
+        if settings.sampling == "fixed" and settings.clients_per_round:
+            self._divisor = settings.clients_per_round
+            is_drawn = draws.argsort() < settings.clients_per_round
+        else:
+            is_drawn = draws < settings.sampling_rate
+        return [client for client in candidates if is_drawn[state.clients[client]]]
+
+    def announced(self, cohort: int) -> int:
+        return self.settings.cohort_size if self._release.rate < 1 else cohort
+
+    def average(self, total: Total, layout: UpdateLayout) -> np.ndarray | None:
+        settings, count = self.settings, layout.buffers_start
+        # With credit for sampling, even an empty round gets noise: unchanged weights would reveal the cohort.
+        if self._release.rate == 1 and len(total.clients) < settings.min_clients:
+            return None
+        self.state.privacy["ledger"] = self._ledger.plus({self._release: 1}).rows
+        noisy = np.zeros(layout.size)  # Buffers keep their initial values.
+        noisy[:count] = total.vector[:count]
+        noisy[:count] += noise.gaussian(count, settings.noise_multiplier * settings.clip_norm).numpy()
+        return noisy / self._divisor
+
+    def report(self) -> dict[str, Any]:
+        return super().report() | self._guarantee(epsilon=self._ledger.epsilon(self.settings.delta))

@@ -1,0 +1,250 @@
+"""The exchanges between the server and a cohort: initialization, training and evaluation."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from torch import Tensor
+
+from paceline.errors import FrameError
+from paceline.federated.boundary import BudgetError
+from paceline.federated.compression import decompress
+from paceline.federated.messages import (
+    Evaluate,
+    Evaluation,
+    Failure,
+    Initial,
+    Initialize,
+    Message,
+    Metrics,
+    Task,
+    Tensors,
+    Train,
+    Update,
+)
+from paceline.federated.server import global_model
+from paceline.federated.server.aggregation import MAX_WEIGHT, Aggregator, Total, means
+from paceline.federated.server.mechanism import Mechanism
+from paceline.federated.server.state import Journal, State
+from paceline.federated.settings import Settings
+from paceline.federated.update_layout import UpdateLayout
+
+Outgoing = list[tuple[str, Any]]
+"""Messages, each with the name of the client to send it to."""
+
+_Task = TypeVar("_Task", bound=Task)
+
+
+@dataclass
+class Context:
+    """The parts of the server that rounds use."""
+
+    settings: Settings
+    state: State
+    journal: Journal
+    mechanism: Mechanism
+    connected: set[str] = field(default_factory=set)
+    outbox: Outgoing = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._sent_settings = self.settings.for_clients()
+
+    def task(self, kind: type[_Task], client: str, number: int, **fields: Any) -> _Task:
+        """Build a message that carries the current global model."""
+        state = self.state
+        index, accepted = state.clients[client], state.accepted.get(client, 0)
+        return kind(
+            settings=self._sent_settings,
+            round=number,
+            index=index,
+            weights=state.weights,
+            accepted=accepted,
+            run=state.run,
+            frozen=state.frozen,
+            **fields,
+        )
+
+
+class Request(NamedTuple):
+    """An unanswered message: its round, and when it was sent."""
+
+    round: int
+    sent_s: float
+
+
+class Round:
+    """Tracks requests, deadlines and dropouts. Subclasses implement `start` and `receive`."""
+
+    phase: str
+    answers: tuple[type[Message], ...]
+    """The message types that `receive` takes. Others are late answers to an earlier task, and are ignored."""
+
+    def __init__(self, context: Context, number: int, cohort: list[str], now: float) -> None:
+        self.context, self.number, self.cohort, self.started_s = context, number, cohort, now
+        self.pending: dict[str, Request] = {}
+        self.metrics: dict[str, Metrics] = {}
+        self.counts = Counter(sampled=len(cohort), dropouts=0, rejected=0, bytes_up=0, bytes_down=0)
+        self.problem = ""
+        """The last dropout or rejection."""
+        self.fields: dict[str, Any] = {}
+        """Further fields of the round's event."""
+
+    def start(self, now: float) -> None:
+        """Send the first requests."""
+        raise NotImplementedError
+
+    def receive(self, client: str, message: Any, now: float) -> None:
+        """Take a pending client's answer. Raise FrameError to reject it."""
+        raise NotImplementedError
+
+    def on_dropout(self, client: str) -> None:
+        """Note that a pending client will give no valid answer."""
+
+    def advance(self, now: float) -> None:
+        """Called when no answer is pending. Begin a further phase with `ask`, or the round is over."""
+
+    def poll(self, now: float) -> bool:
+        """Send the requests that have become due, and return whether the round is over."""
+        if not self.pending:
+            self.advance(now)
+        return not self.pending
+
+    def ask(self, client: str, message: Message, now: float) -> None:
+        """Send a request and start its deadline. A client that is no longer connected drops out at once."""
+        self.pending[client] = Request(self.number, now)
+        if client in self.context.connected:
+            self.counts["bytes_down"] += payload_bytes(message)
+            self.context.outbox.append((client, message))
+        else:
+            self.drop(client, "disconnected")
+
+    def handle(self, client: str, message: Message, now: float) -> None:
+        if client not in self.pending or getattr(message, "round", 0) != self.pending[client].round:
+            return
+        if isinstance(message, Failure):
+            if message.error == BudgetError.__name__:
+                self.context.mechanism.exhausted.add(client)
+            self.drop(client, message.error)
+        elif isinstance(message, self.answers):
+            self.counts["bytes_up"] += payload_bytes(message)
+            try:
+                self.receive(client, message, now)
+                del self.pending[client]
+            except FrameError as error:
+                self.drop(client, error.what, rejected=True)
+
+    def drop(self, client: str, reason: str, rejected: bool = False) -> None:
+        if self.pending.pop(client, None):
+            self.counts["rejected" if rejected else "dropouts"] += 1
+            self.problem = f"client {client}: {reason}"
+            kind = "rejected" if rejected else "dropout"
+            self.context.journal.write(kind, round=self.number, phase=self.phase, client=client, reason=reason)
+            self.on_dropout(client)
+
+    @property
+    def deadline(self) -> float:
+        """The time at which the oldest pending request expires."""
+        allowed_s = self.context.settings.deadline_s
+        return next(iter(self.pending.values())).sent_s + allowed_s if allowed_s and self.pending else math.inf
+
+    def expire(self, now: float) -> None:
+        while self.pending and self.deadline <= now:
+            self.drop(next(iter(self.pending)), "deadline")
+
+
+class InitialRound(Round):
+    """Asks one client after another for the untrained model, until one supplies it."""
+
+    phase, answers = "initialize", (Initial,)
+
+    def __init__(self, context: Context, cohort: list[str], now: float, values: Tensors | None) -> None:
+        super().__init__(context, 0, cohort, now)
+        self._values, self._untried = values, iter(cohort)
+
+    def start(self, now: float) -> None:
+        self.advance(now)
+
+    def advance(self, now: float) -> None:
+        while not (self.context.state.weights or self.pending) and (client := next(self._untried, None)) is not None:
+            self.ask(client, self.context.task(Initialize, client, 0, shapes_only=self._values is not None), now)
+
+    def receive(self, client: str, message: Initial, now: float) -> None:
+        global_model.initialize(self.context.state, message, self._values)
+        self.context.journal.write("initial", client=client, elements=sum(map(Tensor.numel, message.weights.values())))
+
+
+class EvaluationRound(Round):
+    """Collects the metrics of the global model after round `number`."""
+
+    phase, answers = "evaluate", (Evaluation,)
+
+    def start(self, now: float) -> None:
+        for client in self.cohort:
+            self.ask(client, self.context.task(Evaluate, client, self.number), now)
+
+    def receive(self, client: str, message: Evaluation, now: float) -> None:
+        self.metrics[client] = message.metrics
+
+
+class TrainingRound(Round):
+    """Sends the global model to a cohort, and validates and sums the updates."""
+
+    phase = "train"
+    answers: tuple[type[Message], ...] = (Update,)
+
+    def __init__(self, context: Context, number: int, cohort: list[str], now: float) -> None:
+        super().__init__(context, number, cohort, now)
+        settings, state = context.settings, context.state
+        self.layout = UpdateLayout(state.weights, state.buffers, settings.method)
+        self.extras = settings.method.broadcast(state.algorithm, len(state.clients) - len(state.revoked))
+        self.aggregator = Aggregator(settings, self.layout.size, cohort)
+
+    def start(self, now: float) -> None:
+        for client in self.cohort:
+            self.ask(client, self.train_task(client, self.context.mechanism.announced(len(self.cohort))), now)
+
+    def train_task(self, client: str, cohort: int, **fields: Any) -> Train:
+        return self.context.task(Train, client, self.number, extras=self.extras, cohort=cohort, **fields)
+
+    def receive(self, client: str, message: Any, now: float) -> None:
+        self.aggregator.add(client, *self.validate(client, message, now))
+        self.metrics[client] = message.metrics
+
+    def on_dropout(self, client: str) -> None:
+        self.aggregator.add(client)
+
+    def total(self) -> Total:
+        """Return the sum of the updates. The server calls this once, when the round is over."""
+        return self.aggregator.total()
+
+    def task_round(self, client: str) -> int:
+        """Return the round in which a client of the total received its task."""
+        return self.number
+
+    def validate(self, client: str, update: Update, now: float) -> tuple[np.ndarray, float]:
+        """Record a valid update's event, and return its vector and weight. Raises FrameError."""
+        context = self.context
+        if not 0 <= update.weight <= MAX_WEIGHT:
+            raise FrameError(f"the weight is {update.weight}")
+        delta = decompress(context.settings.codec, update.delta, self.layout.parameters)
+        vector = self.layout.flatten(delta, update.extras, update.buffers)
+        weight = float(update.weight > 0) if context.settings.uniform else update.weight
+        fields = {"weight": weight, "seconds": now - self.pending[client].sent_s, "metrics": means(update.metrics)}
+        context.journal.write("update", round=update.round, client=client, **fields)
+        if weight:
+            context.mechanism.note_epsilon(client, update.epsilon)
+        return context.mechanism.clip(vector, self.layout), weight
+
+
+def payload_bytes(message: Message) -> int:
+    """Return the size of a message's tensors and byte strings."""
+    total = 0
+    for name in message.__struct_fields__:
+        value = getattr(message, name)
+        for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else (value,):
+            total += item.nbytes if type(item) is Tensor else len(item) if isinstance(item, bytes) else 0
+    return total

@@ -1,0 +1,170 @@
+"""`simulate`: resolve the arguments, open the run folder and start the driver."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from paceline.atomic_files import atomic_write
+from paceline.errors import JobError, WorkerLost, nearest
+from paceline.federated import checkpoint
+from paceline.federated.boundary import Limits
+from paceline.federated.messages import Finish
+from paceline.federated.report import FederatedRun, Progress
+from paceline.federated.run_folder import CHECKPOINT, SETTINGS, SIMULATION, RunFolder
+from paceline.federated.settings import SYNONYMS, Settings
+from paceline.federated.simulation import client_data, pool, ray_pool
+from paceline.federated.simulation.clients import Clients
+from paceline.federated.simulation.driver import Driver
+from paceline.federated.simulation.options import PLACEMENT, Options
+from paceline.log import notice
+from paceline.runtime.script import loading
+from paceline.user_input import canonical, read_json
+
+
+class SimulatedRun(FederatedRun):
+    """The result of `simulate`: a `FederatedRun` that can also build each client's model."""
+
+    def __init__(self, folder: Path, clients: Clients) -> None:
+        super().__init__(folder)
+        self._clients = clients
+
+    def model(self, client: int | str = 0) -> nn.Module:
+        """Build the script's model with the global weights, its frozen layers and one client's local layers.
+
+        Args:
+            client: The client's index or name.
+
+        Returns:
+            The model that the train function passes to `prepare`.
+
+        Raises:
+            JobError: There is no such client.
+        """
+        names, state = self._clients.names, checkpoint.load(self.folder / CHECKPOINT)
+        name = names[int(client)] if client in range(len(names)) else client
+        if not isinstance(name, str) or name not in state.clients:
+            raise JobError(f"no client {client!r}", f"give an index below {len(names)}, or a name like {names[0]!r}")
+        index, accepted = state.clients[name], state.accepted.get(name, 0)
+        task = Finish(self.settings.for_clients(), state.round, index, state.weights, accepted, state.run, state.frozen)
+        with self._clients.loaded():
+            return self._clients.site(index).model(task)
+
+
+def simulate(
+    train: Callable[[Any], Any] | str | os.PathLike[str] | None = None,
+    data: Any = None,
+    *,
+    resume: str | os.PathLike[str] | None = None,
+    limits: Limits | None = None,
+    progress: bool = True,
+    **settings: Any,
+) -> SimulatedRun:
+    """Simulate a federation. Without differential privacy, the same seed gives bitwise identical weights.
+
+    Args:
+        train: The train function, or "script.py:function". The default is the `script` setting.
+        data: Each client's `worker.data`: a list, a dict by client name, a function of the client's index, or a file
+            pattern such as "sites/*.csv". All but the function also set `clients`.
+        resume: A run folder to continue, with its settings. Pass a function and in-memory data again.
+        limits: The conditions on which each client takes part.
+        progress: Print rounds, metrics and ε to stderr.
+        **settings: Fields of `Settings`, such as `rounds`, and of `Options`, such as `processes` and `dropout`.
+
+    Returns:
+        The finished run.
+
+    Raises:
+        JobError: A setting is invalid, or does not fit the resumed run.
+        DataError: `data` has none of the forms above.
+        ScriptError: The train function cannot be loaded.
+        TrainError: Clients failed, and no round changed the model. Otherwise a failed client is a dropout.
+        WorkerLost: One of the processes died. The run can be resumed.
+        TimedOut: One of the processes exceeded `process_timeout_s`. The run can be resumed.
+
+    Example:
+        `simulate(train, partitions.dirichlet(labels, 1000, alpha=0.5), rounds=100, clients_per_round=20)`
+    """
+    loading.stop_loading()
+    changes, given_options = _split_keywords(settings)
+    before, saved = (Settings(), {}) if resume is None else _read_saved(Path(resume).expanduser())
+    options = Options(**saved.get("options", {}) | given_options)
+    data = (saved.get("paths") or None) if data is None else data
+    names, data_of = client_data.resolve(data)
+    if train is None or isinstance(train, str | os.PathLike):
+        script: Any = loading.parse(os.fspath(train or changes.get("script", before.script)))
+        changes["script"] = str(script)
+    else:
+        loading.check(script := train)
+    changes = {"clients": len(names) or before.clients} | changes
+    resolved = before.replace(**changes)
+    names = names or [str(index) for index in range(resolved.clients)]
+    if len(names) != resolved.clients:
+        raise JobError(f"clients = {resolved.clients}, but data has {len(names)} entries", "leave `clients` out")
+    if not isinstance(limits, Limits | None):
+        raise JobError(f"limits = {limits!r}", "give a paceline.federated.Limits, such as Limits(max_epsilon=8)")
+    limits = limits or Limits(**saved.get("limits", {}))
+    record = {
+        "options": {name: value for name, value in vars(options).items() if name not in PLACEMENT},
+        "limits": dataclasses.asdict(limits),
+        "paths": client_data.as_paths(data),
+        "inputs": ["data"] * (data is not None) + [f"args[{key!r}]" for key in resolved.args],
+        "names": names,
+    }
+    if saved:
+        _check_resumable(saved, record)
+    clients = Clients(script, names, data_of, resolved, options, limits)
+    opened = RunFolder.create(resolved, False) if resume is None else RunFolder.reopen(resume, False, **changes)
+    with clients.loaded(), opened as folder:
+        with atomic_write(folder.path / SIMULATION, synced=False) as temporary:
+            temporary.write_text(json.dumps(record), "utf-8")
+        if progress:
+            folder.listeners.append(Progress(resolved))
+        try:
+            _drive(folder, clients)
+        except (KeyboardInterrupt, WorkerLost):
+            notice(f"the closed rounds are saved: resume {folder.path} to continue")
+            raise
+    return SimulatedRun(folder.path, clients)
+
+
+def _drive(folder: RunFolder, clients: Clients) -> None:
+    clients.folder = str(folder.path / "clients")
+    run: Any = clients.run
+    with contextlib.ExitStack() as stack:
+        if clients.options.ray or clients.options.processes > 1:
+            start = ray_pool.actors if clients.options.ray else pool.forked
+            run = functools.partial(pool.run, clients, stack.enter_context(start(clients)))
+        Driver(folder.server(), clients, run).run()
+
+
+def _split_keywords(keywords: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the settings and the options under their canonical names."""
+    settings, options = ([each.name for each in dataclasses.fields(kind)] for kind in (Settings, Options))
+    known = settings + options
+    given = {key if key in known else canonical(key, known, SYNONYMS): value for key, value in keywords.items()}
+    if unknown := [key for key in given if key not in known]:
+        raise JobError(f"unknown setting {unknown[0]!r}", nearest(unknown[0], known))
+    return {key: given[key] for key in settings if key in given}, {key: given[key] for key in options if key in given}
+
+
+def _read_saved(folder: Path) -> tuple[Settings, dict[str, Any]]:
+    if not (folder / SIMULATION).is_file():
+        raise JobError(f"{folder} has no {SIMULATION}", "resume the run folder of a federated simulation")
+    return Settings.load(folder / SETTINGS), read_json(folder / SIMULATION, "simulation record")
+
+
+def _check_resumable(saved: dict[str, Any], now: dict[str, Any]) -> None:
+    if missing := [name for name in saved["inputs"] if name not in now["inputs"]]:
+        raise JobError(f"the run was started with {missing[0]}, which is now missing", "pass it again to resume")
+    if saved["names"] != now["names"]:
+        what = f"the {len(now['names'])} clients differ from the {len(saved['names'])} that the run was started with"
+        raise JobError(what, "give the same names in the same order, or start a new run with `initial_weights`")

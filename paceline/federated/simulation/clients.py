@@ -1,0 +1,114 @@
+"""Run simulated clients one after another in this process."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from paceline.errors import PacelineError
+from paceline.federated.boundary import Limits
+from paceline.federated.settings import Settings
+from paceline.federated.simulation.options import Options
+from paceline.federated.site import FileStore, Site
+from paceline.federated.site.state import Store
+from paceline.runtime.script import loading
+from paceline.train import rng_state
+
+
+class Problem(NamedTuple):
+    """A client's exception, in a form that passes between processes."""
+
+    kind: str
+    what: str
+    fix: str
+    traceback: str
+
+    @classmethod
+    def of(cls, error: Exception) -> Problem:
+        if isinstance(error, PacelineError):
+            return cls(type(error).__name__, error.what, error.fix, "")
+        return cls("TrainError", f"{type(error).__name__}: {error}", "", "".join(traceback.format_exception(error)))
+
+
+Request = tuple[int, Any]
+"""A client's index, and the server's message to it."""
+
+Reply = tuple[list[Any], Problem | None]
+"""A client's answers, and the exception behind a `Failure`."""
+
+
+@dataclass
+class Clients:
+    """Builds a `Site` for each task, so that an idle client takes no memory. Its state is a subfolder of `folder`."""
+
+    train: loading.TrainFunction | loading.Script
+    names: list[str]
+    data: Callable[[int], Any]
+    settings: Settings
+    options: Options
+    limits: Limits
+    folder: str = ""
+    _round: int = 0
+    _sites: dict[int, Site] = field(default_factory=dict)
+
+    @property
+    def has_phases(self) -> bool:
+        """Whether a site holds secrets in memory between the messages of a round."""
+        return self.settings.secure_aggregation
+
+    @contextlib.contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Load the script and set the process up for it. Afterwards, restore the caller's global state."""
+        argv, path, main = sys.argv, sys.path[:], sys.modules["__main__"]
+        threads, random_states = torch.get_num_threads(), rng_state.states()
+        try:
+            torch.set_num_threads(self.options.threads)
+            if isinstance(self.train, loading.Script):
+                sys.path[:] = self.train.search_path(path)
+                sys.argv = [self.train.file, *self.settings.argv]
+                rng_state.seed(self.settings.seed)  # The script may draw its data when it is imported.
+                self._function = loading.load.__wrapped__(self.train)
+            else:
+                sys.argv = [*argv[:1], *(self.settings.argv or argv[1:])]
+                self._function = self.train
+            yield
+        finally:
+            sys.argv, sys.path[:], sys.modules["__main__"] = argv, path, main
+            torch.set_num_threads(threads)
+            rng_state.restore(random_states)
+            self._sites.clear()
+
+    def state_folder(self, index: int) -> str:
+        return f"{self.folder}/{index}/state"
+
+    def site(self, index: int, store: Store | None = None) -> Site:
+        return Site(
+            self._call,
+            self.names[index],
+            args=self.settings.args,
+            folder=f"{self.folder}/{index}" if self.options.client_logs else None,
+            store=FileStore(self.state_folder(index), synced=False) if store is None else store,
+            limits=self.limits,
+            seed=self.settings.seed,
+        )
+
+    def answer(self, index: int, message: Any, store: Store | None = None) -> Reply:
+        if message.round != self._round:
+            self._round, self._sites = message.round, {}
+        site = self._sites.get(index) or self.site(index, store)
+        if self.has_phases:
+            self._sites[index] = site
+        return site.handle(message), None if site.error is None else Problem.of(site.error)
+
+    def run(self, requests: list[Request]) -> list[Reply]:
+        return [self.answer(*request) for request in requests]
+
+    def _call(self, worker: Any) -> None:
+        worker.data = self.data(worker.index)  # Here, a function that loads data is seeded and may fail like a script.
+        self._function(worker)

@@ -1,0 +1,166 @@
+"""One call of the train function: load the global model and the client's state, and collect what has changed."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+import weakref
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.artifacts.events.event_log import EventLog
+from paceline.errors import DataError, ModelError, Stopped
+from paceline.federated import messages as m
+from paceline.federated.algorithms import LocalRound
+from paceline.federated.model_tensors import ModelTensors, copies, load
+from paceline.federated.settings import Settings
+from paceline.federated.site import seeds
+from paceline.federated.site.loop import LocalLoop
+from paceline.federated.site.state import State
+from paceline.model.optimizers.introspection import is_optimizer
+from paceline.model.serialization import state_dicts
+from paceline.model.serialization.tensor_file import write_tensors
+from paceline.model.serialization.weights_file import encode_header
+from paceline.model.tensor_bytes import as_bytes, from_bytes
+
+if TYPE_CHECKING:
+    from paceline.federated.privacy.dp_sgd import DpSgd
+
+_untrained: weakref.WeakKeyDictionary[nn.Module, m.Tensors] = weakref.WeakKeyDictionary()
+"""The first values of local layers. A script may cache its model, and no client may inherit another's layers."""
+
+
+class Session:
+    """The objects of one task. `state` is the client's accepted state, and is never modified."""
+
+    def __init__(self, task: m.Task, settings: Settings, state: State, seed: seeds.Seeds, log: EventLog | None) -> None:
+        self.task, self.settings, self.state, self.seeds, self.log = task, settings, state, seed, log
+        self.loop = LocalLoop(task.round, settings.local_epochs, settings.local_steps, isinstance(task, m.Train))
+        self.cleanup = contextlib.ExitStack()
+        self.dp_sgd: DpSgd | None = None
+        self.metrics: m.Metrics = {}
+        self.is_prepared = False
+        self._kept: dict[str, Any] = {}
+
+    @property
+    def tensors(self) -> ModelTensors:
+        """The prepared model. Raises ModelError if there is none."""
+        if not self.is_prepared:
+            raise ModelError("the model is not prepared", "call worker.prepare(model, optimizer, loader) first")
+        return self._tensors
+
+    @property
+    def uses_opacus(self) -> bool:
+        return self.dp_sgd is not None and self.dp_sgd.has_optimizer
+
+    def prepare(self, things: Sequence[Any]) -> list[Any]:
+        """See `FederatedWorker.prepare`. It ends the script if the task needs only the model."""
+        models = [each for each in things if isinstance(each, nn.Module)]
+        if self.is_prepared or not models:
+            what = "prepare() was called twice" if self.is_prepared else "prepare() got no model"
+            raise ModelError(what, "prepare the model, optimizer and loader in one call")
+        prepared = list(things)
+        for position, each in enumerate(things):
+            if is_optimizer(each):
+                self.loop.watch_optimizer(each, self.cleanup)
+            elif not isinstance(each, nn.Module | LRScheduler):
+                if self.loop.loader is not None:
+                    raise DataError("prepare() got several loaders", "prepare the training loader only")
+                prepared[position] = self.loop.watch_loader(each)
+        task, method = self.task, self.settings.method
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        self._tensors = ModelTensors(model, self.settings.local_layers, task.weights)
+        if not isinstance(task, m.Initialize):
+            self._load(models[0])
+        self.is_prepared = True
+        if isinstance(task, m.Train):
+            state = dict(self.state.get("algorithm", {}))
+            self._local = LocalRound(self._tensors.parameters, task.weights, task.extras, state)
+            if method.corrects_gradients:
+                self.loop.correct = functools.partial(method.before_step, self._local)
+        elif not isinstance(task, m.Evaluate):
+            raise Stopped
+        if "opacus" in sys.modules:
+            from paceline.federated.privacy.dp_sgd import DpSgd
+
+            self.dp_sgd = DpSgd(things, self.loop.watch_loader, self.cleanup)
+        seeds.apply(self.seeds.training)
+        return prepared
+
+    def keep(self, name: str, thing: Any, device: torch.device) -> None:
+        """See `FederatedWorker.keep`."""
+        if not (isinstance(thing, dict) or (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"))):
+            what = f"keep({name!r}): a {type(thing).__name__} has no state_dict()"
+            raise ModelError(what, "pass one that has, or a dict")
+        if name in self._kept:
+            raise ModelError(f"keep({name!r}) was called before", "give each object a unique name")
+        self._kept[name] = thing
+        if (saved := self.state.get("kept", {}).get(name)) is not None:
+            values = state_dicts.from_bytes(bytes(as_bytes(saved)), device)
+            if isinstance(thing, dict):
+                thing.clear()
+                thing.update(values)
+            else:
+                thing.load_state_dict(values)
+            if isinstance(thing, LRScheduler):  # Loading a scheduler does not set its optimizer's rate.
+                for group, lr in zip(thing.optimizer.param_groups, thing.get_last_lr(), strict=True):
+                    group["lr"] = lr
+
+    def result(self) -> tuple[m.Update, State]:
+        """Return the uncompressed update, and the state that goes with it."""
+        task, settings = self.task, self.settings
+        tensors = ModelTensors(self.tensors.model, settings.local_layers, task.weights)  # Modules may rebind buffers.
+        self._check(tensors)
+        delta = {name: each.detach().cpu() - task.weights[name] for name, each in tensors.parameters.items()}
+        self.loop.check(delta.values())
+        self._local.steps = self.loop.steps
+        extras = settings.method.finish(self._local, delta)
+        weight = self.loop.weight(warn=not settings.uniform)
+        kept = self.state.get("kept", {}) | {name: _encode(name, thing) for name, thing in self._kept.items()}
+        weight = float(weight > 0) if settings.uniform else weight
+        update = m.Update(task.round, weight, delta, copies(tensors.buffers), extras, self.metrics)
+        return update, {"local": copies(tensors.local), "kept": kept, "algorithm": self._local.state}
+
+    def save(self, path: Path) -> None:
+        """Write the whole model, with its local and frozen layers."""
+        tensors = ModelTensors(self.tensors.model)
+        pairs = [name for name, each in tensors.all.items() if each.dtype == torch.complex128]
+        header = {"version": self.task.round, "aliases": tensors.aliases, "plain": {}, "complex128": pairs}
+        write_tensors(tensors.all, path, encode_header(header))
+
+    def _load(self, owner: nn.Module) -> None:
+        tensors = self._tensors
+        load(tensors.shared, self.task.weights, "the global model")
+        if tensors.local:
+            if _untrained.get(owner, {}).keys() != tensors.local.keys():
+                _untrained[owner] = copies(tensors.local)
+            load(tensors.local, self.state.get("local") or _untrained[owner], "the saved local layers")
+        self._frozen = tensors.frozen_hash()
+        if self.task.frozen not in ("", self._frozen):
+            raise ModelError(
+                f"the frozen parameters ({', '.join(list(tensors.frozen)[:3])}, ...) differ from the federation's",
+                "they are never sent, so load the same base model at every site, call torch.manual_seed() before "
+                "building random ones, or list them in local_layers",
+            )
+
+    def _check(self, tensors: ModelTensors) -> None:
+        if tensors.shared.keys() != self.task.weights.keys() or tensors.frozen_hash() != self._frozen:
+            what = "a layer was added, removed or unfrozen after prepare(), or a frozen one has changed"
+            raise ModelError(
+                what, "make it trainable at prepare() and freeze it afterwards, or list it in local_layers"
+            )
+        for name, thing in self._kept.items():
+            if isinstance(thing, nn.Module) and not set(tensors.parameters.values()).isdisjoint(thing.parameters()):
+                raise ModelError(f"keep({name!r}) got layers of the global model", "list them in local_layers instead")
+
+
+def _encode(name: str, thing: Any) -> torch.Tensor:
+    """Return a kept object's state as bytes, which share no memory with the object."""
+    data = state_dicts.EncodedState(dict(thing) if isinstance(thing, dict) else thing.state_dict(), name).to_bytes()
+    return from_bytes(data, torch.uint8, [len(data)])

@@ -1,0 +1,200 @@
+"""Save and restore a library's training loop, at the same step on all workers.
+
+As in a plain loop, both happen while the library waits for a batch, so its schedulers and callbacks have all run.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Any, Protocol
+
+from paceline.errors import DataError, JobError, SaveError, ScriptError
+from paceline.integrations.lockstep import Lockstep
+from paceline.integrations.sharding import ShardedLoader
+from paceline.log import notice
+from paceline.train import rng_state
+from paceline.train.resume import script_loops
+from paceline.train.resume.step_loops import NO_LOADER
+from paceline.train.resume.worker_state import Stateful
+
+VOTE_S = 5.0
+"""During local steps, the workers ask each other about this often whether a checkpoint is due."""
+
+MAX_POSTPONED = 1000
+POSTPONED = (
+    f"a checkpoint has been due for {MAX_POSTPONED} batches. It needs a moment at which the loop draws a batch after "
+    "its optimizers have stepped on all earlier ones: do not draw batches ahead, and clear unused gradients"
+)
+RESUME_FIX = "remove it; set save_every in the job, and continue with `paceline train --resume` and the run folder"
+SAME_DATA = "resume with the same data, seed and batch size, or start a new run from the exported weights"
+NOTHING = object()
+
+
+class LibraryState(Stateful, Protocol):
+    """A library's counters and callbacks. Weights, optimizers and schedulers are saved as in a plain loop."""
+
+    def batches_ahead(self) -> int:
+        """Return how many batches the library holds between two steps."""
+
+    def script_objects(self) -> dict[str, Any]:
+        """Return the objects that may be of the script's classes, such as callbacks, for variable capture."""
+
+
+class LoopCheckpoints:
+    """Takes a worker's snapshots, and restores one. Set `batches` as the `open_pass` of the training loader.
+
+    `saved` is the position to resume from, and None once it is reached.
+    """
+
+    def __init__(self, lockstep: Lockstep, library: LibraryState) -> None:
+        self._lockstep, self._library = lockstep, library
+        context = lockstep.worker._context
+        self._state, self._loops = context.state, context.loops
+        self._loops.loader = self
+        self._saves = any(lockstep.worker.job.saves)
+        self.loader: ShardedLoader | None = None
+        """The loader whose completed epochs the script replays. Trainer and Lightning skip them instead."""
+        self.saved: dict[str, Any] | None = self._saved_position()
+        self._next_vote, self._vote_interval, self._voted_s = 0, 1, time.monotonic()
+        self._postponed = 0
+        self._is_checked = False
+
+    def _saved_position(self) -> dict[str, Any] | None:
+        if not self._state.is_replaying:
+            return None
+        saved: dict[str, Any] = self._state.position.get("library", {})
+        if not saved:
+            raise ScriptError("This run was saved by a plain training loop", "resume it with the same script")
+        if saved["world"] != self._lockstep.world:
+            what = f"A library's loop cannot resume with {self._lockstep.world} workers, because its steps would change"
+            raise JobError(what, f"set workers = {saved['world']}, or start a new run from the exported weights")
+        if len(set(steps := self._lockstep.gather("resume", saved["lockstep"]["steps"]).values())) > 1:
+            raise SaveError(f"The workers saved different steps: {list(steps)}", "delete the newest checkpoint")
+        return saved
+
+    @property
+    def epoch(self) -> int:
+        return -1 if self.loader is None else self.loader.epoch
+
+    def skip_completed_epoch(self) -> bool:
+        """Skip the script's next pass, and return True, if it was trained on before the checkpoint."""
+        if self.saved is None or self.loader is None:
+            return False
+        if self.epoch + 1 >= self.saved["epoch"] or self.epoch + 1 in self.saved["peeks"]:
+            return False
+        self._state.begin_pass()
+        self._state.skip_epoch()
+        self.loader.skip_epoch()
+        return True
+
+    def watch_variables(self) -> None:
+        """Record the initial values of the script's variables, if the run saves or restores them."""
+        if self._lockstep.is_prepared and (self._saves or self.saved is not None):
+            self._state.variables.roots = {"library": self._library.script_objects()}
+            self._state.begin_pass()
+
+    def batches(self, loader: ShardedLoader) -> Iterator[Any]:
+        """Yield one pass over `loader`, or the rest of the interrupted pass."""
+        saved, ahead = self.saved, self._library.batches_ahead()
+        is_peek = saved is not None and self.loader is not None and self.epoch + 1 < saved["epoch"]
+        if is_peek or (saved is None and not self._saves):
+            yield from loader.read()
+            return
+        self.watch_variables()
+        position: dict[str, Any]
+        if saved is None:
+            position = {"epoch": loader.epoch + 1, "drawn": 0, "began": rng_state.states(), "last": {}}
+            batches = loader.read()
+        else:
+            position = {key: saved[key] for key in ("epoch", "drawn", "began", "last")}
+            batches, last = self._seek(loader, saved, ahead)
+            yield from last
+            self._restore(loader, saved)
+        self._next_vote = 0
+        while True:
+            is_due = len(loader.pending) == ahead and self._is_due()
+            state = self._snapshot(loader, position) if is_due else None
+            if not self._is_checked and self._lockstep.steps:
+                self._is_checked = True
+                self._snapshot(loader, position)  # raises now if a later checkpoint would fail
+            position |= {"last": rng_state.states(), "drawn": position["drawn"] + 1}
+            if (batch := next(batches, NOTHING)) is NOTHING:
+                return
+            if state is not None:
+                self._state.submit(state)
+            self._count_postponed(is_due)
+            yield batch
+            if saved is not None and saved["drawn"]:
+                self._state.variables.warn_reset_counters()
+
+    # Saving -----------------------------------------------------------------------------------------------------------
+
+    def _is_due(self) -> bool:
+        lockstep = self._lockstep
+        if not (self._saves and lockstep.is_prepared):
+            return False
+        if not lockstep.worker.steps_locally:
+            return self._is_ready()  # the next update invalidates a snapshot that not all workers took
+        if lockstep.steps < self._next_vote:
+            return False
+        step_s = max(time.monotonic() - self._voted_s, 1e-6) / self._vote_interval
+        interval = max(1, min(2 * self._vote_interval, int(VOTE_S / step_s)))
+        ready, intervals = zip(*lockstep.gather("checkpoint vote", [self._is_ready(), interval]).values(), strict=True)
+        self._vote_interval, self._voted_s = min(intervals), time.monotonic()
+        self._next_vote = lockstep.steps + self._vote_interval
+        # A vote may be about the previous checkpoint, whose end has reached every worker only now.
+        return all(ready) and all(lockstep.gather("checkpoint", self._is_ready()).values())
+
+    def _is_ready(self) -> bool:
+        return self._state.is_due and self._lockstep.is_between_steps
+
+    def _count_postponed(self, was_taken: bool) -> None:
+        is_waiting = not was_taken and self._state.is_due and not self._lockstep.worker.steps_locally
+        self._postponed = self._postponed + 1 if is_waiting else 0
+        if self._postponed == MAX_POSTPONED:
+            notice(POSTPONED)
+
+    def _snapshot(self, loader: ShardedLoader, position: dict[str, Any]) -> Any:
+        library = position | {
+            "world": self._lockstep.world,
+            "first_epoch": loader.first_epoch,
+            "peeks": loader.peeks_so_far(is_in_pass=position["drawn"] > 0),
+            "layout": loader.layout,
+            "digest": loader.digest,
+            "lockstep": self._lockstep.state_dict(),
+            "state": self._library.state_dict(),
+        }
+        loop = self._loops.position() | {"epoch": position["epoch"], "library": library}
+        return self._state.snapshot(NO_LOADER | loop)
+
+    # Restoring --------------------------------------------------------------------------------------------------------
+
+    def _seek(self, loader: ShardedLoader, saved: dict[str, Any], ahead: int) -> tuple[Iterator[Any], list[Any]]:
+        """Repeat the draws before the checkpoint. Return the remaining batches, and those that the library held."""
+        if loader.layout != saved["layout"]:
+            raise DataError(f"The training loader has {loader.layout}, but had {saved['layout']}", SAME_DATA)
+        loader.seek(saved["first_epoch"], saved["epoch"], saved["peeks"])
+        rng_state.restore(saved["began"])
+        # accelerate's loaders read one batch ahead, so the last draw is repeated with its random state.
+        first = max(saved["drawn"] - 2, 0) if loader.can_skip else 0
+        batches, last = loader.read(first), []
+        for index in range(first, saved["drawn"]):
+            if index == saved["drawn"] - 1:
+                rng_state.restore(saved["last"])
+            loader.pending.clear()
+            last = [next(batches, NOTHING)]
+            if last[0] is NOTHING:
+                raise DataError(f"The data ends after {index} batches, but {saved['drawn']} were read", SAME_DATA)
+        if not ahead:
+            loader.pending.clear()
+        return batches, last[:ahead]
+
+    def _restore(self, loader: ShardedLoader, saved: dict[str, Any]) -> None:
+        if saved["drawn"] and loader.digest != saved["digest"]:
+            raise DataError(f"The order of examples in epoch {saved['epoch']} differs from the saved run's", SAME_DATA)
+        script_loops.check_counters(self._state.position["loops"])
+        self._lockstep.load_state_dict(saved["lockstep"])
+        self._library.load_state_dict(saved["state"])
+        self._state.restore()
+        self.saved = None

@@ -1,0 +1,14 @@
+"""Distributed and federated training for Keras 3 on TensorFlow, JAX or PyTorch. See docs/guides/keras.md."""
+
+try:
+    import keras  # noqa: F401
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        f"{error}: pip install '.[keras]' in paceline's clone, and set KERAS_BACKEND to an installed backend"
+    ) from error
+
+from paceline.integrations.keras.callback import PacelineCallback
+from paceline.integrations.keras.mirror import load_weights
+from paceline.integrations.keras.sharding import shard
+
+__all__ = ["PacelineCallback", "load_weights", "shard"]

@@ -1,0 +1,102 @@
+"""The state of a Keras worker besides its weights: optimizer variables, dropout seeds and callbacks' counters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+from torch import Tensor
+
+from paceline.errors import OptimizerError, ScriptError
+from paceline.integrations.keras.mirror import Mirror, read, write
+
+COUNTERS = ("best", "best_epoch", "wait", "cooldown_counter")
+"""The attributes that EarlyStopping, ReduceLROnPlateau and ModelCheckpoint carry between epochs."""
+
+
+class FitState:
+    """An object for `worker.keep`. Loaded state waits in `pending` until `fit` reaches the saved batch."""
+
+    def __init__(self, model: Any, callbacks: Sequence[Any], rank: int) -> None:
+        self.initial_epoch = 0
+        self.pending: dict[str, Any] = {}
+        self._optimizer, self._callbacks, self._rank = model.optimizer, callbacks, rank
+        self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
+
+    def offset_seeds(self, offset: int) -> None:
+        """Give this worker its own dropout masks. All workers build their models from the same random numbers."""
+        for variable in self._seeds:
+            value = read(variable).long()
+            value[0] = (value[0] + offset) % 2**31
+            write(variable, value)
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.pending or {
+            "initial_epoch": self.initial_epoch,
+            "rank": self._rank,
+            "optimizer": [read(each) for each in self._optimizer.variables],
+            "seeds": [read(each) for each in self._seeds],
+            "callbacks": [_callback_state(each) for each in self._callbacks],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if [tuple(each.shape) for each in state["optimizer"]] != [tuple(v.shape) for v in self._optimizer.variables]:
+            what = f"the saved optimizer state does not fit this {type(self._optimizer).__name__}"
+            raise OptimizerError(what, "compile the model with the optimizer of the first run")
+        if (saved := len(state["callbacks"])) != len(self._callbacks):
+            raise ScriptError(f"the run kept {saved} callbacks, not {len(self._callbacks)}", "pass the same `keep`")
+        self.pending, self.initial_epoch = state, state["initial_epoch"]
+
+    def apply_pending(self) -> None:
+        state, self.pending = self.pending, {}
+        variables = [*self._optimizer.variables, *self._seeds]
+        for variable, value in zip(variables, [*state["optimizer"], *state["seeds"]], strict=True):
+            write(variable, value)
+        self.offset_seeds(self._rank - state["rank"])
+        for callback, saved in zip(self._callbacks, state["callbacks"], strict=True):
+            for name, value in saved.items():
+                setattr(callback, name, [each.numpy() for each in value] if name == "best_weights" else value)
+
+
+def _callback_state(callback: Any) -> dict[str, Any]:
+    state = {name: np.asarray(getattr(callback, name)).item() for name in COUNTERS if hasattr(callback, name)}
+    if weights := getattr(callback, "best_weights", None):
+        state["best_weights"] = [read(each) for each in weights]
+    return state
+
+
+class SharedMomentum:
+    """Derives SGD's velocity from each synchronous update.
+
+    The workers' own velocities average to that of one process only while their shares of the batch stay constant.
+    """
+
+    def __init__(self, model: Any, mirror: Mirror) -> None:
+        optimizer = self._optimizer = model.optimizer
+        self._velocities: dict[str, Any] = {}
+        self._previous: dict[str, Tensor] = {}
+        is_built_in = type(optimizer).__module__.startswith("keras.")  # The torch backend substitutes a subclass.
+        if not (is_built_in and isinstance(optimizer, keras.optimizers.SGD) and optimizer.momentum):
+            return
+        if optimizer.weight_decay or optimizer.use_ema or optimizer.gradient_accumulation_steps:
+            return  # The update is then more than the velocity, as it is under a constraint.
+        if len(optimizer.momentums) == len(model.trainable_weights):
+            names = {id(each): name for name, each in mirror.variables.items()}
+            pairs = zip(model.trainable_weights, optimizer.momentums, strict=True)
+            self._velocities = {names[id(each)]: velocity for each, velocity in pairs if each.constraint is None}
+
+    def before_update(self) -> None:
+        self._previous = {name: read(each) for name, each in self._velocities.items()}
+
+    def roll_back(self) -> None:
+        for name, value in self._previous.items():
+            write(self._velocities[name], value)
+
+    def after_update(self, before: Mapping[str, Tensor], after: Mapping[str, Tensor]) -> None:
+        for name, velocity in self._velocities.items():
+            change, momentum = after[name] - before[name], self._optimizer.momentum
+            if self._optimizer.nesterov:
+                change = (change + momentum * self._previous[name]) / (1 + momentum)
+            write(velocity, change)

@@ -1,0 +1,54 @@
+"""The child process of a Spark task. It reads its order from stdin, and writes its outcome to an inherited file."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import cloudpickle
+import msgspec
+
+from paceline.errors import PacelineError
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.exchange.client.reconnection import RankTaken, RestartRequired
+from paceline.integrations.spark.partition import Partition
+from paceline.runtime.launch.joined_worker import JoinedRank
+from paceline.runtime.launch.script_restart import wait_for_slot
+
+JOIN_S = 30.0
+"""How long a worker retries the join handshake."""
+
+
+def work(invitation: str, function: bytes, rank: int, spilled: dict[str, Any]) -> Any:
+    """Run the worker. Return None, "restart", or an error's class name, problem and fix."""
+
+    def find() -> Callable[[Any], Any]:
+        train = cloudpickle.loads(function)  # Only now, so that names such as `clip_grad_norm_` bind to the patches.
+        return lambda worker: train(worker, Partition(**spilled, seed=worker.seed))
+
+    try:
+        JoinedRank(wait_for_slot(invitation, rank, JOIN_S)).run(find, Interrupts())
+    except RankTaken:
+        raise  # The replacement reports for this rank.
+    except RestartRequired:
+        return "restart"
+    except PacelineError as error:
+        public = next(kind for kind in type(error).__mro__ if kind.__module__ == PacelineError.__module__)
+        return [public.__name__, error.what, error.fix]
+    return None
+
+
+def _exit_with_task() -> None:
+    os.read(0, 1)  # The task holds the pipe open for as long as it lives.
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    report, size = int(sys.argv.pop()), int(sys.argv.pop())
+    order = msgspec.msgpack.decode(sys.stdin.buffer.read(size))
+    threading.Thread(target=_exit_with_task, daemon=True).start()
+    os.write(report, json.dumps(work(**order)).encode())

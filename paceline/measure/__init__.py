@@ -1,1 +1,0 @@
-"""Measurements of this host and of its links, which make a hardware profile."""

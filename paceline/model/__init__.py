@@ -1,0 +1,1 @@
+"""Model state: its spec and chunk layout, worker replicas, server shards, optimizers and file formats."""

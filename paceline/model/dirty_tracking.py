@@ -1,0 +1,117 @@
+"""Detect which tensors of a model a script has written to since they were received.
+
+An in-place operation raises a tensor's version counter, but a write through `.data` does not. The patched `.data`
+therefore returns views of one alias, which share a counter. Without the patch, all parameters are hashed in each step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+import xxhash
+from torch import Tensor, nn
+
+from paceline.model.tensor_bytes import as_bytes, same_bytes
+
+PLAIN_DATA: Any = vars(torch._C.TensorBase)["data"]
+
+WINDOW = 16_384
+"""The number of elements that each step checks for untracked writes."""
+
+WriteStamp = tuple[int, ...]
+"""A tensor's identity or address, and its write counters."""
+
+is_access_reported = False
+"""Whether `train.patches` reports all uses of `.data` and `.numpy()`."""
+
+
+class Alias:
+    """The base of a parameter's `.data` views. `writes` counts assignments and writes that hashing has found."""
+
+    def __init__(self, parameter: Tensor) -> None:
+        self.values: Tensor = PLAIN_DATA.__get__(parameter)
+        self.writes = 0
+
+    def on_assigned(self, parameter: Tensor) -> None:
+        """Record an assignment to `.data`. In `p.data += 1`, the memory stays the same."""
+        self.writes += 1
+        if self.values.data_ptr() != parameter.data_ptr() or self.values.shape != parameter.shape:
+            self.values = PLAIN_DATA.__get__(parameter)
+
+
+aliases: WeakValueDictionary[int, Alias] = WeakValueDictionary()
+"""The alias of each tracked parameter, by identity."""
+
+
+class DirtyTracker:
+    """Tracks writes to `parameters`, and to the tensors that the functions in `buffers` return."""
+
+    def __init__(self, parameters: Sequence[nn.Parameter], buffers: Sequence[Callable[[], Tensor | None]]) -> None:
+        self._parameters = parameters
+        self._buffers = buffers
+        self._aliases = [aliases.get(id(parameter)) or Alias(parameter) for parameter in parameters]
+        self._hashes: list[int] | None = None if is_access_reported else []
+        if self._hashes is None:
+            aliases.update((id(p), alias) for p, alias in zip(parameters, self._aliases, strict=True))
+        self._clean = [self.stamp(i) for i in range(len(parameters))]
+        self._clean_buffers = [self._buffer_stamp(i) for i in range(len(buffers))]
+        self._trained = [p for p in parameters if p.device.type == "cpu" and p.is_contiguous() and p.numel()]
+        self._turn = 0
+        self._window: tuple[nn.Parameter, int, Tensor] | None = None
+
+    def mark_clean(self, index: int) -> None:
+        self._clean[index] = self.stamp(index)
+
+    def mark_buffer_clean(self, index: int) -> None:
+        self._clean_buffers[index] = self._buffer_stamp(index)
+
+    def clean_stamp(self, index: int) -> WriteStamp:
+        """Return the parameter's stamp at the last `mark_clean`."""
+        return self._clean[index]
+
+    def is_dirty(self, index: int) -> bool:
+        """Return whether the parameter was written or reassigned since `mark_clean`."""
+        return self._clean[index] != self.stamp(index)
+
+    def sample(self) -> None:
+        """Remember values for `untracked_write`: a window that moves with each call, or hashes of everything."""
+        if self._hashes is not None:
+            self._hashes = [xxhash.xxh3_128_intdigest(as_bytes(parameter)) for parameter in self._parameters]
+        elif self._trained:
+            parameter = self._trained[self._turn % len(self._trained)]
+            start = WINDOW * (self._turn // len(self._trained)) % max(1, parameter.numel())
+            self._turn += 1
+            self._window = (parameter, start, _window(parameter, start).clone())
+
+    def untracked_write(self) -> nn.Parameter | None:
+        """Return a parameter that was changed through NumPy or an old `.data`. Hashing marks it as dirty instead."""
+        if before := self._hashes:
+            self.sample()
+            for alias, old, new in zip(self._aliases, before, self._hashes, strict=True):
+                alias.writes += old != new
+        if self._window is None:
+            return None
+        parameter, start, values = self._window
+        if any(self.is_dirty(i) for i, other in enumerate(self._parameters) if other is parameter):
+            return None
+        return None if same_bytes(values, _window(parameter, start)) else parameter
+
+    def is_buffer_dirty(self, index: int) -> bool:
+        return self._clean_buffers[index] != self._buffer_stamp(index)
+
+    def stamp(self, index: int) -> WriteStamp:
+        """Return a value that changes with every tracked write to the parameter."""
+        parameter = self._parameters[index]
+        alias = self._aliases[index]
+        return parameter.data_ptr(), parameter._version, alias.values._version, alias.writes
+
+    def _buffer_stamp(self, index: int) -> WriteStamp:
+        buffer = self._buffers[index]()
+        return () if buffer is None else (id(buffer), buffer._version)
+
+
+def _window(parameter: nn.Parameter, start: int) -> Tensor:
+    return parameter.detach().view(-1)[start : start + WINDOW]

@@ -1,0 +1,1 @@
+"""Inspect, copy and rebuild the user's optimizers, and choose their kernels."""

@@ -1,0 +1,210 @@
+"""Copy the whole state of a custom optimizer to another worker or into a checkpoint, without pickling.
+
+`state_dict()` is not enough: it omits attributes and often wrapped optimizers, and loading it casts the state's dtype.
+A snapshot is a MessagePack tree of `[kind, ...]` nodes. It is restored in place, so shared references stay shared.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Collection
+from enum import Enum
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from paceline.errors import OptimizerError
+from paceline.model.optimizers import introspection as custom
+from paceline.model.serialization.state_dicts import is_storable
+from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, from_bytes
+
+Node = list[Any]
+
+SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, deque, torch.Size)}
+ABSENT = object()
+
+
+def is_flat(key: Any, value: Any) -> bool:
+    """Return True for a state entry that a checkpoint can store under its parameter's name."""
+    if isinstance(value, Tensor):
+        return isinstance(key, str) and is_storable(value)
+    return isinstance(key, str) and (value is None or type(value) in (bool, int, float, str))
+
+
+def snapshot(optimizer: Optimizer, stored: Collection[Tensor] = ()) -> bytes:
+    """Serialize everything that an optimizer holds, except the script's settings.
+
+    Args:
+        optimizer: The optimizer.
+        stored: Parameters whose flat state is stored elsewhere. The caller loads that state before `restore`.
+    """
+    usage, encoder = custom.usage(optimizer), _Encoder(optimizer, stored)
+    spaces = [
+        {
+            key: encoder.encode(value)
+            for key, value in custom.entries(space).items()
+            if (index, key) in usage.running or not (custom.is_scalar(value) or custom.is_tensor_lr(key, value))
+        }
+        for index, space in enumerate(custom.namespaces(optimizer))
+    ]
+    masters = [encoder.encode(master.detach()) for master in _masters(optimizer)]
+    return msgspec.msgpack.encode([spaces, masters, sorted(usage.running), usage.is_evaluating])
+
+
+@torch.no_grad()
+def restore(optimizer: Optimizer, data: Bytes) -> None:
+    """Load a snapshot into an optimizer that was built the same way.
+
+    Raises:
+        OptimizerError: The optimizer has another structure, or lacks an object that only its own code can create.
+    """
+    usage, decoder, spaces = custom.usage(optimizer), _Decoder(optimizer), custom.namespaces(optimizer)
+    saved, masters, running, usage.is_evaluating = msgspec.msgpack.decode(data)
+    if (len(saved), len(masters)) != (len(spaces), len(_masters(optimizer))):
+        raise OptimizerError(
+            f"the state of {type(optimizer).__name__} comes from one that wraps other optimizers or param groups",
+            "build the whole optimizer before prepare(), the same way on every worker and on resume",
+        )
+    for space, nodes in zip(spaces, saved, strict=True):
+        decoder.update(space, nodes)
+    for master, node in zip(_masters(optimizer), masters, strict=True):
+        master.copy_(decoder.decode(node))
+    usage.running |= {(index, key) for index, key in running}
+
+
+def _parameters(optimizer: Optimizer) -> list[Tensor]:
+    return list({id(p): p for each in custom.nested(optimizer) for p in custom.parameters_of(each)}.values())
+
+
+def _masters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the tensors that only wrapped optimizers train, such as float32 master weights."""
+    return _parameters(optimizer)[len(custom.parameters_of(optimizer)) :]
+
+
+def _package(thing: Any) -> str:
+    return str(type(thing).__module__).partition(".")[0]
+
+
+class _Encoder:
+    def __init__(self, optimizer: Optimizer, stored: Collection[Tensor]) -> None:
+        self._positions = {id(p): position for position, p in enumerate(_parameters(optimizer))}
+        self._packages = {_package(each) for each in custom.nested(optimizer)} - {"torch"}
+        self._stored = {id(optimizer.state[p]) for p in stored if p in optimizer.state}
+        self._seen = {id(space) for space in custom.namespaces(optimizer)}
+
+    def encode(self, value: Any) -> Node:
+        if type(value) is int and value in self._positions:  # some optimizers key their state by id(parameter)
+            return ["id", self._positions[value]]
+        if value is None or type(value) in (bool, int, float, str, bytes):
+            return ["value", value]
+        if id(value) in self._positions:
+            return ["parameter", self._positions[id(value)]]
+        if isinstance(value, Tensor) and is_storable(value):
+            strides = torch.empty_like(value, device="meta").stride()
+            return ["tensor", dtype_name(value.dtype), tuple(value.shape), strides, value.is_cpu, as_bytes(value)]
+        if isinstance(value, np.ndarray | np.generic) and is_storable(value):
+            return ["numpy", self.encode(torch.from_numpy(np.array(value))), isinstance(value, np.generic)]
+        if isinstance(value, torch.dtype):
+            return ["dtype", dtype_name(value)]
+        if isinstance(value, torch.device):
+            return ["device", value.type == "cpu"]
+        if isinstance(value, torch.Generator):
+            return ["generator", self.encode(value.get_state())]
+        if type(value) is random.Random:
+            return ["random", self.encode(value.getstate())]
+        if type(value) in SEQUENCES.values():
+            return ["sequence", type(value).__name__, list(map(self.encode, value)), getattr(value, "maxlen", None)]
+        if type(value) in (dict, defaultdict, OrderedDict) and id(value) not in self._seen:
+            return ["dict", [[self.encode(key), self._item(value, key)] for key in value]]
+        if self._is_helper(value) and id(vars(value)) not in self._seen:
+            self._seen.add(id(vars(value)))
+            return ["object", type(value).__name__, {key: self.encode(item) for key, item in vars(value).items()}]
+        return ["keep", type(value).__name__]
+
+    def _item(self, mapping: dict[Any, Any], key: Any) -> Node:
+        is_stored = id(mapping) in self._stored and is_flat(key, mapping[key])
+        return ["keep", key] if is_stored else self.encode(mapping[key])
+
+    def _is_helper(self, value: Any) -> bool:
+        """Return True for an object from the optimizer's own package, such as a preconditioner."""
+        is_own = _package(value) in self._packages and hasattr(value, "__dict__")
+        return is_own and not isinstance(value, torch.nn.Module | Enum | type)
+
+
+class _Decoder:
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._name = type(optimizer).__name__
+        self._parameters = _parameters(optimizer)
+        self._device = self._parameters[0].device
+        self._written = {id(parameter) for parameter in self._parameters}
+
+    def update(self, namespace: dict[str, Any], nodes: dict[str, Node]) -> None:
+        """Restore attributes. Functions and other foreign objects stay as they are."""
+        for key, node in nodes.items():
+            if node[0] != "keep":
+                namespace[key] = self.decode(node, namespace.get(key, ABSENT))
+
+    def decode(self, node: Node, current: Any = ABSENT) -> Any:
+        """Return the value of a node, reusing `current` where possible."""
+        match node:
+            case ["value", value]:
+                return value
+            case ["parameter", position]:
+                self._device = self._parameters[position].device  # its state follows
+                return self._parameters[position]
+            case ["id", position]:
+                return id(self.decode(["parameter", position]))
+            case ["device", is_cpu]:
+                return torch.device("cpu") if is_cpu else self._device
+            case ["tensor", dtype, shape, strides, is_cpu, data]:
+                return self._tensor(from_bytes(data, dtype_of(dtype), shape), strides, is_cpu, current)
+            case ["numpy", tensor, is_number]:
+                array = self.decode(tensor).numpy()
+                return array[()] if is_number else array
+            case ["dtype", name]:
+                return dtype_of(name)
+            case ["generator", state]:
+                generator = current if isinstance(current, torch.Generator) else torch.Generator(self._device)
+                return generator.set_state(self.decode(state))
+            case ["random", state]:
+                source = current if isinstance(current, random.Random) else random.Random()
+                source.setstate(self.decode(state))
+                return source
+            case ["sequence", kind, nodes, maxlen]:
+                old = dict(enumerate(current)) if type(current) is SEQUENCES[kind] else {}
+                items = [self.decode(item, old.get(index, ABSENT)) for index, item in enumerate(nodes)]
+                if kind == "list" and isinstance(current, list):
+                    current[:] = items
+                    return current
+                return deque(items, maxlen) if kind == "deque" else SEQUENCES[kind](items)
+            case ["dict", pairs]:
+                mapping = current if isinstance(current, dict) else {}
+                before = dict(mapping)
+                mapping.clear()
+                for key_node, item in pairs:
+                    key = self.decode(key_node)
+                    mapping[key] = self.decode(item, before.get(key, ABSENT))
+                return mapping
+            case ["object", name, nodes] if type(current).__name__ == name:
+                self.update(vars(current), nodes)
+                return current
+            case ["keep", _] if current is not ABSENT:
+                return current
+        raise OptimizerError(
+            f"the state of {self._name} holds a {node[1]}, which cannot be restored without pickling",
+            "keep tensors, numbers, lists and dicts there; or train with a fixed set of workers and without resuming",
+        )
+
+    def _tensor(self, values: Tensor, strides: list[int], is_cpu: bool, current: Any) -> Tensor:
+        layout = values.shape, values.dtype, tuple(strides)
+        fits = isinstance(current, Tensor) and (current.shape, current.dtype, current.stride()) == layout
+        if not fits or id(current) in self._written:
+            device = "cpu" if is_cpu else self._device
+            current = torch.empty_strided(values.shape, strides, dtype=values.dtype, device=device)
+        self._written.add(id(current))
+        return current.copy_(values)

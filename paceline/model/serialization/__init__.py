@@ -1,0 +1,1 @@
+"""File and wire formats for weights, optimizer state and sparse tables. Nothing is pickled."""

@@ -1,0 +1,47 @@
+"""Save and load sparse tables: one safetensors file per table and shard, with ids, rows and optimizer state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from paceline.errors import ModelError, SaveError, nearest
+from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors
+from paceline.model.sparse.table_shard import TableShard
+
+FORMAT_VERSION = 1
+
+
+def save_tables(tables: Sequence[TableShard], folder: Path, shard: int) -> None:
+    """Write each table of a shard atomically. Raises SaveError after trying all of them."""
+    errors = []
+    for table in tables:
+        ids, rows, state = table.export()
+        tensors = {"ids": torch.from_numpy(ids), "rows": rows.contiguous(), "state": state.contiguous()}
+        try:
+            save_tensors(tensors, folder / f"{table.spec.name}.{shard}.safetensors", {FORMAT_KEY: str(FORMAT_VERSION)})
+        except SaveError as error:
+            errors.append(error)
+    if errors:
+        what, fix = ("; ".join(dict.fromkeys(texts)) for texts in zip(*[(e.what, e.fix) for e in errors], strict=True))
+        raise SaveError(what, fix)
+
+
+def load_table(folder: Path, name: str) -> tuple[np.ndarray, Tensor]:
+    """Return a table's updated ids [n], ascending, and their rows [n, dim], from all shards. Raises ModelError for an
+    unknown table, and SaveError for a newer format."""
+    from safetensors import safe_open
+
+    files = {path: path.name.removesuffix(".safetensors").rpartition(".")[0] for path in folder.glob("*.safetensors")}
+    if name not in files.values():
+        raise ModelError(f"the run has no table {name!r}", nearest(name, sorted(set(files.values()))))
+    shards = {path: safe_open(path, framework="pt") for path in sorted(files) if files[path] == name}
+    for path, file in shards.items():
+        check_format(path, file.metadata(), FORMAT_VERSION)
+    ids, rows = (torch.cat([file.get_tensor(key) for file in shards.values()]) for key in ("ids", "rows"))
+    order = torch.argsort(ids)
+    return ids[order].numpy(), rows[order]

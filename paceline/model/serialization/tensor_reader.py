@@ -1,0 +1,59 @@
+"""Read byte ranges of a safetensors file without loading the rest."""
+
+from __future__ import annotations
+
+import json
+import mmap
+from collections.abc import Iterator
+from pathlib import Path
+
+from torch import Tensor
+
+from paceline.errors import SaveError
+from paceline.model.layout import ITEMSIZES
+from paceline.model.serialization.tensor_writer import CHUNK_BYTES, DTYPE_CODES
+from paceline.model.tensor_bytes import dtype_of, from_bytes
+
+DTYPES = {stored: name for name, stored in DTYPE_CODES.items()}
+
+
+class TensorReader:
+    """A read-only mapping of the file at `path`. Only the ranges that are read take memory.
+
+    Raises:
+        SaveError: The file is missing or has no valid header.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        try:
+            with path.open("rb") as file:
+                self._bytes = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            self._data_start = 8 + int.from_bytes(self._bytes[:8], "little")
+            self._header = json.loads(bytes(self._bytes[8 : self._data_start]))
+        except (OSError, ValueError) as error:
+            raise SaveError(f"cannot read {path}: {error}", "leave the run folder in place while it trains") from error
+        self.metadata: dict[str, str] = self._header.pop("__metadata__", {})
+        self.names = self._header.keys()
+        self._complex = set(json.loads(self.metadata.get("complex128", "[]")))
+
+    def dtype(self, name: str) -> str:
+        """Return the name of a tensor's dtype."""
+        return "complex128" if name in self._complex else DTYPES[self._header[name]["dtype"]]
+
+    def view(self, name: str, start: int, stop: int) -> memoryview:
+        """Return the bytes of elements `start` to `stop` of the flattened tensor, without a copy."""
+        offset, width = self._data_start + self._header[name]["data_offsets"][0], ITEMSIZES[self.dtype(name)]
+        return self._bytes[offset + start * width : offset + stop * width]
+
+    def values(self, name: str, start: int, stop: int) -> Tensor:
+        """Return a copy of elements `start` to `stop` of the flattened tensor."""
+        return from_bytes(self.view(name, start, stop), dtype_of(self.dtype(name)), (stop - start,))
+
+    def chunks(self, name: str) -> Iterator[memoryview]:
+        """Yield a tensor's bytes. They bypass the mapping, whose pages would stay resident."""
+        start, stop = self._header[name]["data_offsets"]
+        with self._path.open("rb") as file:
+            file.seek(self._data_start + start)
+            for offset in range(start, stop, CHUNK_BYTES):
+                yield memoryview(file.read(min(CHUNK_BYTES, stop - offset)))

@@ -1,0 +1,157 @@
+"""Save and load `model.safetensors`: the model's state dict, without wrapper prefixes in its names."""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.model.serialization import tensor_writer
+from paceline.model.serialization.frozen_archive import extend_archive
+from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors
+from paceline.model.serialization.tensor_reader import TensorReader
+from paceline.model.tensor_bytes import dtype_name
+from paceline.model.tensor_hashes import digest_of
+
+FORMAT_VERSION = 1
+
+
+def save_weights(
+    model: nn.Module, path: Path, version: int, archived: Mapping[str, str] | None = None, upload: bool = False
+) -> None:
+    """Write the model's state dict atomically, including extra state that JSON can hold. Raises SaveError.
+
+    `archived` has the digests of the run's frozen-weight archive, which becomes the file if possible. A file for
+    `upload` leaves out archived and tied tensors instead, and `complete_weights` adds them at the other end.
+    """
+    names = bare_names(model)
+    values = {names[name]: value for name, value in model.state_dict().items()}
+    tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
+    aliases = _aliases(tensors)
+    plain = {name: value for name, value in values.items() if not isinstance(value, Tensor)}
+    for name in [name for name, value in plain.items() if not _is_plain(value)]:
+        kind = type(plain.pop(name)).__name__
+        logging.getLogger(__name__).warning(f"{path.name} leaves out {name}: a {kind} is neither a tensor nor JSON")
+    pairs = [name for name, tensor in tensors.items() if tensor.dtype == torch.complex128]  # the format has none
+    metadata = {"version": version, "aliases": aliases, "plain": plain, "complex128": pairs}
+    if upload:
+        by_digest = {digest: name for name, digest in (archived or {}).items()}
+        sources = {name: by_digest.get(digest_of(tensor)) for name, tensor in tensors.items() if name not in aliases}
+        metadata["contents"] = {
+            name: (dtype_name(tensor.dtype), tuple(tensor.shape), sources[aliases.get(name, name)])
+            for name, tensor in tensors.items()
+        }
+        tensors = {name: tensors[name] for name, source in sources.items() if source is None}
+    header = encode_header(metadata)
+    if upload or not archived or not extend_archive(tensors, path, header, archived):
+        save_tensors(tensors, path, header)
+
+
+def encode_header(metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return the metadata as JSON strings, together with the format's name and version."""
+    header = {"format": "pt", FORMAT_KEY: str(FORMAT_VERSION)}
+    return header | {key: json.dumps(value) for key, value in metadata.items()}
+
+
+def complete_weights(upload: Path, archive: Path, path: Path) -> None:
+    """Write the full weights to `path` from a worker's `upload` and the frozen-weight archive. Raises SaveError."""
+    sent = TensorReader(upload)
+    check_format(upload, sent.metadata, FORMAT_VERSION)
+    contents, aliases = json.loads(sent.metadata.pop("contents")), json.loads(sent.metadata["aliases"])
+    frozen = functools.cache(lambda: TensorReader(archive))
+    items = []
+    for name, (dtype, shape, source) in contents.items():
+        data = sent.chunks(aliases.get(name, name)) if source is None else frozen().chunks(source)
+        items.append(tensor_writer.Item(name, dtype, tuple(shape), data))
+    tensor_writer.write(path, items, sent.metadata, synced=True, checksum=False)
+
+
+def load_weights(path: Path) -> dict[str, Any]:
+    """Read a state dict that this or an earlier release wrote. Raises SaveError for a newer format."""
+    from safetensors import safe_open
+
+    with safe_open(path, framework="pt") as file:
+        metadata, names = file.metadata() or {}, file.keys()
+        check_format(path, metadata, FORMAT_VERSION)
+        if "complex128" in metadata:
+            aliases, plain, pairs = (json.loads(metadata[key]) for key in ("aliases", "plain", "complex128"))
+        else:  # The first release stored each tied name as a metadata key of its own.
+            aliases = {key: value for key, value in metadata.items() if key != "version" and value in names}
+            plain, pairs = {}, []
+        weights: dict[str, Any] = {name: file.get_tensor(name) for name in names if name not in aliases}
+    # Complex kernels crash on memory that is not aligned to 16 bytes, which older files do not guarantee.
+    weights |= {name: torch.view_as_complex(weights[name].clone()) for name in pairs if name in weights}
+    return weights | {name: weights[same] for name, same in aliases.items()} | dict(plain)
+
+
+def bare_names(model: nn.Module) -> dict[str, str]:
+    """Map each state dict key to its name without the prefixes of `torch.compile` and `DataParallel`.
+
+    >>> list(bare_names(nn.Sequential(nn.DataParallel(nn.PReLU()))).items())
+    [('0.module.weight', '0.weight')]
+    """
+    wrappers = []
+    for prefix, module in model.named_modules(remove_duplicate=False):
+        if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
+            wrappers.append((f"{prefix}." if prefix else "", "module."))
+        elif list(module._modules) == ["_orig_mod"]:
+            wrappers.append((f"{prefix}." if prefix else "", "_orig_mod."))
+    names = {name: name for name in _keys(model)}
+    for prefix, wrapper in reversed(wrappers):  # innermost first
+        for name, bare in names.items():
+            if bare.startswith(prefix + wrapper):
+                names[name] = prefix + bare.removeprefix(prefix + wrapper)
+    return names
+
+
+def spec_names(model: nn.Module) -> dict[str, str]:
+    """Map each tensor's bare name to its name in the spec, which lists tied tensors once.
+
+    >>> tied = nn.Linear(2, 2)
+    >>> spec_names(nn.Sequential(tied, tied))["1.weight"]
+    '0.weight'
+    """
+    tensors = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
+    first: dict[int, str] = {}
+    for name, tensor in tensors:
+        first.setdefault(id(tensor), name)
+    bare = bare_names(model)
+    return {bare[name]: first[id(tensor)] for name, tensor in tensors if name in bare}
+
+
+def _keys(model: nn.Module) -> list[str]:
+    """Return the state dict's keys. With `keep_vars`, a split model gathers nothing, but some overrides lack it."""
+    try:
+        return list(model.state_dict(keep_vars=True))
+    except TypeError:
+        return list(model.state_dict())
+
+
+def _aliases(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Map each further name of a tied tensor to its first name.
+
+    >>> whole = torch.arange(6.0)
+    >>> _aliases({"a": whole[:2], "b": whole[2:], "c": whole[:2]})
+    {'c': 'a'}
+    """
+    aliases: dict[str, str] = {}
+    first: dict[Any, str] = {}
+    for name, t in tensors.items():
+        view = (t.device, t.data_ptr(), t.dtype, t.shape, t.stride(), t.is_conj(), t.is_neg())
+        if t.data_ptr() and first.setdefault(view, name) != name:
+            aliases[name] = first[view]
+    return aliases
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether the value survives a JSON round trip."""
+    try:
+        return bool(json.loads(json.dumps(value)) == value)
+    except (TypeError, ValueError):
+        return False

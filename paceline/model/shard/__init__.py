@@ -1,0 +1,1 @@
+"""A parameter server's shard of the model: weights, staged gradients and optimizer steps."""

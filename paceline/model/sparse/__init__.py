@@ -1,0 +1,1 @@
+"""Sparse embedding tables: the worker's module and the servers' row storage."""

@@ -1,0 +1,44 @@
+"""The first failure among a worker's ranks. Later errors, such as broken collectives, only follow from it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from paceline.errors import PacelineError, WorkerLost
+
+
+class RankLost(WorkerLost):
+    """A rank crashed or stopped responding, so its whole worker counts as crashed."""
+
+
+class FirstFailure:
+    """Keeps the first reported error, and passes it to subscribers in the reporting thread."""
+
+    def __init__(self) -> None:
+        self.error: PacelineError | None = None
+        self.is_handled = False
+        """Whether this rank has left its script, and is shutting down."""
+        self._subscribers: list[Callable[[PacelineError], object]] = []
+        self._changed = threading.Condition()
+
+    def subscribe(self, callback: Callable[[PacelineError], object]) -> None:
+        """Call `callback` with the error, immediately if there already is one. It must not block."""
+        with self._changed:
+            self._subscribers.append(callback)
+            if self.error is not None:
+                callback(self.error)
+
+    def report(self, error: PacelineError) -> None:
+        """Record `error`, unless another one came first."""
+        with self._changed:
+            if self.error is None:
+                self.error = error
+                self._changed.notify_all()
+                for callback in self._subscribers:
+                    callback(error)
+
+    def wait(self, timeout_s: float) -> PacelineError | None:
+        """Return the error, or None if there is none after `timeout_s`."""
+        with self._changed:
+            return self._changed.wait_for(lambda: self.error, timeout_s)

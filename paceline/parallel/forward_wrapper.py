@@ -1,0 +1,38 @@
+"""Replace one module's `forward` without changing its class, its signature or the names of its parameters."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+
+
+class ForwardWrapper:
+    """Installs itself as `module.forward`. A subclass implements `__call__`, which calls `__wrapped__`.
+
+    A deep copy of the module, such as an averaged model, is wrapped too. A pickle is not, so it loads without paceline.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.__wrapped__: Callable[..., Any] = module.forward
+        self.__name__ = "forward"
+        vars(module)["forward"] = self
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> ForwardWrapper:
+        copied = memo[id(self)] = object.__new__(type(self))
+        vars(copied).update(copy.deepcopy(vars(self), memo))
+        return copied
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial, (self.__wrapped__,)
+
+
+def remove_wrappers(model: nn.Module) -> None:
+    """Undo the `precision` and `recompute` of an earlier run in this process."""
+    for module in model.modules():
+        while isinstance(wrapper := vars(module).get("forward"), ForwardWrapper):
+            vars(module)["forward"] = wrapper.__wrapped__

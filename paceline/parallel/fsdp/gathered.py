@@ -1,0 +1,79 @@
+"""Guards for the gathered copy that stands in for a sharded parameter during a call of the model."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.errors import ModelError
+from paceline.parallel.shards import to_local
+
+
+class _DirectUseGuard:
+    __torch_unserializable__ = True
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __call__(self, _: Tensor) -> None:
+        raise ModelError(
+            f"the loss uses parameter {self._name} outside its module's forward(), where FSDP has only a shard of it",
+            "compute that term inside the module; for an L2 penalty, use the optimizer's weight_decay",
+        )
+
+
+def forbid_direct_use(name: str, sharded: nn.Parameter) -> None:
+    """Raise ModelError in a backward pass that reaches the shard instead of the gathered copy."""
+    _register_hook(sharded, _DirectUseGuard(name))
+
+
+def run_hooks(sharded: nn.Parameter, gradient: Tensor) -> Tensor:
+    """Apply the script's gradient hooks, such as pruning masks, to the whole gradient."""
+    for hook in (sharded._backward_hooks or {}).values():
+        if not isinstance(hook, _DirectUseGuard) and (changed := hook(gradient)) is not None:
+            gradient = changed
+    return gradient
+
+
+def inherit_hooks(gathered: Tensor, sharded: nn.Parameter) -> None:
+    """Call `run_hooks` on each gradient of the gathered copy."""
+    _register_hook(gathered, lambda gradient: run_hooks(sharded, gradient))
+
+
+def check_unchanged(name: str, gathered: Tensor, version: int) -> None:
+    """Raise ModelError if a forward pass has written to the copy, because the shards would not see that."""
+    if gathered._version != version:
+        raise ModelError(
+            f"the forward pass changes parameter {name} in place, and FSDP would lose the change",
+            "make it a buffer, or change it after optimizer.step(); an embedding's max_norm does this too",
+        )
+
+
+def dense_gradient(parameter: Tensor) -> Tensor:
+    """Make `.grad` a dense tensor, of zeros if it is None, and return its local elements."""
+    if parameter.grad is None:
+        parameter.grad = torch.zeros_like(parameter)
+    elif parameter.grad.is_sparse:
+        parameter.grad = parameter.grad.to_dense()
+    return to_local(parameter.grad)
+
+
+def tensors_in(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors in nested lists, tuples, dicts and dataclasses."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, list | tuple | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from tensors_in(item)
+    elif dataclasses.is_dataclass(value):
+        yield from tensors_in([getattr(value, field.name, None) for field in dataclasses.fields(value)])
+
+
+def _register_hook(parameter: Tensor, hook: Any) -> None:
+    requires_grad = parameter.requires_grad  # the script may unfreeze it later
+    parameter.requires_grad_().register_hook(hook)
+    parameter.requires_grad_(requires_grad)

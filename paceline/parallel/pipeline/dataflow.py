@@ -1,0 +1,164 @@
+"""Follow tensors through a forward pass, to learn which unit outputs each later unit and the result depend on."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+from paceline.errors import ModelError
+from paceline.parallel.pipeline import trees
+from paceline.parallel.pipeline.placement import Unit
+from paceline.parallel.pipeline.plan import END
+
+CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
+
+
+class Source(NamedTuple):
+    """A leaf of a call's output, any other value from inside a call, or a random draw in outer code before a call."""
+
+    kind: Literal["output", "internal", "random"]
+    call: int
+    leaf: int = 0
+
+
+class Dataflow(TorchDispatchMode):
+    """Labels each storage with its sources, which covers views and in-place operations.
+
+    It also replaces random draws by constants, so that passes over different rows can be compared.
+
+    Args:
+        owned: The parameters that only one rank holds, by name.
+        scalar_draw: The value of a single random number that outer code draws.
+
+    Attributes:
+        units: The units called so far.
+        reads: Pairs of a source and the index of a call that depends on it, or END.
+        mutated: The calls whose output was changed in place.
+        is_repeatable: False after a random draw that no constant can replace, such as a permutation.
+    """
+
+    def __init__(self, owned: Mapping[str, nn.Parameter], scalar_draw: float) -> None:
+        super().__init__()
+        self.units: list[Unit] = []
+        self.reads: set[tuple[Source, int]] = set()
+        self.mutated: set[int] = set()
+        self.is_random = self.has_half_precision = False
+        self.is_repeatable = True
+        self._owned = {id(parameter): name for name, parameter in owned.items()}
+        self._scalar_draw = scalar_draw
+        self._sources, self._producers = WeakIdKeyDictionary(), WeakIdKeyDictionary()
+        self._call: int | None = None
+        self._allowed: set[int] = set()
+
+    @contextlib.contextmanager
+    def inside_unit(self) -> Iterator[None]:
+        """Attribute operations to the latest call."""
+        self._call, self._allowed = len(self.units) - 1, set(map(id, self.units[-1].module.parameters()))
+        try:
+            yield
+        finally:
+            self._call, self._allowed = None, set()
+
+    def label_output(self, output: Any) -> None:
+        """Mark the latest call's output, whose tensors must have their own storages."""
+        for index, leaf in enumerate(trees.leaves(output)):
+            if isinstance(leaf, Tensor):
+                self._sources[_storage(leaf)] = {Source("output", len(self.units) - 1, index)}
+                self._producers[_storage(leaf)] = len(self.units) - 1
+
+    def internal_storages(self, output: Any) -> list[object]:
+        """Return the storages in `output` that the latest call has computed."""
+        source = Source("internal", len(self.units) - 1)
+        return [_storage(tensor) for tensor in trees.tensors(output) if source in self.sources([tensor])]
+
+    def read(self, sources: Iterable[Source], reader: int) -> None:
+        """Record dependencies. Raises ModelError for one that bypasses a unit's output."""
+        for source in sources:
+            if source.kind != "internal":
+                self.reads.add((source, reader))
+            elif source.call != reader:
+                raise side_channel_error(self.units[source.call].name)
+
+    def sources(self, tensors: Iterable[Tensor]) -> set[Source]:
+        return {source for tensor in tensors for source in self._sources.get(_storage(tensor), ())}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, schema = func.overloadpacket.__name__.rstrip("_"), func._schema.arguments
+        args, kwargs = list(args), kwargs or {}
+        reads_only_shape = name.endswith("_like") or name.startswith("new_")
+        inputs = [] if reads_only_shape else trees.tensors((args, kwargs))
+        self._check_parameters(inputs)
+        sources = self.sources(inputs)
+        if torch.Tag.nondeterministic_seeded in func.tags:
+            result, is_random = self._without_randomness(name, func, args, kwargs)
+        else:
+            result, is_random = func(*args, **kwargs), False
+        self.is_random |= is_random
+        outputs = trees.tensors(result)
+        self.has_half_precision |= any(each.dtype in (torch.float16, torch.bfloat16) for each in outputs)
+        if self._call is not None:
+            self.read(sources, self._call)
+            if sources or any(id(tensor) in self._allowed for tensor in inputs):
+                sources = {Source("internal", self._call)}
+        elif is_random:
+            sources.add(Source("random", len(self.units)))
+        elif isinstance(result, bool | int | float) or name in ("nonzero", "masked_select"):
+            # The values can steer Python code or decide a shape, so every later stage needs them.
+            self.read((source for source in sources if source.kind != "random"), END)
+        given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
+        written = trees.tensors([given.get(each.name) for each in schema if each.is_write])
+        self.mutated.update(self._producers[key] for key in map(_storage, written) if key in self._producers)
+        aliased = {id(_storage(tensor)) for tensor in inputs}
+        for tensor in written + [tensor for tensor in outputs if id(_storage(tensor)) not in aliased]:
+            self._sources[_storage(tensor)] = sources
+        return result
+
+    def _check_parameters(self, inputs: list[Tensor]) -> None:
+        for tensor in inputs:
+            if id(tensor) in self._owned and id(tensor) not in self._allowed:
+                raise outside_use_error(self._owned[id(tensor)])
+
+    def _without_randomness(self, name: str, func: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[Any, bool]:
+        """Return a repeatable result of an operation that may be random, and whether it was."""
+        for index, argument in enumerate(func._schema.arguments):
+            if argument.name in ("dropout_p", "dropout") or (name, argument.name) == ("native_dropout", "p"):
+                is_random = index < len(args) and args[index] > 0
+                if is_random:
+                    args[index] = 0.0
+                return func(*args, **kwargs), is_random
+        result = func(*args, **kwargs)
+        if name == "bernoulli":
+            result.fill_(1)
+        elif name in CONTINUOUS_DRAWS:
+            result.fill_(self._scalar_draw if result.ndim == 0 and self._call is None else 0.75)
+        else:
+            self.is_repeatable = False
+        return result, True
+
+
+def side_channel_error(name: str) -> ModelError:
+    return ModelError(
+        f"a tensor from {name} is collected through a hook, an attribute or a changed argument, but only one pipeline "
+        "stage runs that module",
+        "return the tensor from the block and from the model's forward(), or split the model with `fsdp`",
+    )
+
+
+def outside_use_error(name: str) -> ModelError:
+    return ModelError(
+        f"{name}, or a tensor that a hook or attribute took from its module, is used outside that module's call, but "
+        "only one pipeline stage holds it",
+        "use the optimizer's weight_decay instead of a penalty in the loss, return tensors from forward(), or name an "
+        "embedding or head in parallel.replicate",
+    )
+
+
+def _storage(tensor: Tensor) -> object:
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return tensor.untyped_storage() if is_plain else tensor

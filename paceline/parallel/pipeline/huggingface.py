@@ -1,0 +1,85 @@
+"""The side channels of Transformers models: key-value caches, and outputs that hooks collect."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+
+from paceline.errors import ModelError
+from paceline.parallel.pipeline import trees
+from paceline.parallel.pipeline.interception import Invocation
+
+
+def check_requested_outputs(module: nn.Module, kwargs: Mapping[str, Any]) -> None:
+    """Raise ModelError for outputs from inside the blocks, of which each rank would collect only its own."""
+    for flag in ("output_attentions", "output_router_logits"):
+        default = getattr(getattr(module, "config", None), flag, False)
+        if default if kwargs.get(flag) is None else kwargs[flag]:
+            what = f"{flag}=True collects tensors from inside the blocks, which run on different pipeline stages"
+            raise ModelError(what, f"set {flag}=False, or split the model with `fsdp`")
+
+
+def record_output(invocation: Invocation, output: Any) -> None:
+    """Run the hooks behind `output_hidden_states` for a block that another rank has computed."""
+    for hook in invocation.unit.module._forward_hooks.values():
+        if _is_recorder(hook):
+            hook(invocation.unit.module, invocation.args, output)
+
+
+@contextlib.contextmanager
+def without_recording(module: nn.Module) -> Iterator[None]:
+    """Suspend the hooks that `record_output` runs."""
+    hooks = module._forward_hooks
+    module._forward_hooks = OrderedDict((key, hook) for key, hook in hooks.items() if not _is_recorder(hook))
+    try:
+        yield
+    finally:
+        module._forward_hooks = hooks
+
+
+def _is_recorder(hook: Any) -> bool:
+    return getattr(hook, "__name__", "") == "output_capturing_hook"
+
+
+def find_caches(tree: Any) -> list[Any]:
+    """Return the self-attention caches among the leaves of `tree`."""
+    return [
+        getattr(leaf, "self_attention_cache", leaf)
+        for leaf in trees.leaves(tree)
+        if any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in type(leaf).__mro__)
+    ]
+
+
+def cache_lengths(cache: Any) -> dict[int, int]:
+    """Return the number of tokens in each layer. Raises ModelError for a cache that `mirror_cache` cannot follow."""
+    for layer in cache.layers:
+        if (name := type(layer).__name__) not in ("DynamicLayer", "DynamicSlidingWindowLayer"):
+            raise ModelError(f"a pipeline does not support a cache with a {name}", "pass use_cache=False")
+    return {index: int(layer.get_seq_length()) for index, layer in enumerate(cache.layers)}
+
+
+def mirror_cache(cache: Any, lengths: Mapping[int, int], rows: int, device: torch.device) -> None:
+    """Pad other ranks' layers with one number per token, because the model derives positions from their lengths."""
+    own = cache_lengths(cache)
+    for index, length in lengths.items():
+        if (missing := length - own.get(index, 0)) > 0:
+            padding = torch.full((rows, 1, missing, 1), torch.nan, device=device)
+            cache.update(padding, padding, index)
+
+
+def reject_cache(*_: Any, **__: Any) -> NoReturn:
+    raise ModelError(
+        "a pipeline keeps no key-value cache while gradients are enabled",
+        "make all calls that fill or use the cache under torch.no_grad()",
+    )
+
+
+def invalidate_caches(output: Any) -> None:
+    """Make the empty cache of a training pass raise if the script continues from it."""
+    for cache in find_caches(output):
+        cache.get_seq_length = cache.update = reject_cache

@@ -1,0 +1,171 @@
+"""Untagged messages between pipeline ranks: a MessagePack header with structure and shapes, then the raw tensors."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import queue
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from paceline.errors import ModelError
+from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, flat
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pipeline.trees import Placeholder
+
+FRAME_BYTES = 4096
+"""A receiver must know a size in advance, so a header is padded to this size. A longer one takes a second transfer."""
+
+LENGTH_BYTES = 4
+
+
+class Channel:
+    """Blocking transfers within this rank's pipeline group, which time out with the group. Ranks are its indices."""
+
+    def __init__(self, mesh: RankMesh) -> None:
+        self.mesh, self.device = mesh, mesh.device
+        self.group, self.rank = mesh.group("pipeline"), mesh.index("pipeline")
+
+    def send(self, tree: Any, peer: int) -> None:
+        self._write(tree, lambda tensor: dist.send(tensor, group=self.group, group_dst=peer))
+
+    def receive(self, peer: int) -> Any:
+        return self._read(lambda tensor: dist.recv(tensor, group=self.group, group_src=peer))
+
+    def broadcast(self, tree: Any, source: int) -> Any:
+        """Return the `tree` of rank `source` on all ranks."""
+        transfer = functools.partial(dist.broadcast, group=self.group, group_src=source)
+        if source != self.rank:
+            return self._read(transfer)
+        self._write(tree, transfer)
+        return tree
+
+    def _write(self, tree: Any, transfer: Callable[[Tensor], Any]) -> None:
+        payload: list[Tensor] = []
+        body = msgspec.msgpack.encode(encode(tree, payload))
+        padded = (len(body).to_bytes(LENGTH_BYTES, "little") + body).ljust(FRAME_BYTES, b"\0")
+        header = torch.frombuffer(bytearray(padded), dtype=torch.uint8)
+        for tensor in (header[:FRAME_BYTES], header[FRAME_BYTES:], *payload):
+            if size := tensor.numel():
+                transfer(flat(tensor).as_strided((size,), (1,)).view(torch.uint8).to(self.device))
+
+    def _read(self, transfer: Callable[[Tensor], Any]) -> Any:
+        def read(shape: list[int], dtype: torch.dtype) -> Tensor:
+            with torch.inference_mode(False):  # Gloo's threads cannot write to inference tensors.
+                tensor = torch.empty(shape, dtype=dtype, device=self.device)
+                if tensor.numel():
+                    transfer(tensor.view(-1).view(torch.uint8))
+            return tensor
+
+        header = bytes(as_bytes(read([FRAME_BYTES], torch.uint8)))
+        end = LENGTH_BYTES + int.from_bytes(header[:LENGTH_BYTES], "little")
+        if end > FRAME_BYTES:
+            header += as_bytes(read([end - FRAME_BYTES], torch.uint8))
+        return decode(msgspec.msgpack.decode(header[LENGTH_BYTES:end]), read)
+
+
+class TransferQueue:
+    """Runs blocking transfers one at a time and in order, on a thread if they should overlap with computation."""
+
+    def __init__(self, overlap: bool) -> None:
+        self._overlap = overlap
+        self._pending: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
+        self._error: Exception | None = None
+        if overlap:  # An executor's thread would keep a failed rank from exiting.
+            threading.Thread(target=self._serve, name="paceline-pipeline", daemon=True).start()
+
+    def submit(self, transfer: Callable[..., Any], *args: Any) -> Future[Any]:
+        """Queue a transfer. After one has failed, all later ones fail with its error."""
+        future: Future[Any] = Future()
+        if self._overlap:
+            self._pending.put((future, functools.partial(transfer, *args)))
+        else:
+            future.set_result(transfer(*args))
+        return future
+
+    def flush(self) -> None:
+        self.submit(lambda: None).result()
+
+    def close(self) -> None:
+        self._pending.put(None)
+
+    def _serve(self) -> None:
+        for future, transfer in iter(self._pending.get, None):
+            try:
+                if self._error is not None:
+                    raise self._error
+                future.set_result(transfer())
+            except Exception as error:
+                self._error = error
+                future.set_exception(error)
+            del future, transfer  # They hold activations.
+
+
+def encode(tree: Any, payload: list[Tensor]) -> Any:
+    """Return `tree` as plain values, and append its tensors to `payload`. Raises ModelError for other objects."""
+    kind = type(tree)
+    if tree is None or kind in (bool, int, float, str):
+        return tree
+    if isinstance(tree, Tensor) and tree.layout is torch.strided:
+        if tree.is_nested:  # nn.TransformerEncoder removes padding in this way when it evaluates.
+            return ["nested", encode(list(tree.unbind()), payload)]
+        payload.append(tree)
+        return ["tensor", list(tree.shape), dtype_name(tree.dtype), tree.requires_grad, tree.is_cpu]
+    if kind is Placeholder:
+        return ["placeholder", tree.shape, dtype_name(tree.dtype)]
+    if kind in (tuple, list, dict, torch.Size):
+        return [kind.__name__, *(encode(item, payload) for item in (tree.items() if kind is dict else tree))]
+    if _is_record(kind):
+        names = tree._fields if hasattr(tree, "_fields") else [field.name for field in dataclasses.fields(tree)]
+        fields = {name: getattr(tree, name) for name in names}
+        return ["record", kind.__module__, kind.__qualname__, encode(fields, payload)]
+    found = "sparse or jagged tensor" if isinstance(tree, Tensor) else kind.__name__
+    raise ModelError(
+        f"a {found} cannot be sent between pipeline stages",
+        "let blocks return dense tensors and numbers, alone or in tuples, lists, dicts or dataclasses",
+    )
+
+
+def decode(header: Any, read: Callable[[list[int], torch.dtype], Tensor]) -> Any:
+    """Invert `encode`, calling `read` for each tensor in order."""
+    match header:
+        case ["tensor", shape, dtype, requires_grad, is_cpu]:
+            tensor = read(shape, dtype_of(dtype))
+            return (tensor.cpu() if is_cpu else tensor).requires_grad_(requires_grad)
+        case ["nested", rows]:
+            return torch.nested.as_nested_tensor(decode(rows, read))
+        case ["placeholder", shape, dtype]:
+            return Placeholder(shape, dtype_of(dtype))
+        case ["record", module, name, fields]:
+            return _find_record(module, name)(**decode(fields, read))
+        case [kind, *items]:
+            container: Any = {"tuple": tuple, "list": list, "dict": dict, "Size": torch.Size}[kind]
+            return container([decode(item, read) for item in items])
+    return header
+
+
+def _is_record(kind: type) -> bool:
+    return dataclasses.is_dataclass(kind) or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+
+
+@functools.cache
+def _find_record(module: str, name: str) -> type:
+    """Find a named tuple or dataclass that this process has already defined. A message never causes an import."""
+
+    def subclasses(base: type) -> Iterator[type]:
+        direct: list[type] = type.__subclasses__(base)
+        for kind in reversed(direct):
+            yield kind
+            yield from subclasses(kind)
+
+    for kind in subclasses(object):
+        if kind.__qualname__ == name and kind.__module__ == module and _is_record(kind):
+            return kind
+    raise ModelError(f"a block returns a {name}, which another stage has not defined", "define it outside forward()")

@@ -1,0 +1,52 @@
+"""Divide a batch into micro-batches along the first dimension of its tensors."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping
+from enum import Enum
+from itertools import pairwise
+from typing import Any
+
+from torch import Tensor
+
+from paceline.parallel.pipeline import trees
+
+
+def count_rows(batch: Any) -> int:
+    """Return the length of the batch's first tensor, or 1 if it has none."""
+    return next((len(tensor) for tensor in trees.tensors(batch) if tensor.ndim), 1)
+
+
+def batched_leaves(batch: Any) -> list[int]:
+    """Return the positions of the leaves that may have one row per example."""
+    rows, leaves = count_rows(batch), trees.leaves(batch)
+    return [index for index, leaf in enumerate(leaves) if isinstance(leaf, Tensor) and leaf.shape[:1] == (rows,)]
+
+
+def divide(rows: int, count: int) -> list[slice]:
+    """Return `count` consecutive ranges of nearly equal size.
+
+    >>> [(part.start, part.stop) for part in divide(5, 3)]
+    [(0, 2), (2, 4), (4, 5)]
+    """
+    return [slice(*ends) for ends in pairwise(-(-rows * index // count) for index in range(count + 1))]
+
+
+def take_rows(batch: Any, batched: Collection[int], rows: slice) -> Any:
+    """Return a micro-batch. It is a copy, because the model may change its inputs and runs on them repeatedly."""
+    leaves = enumerate(trees.leaves(batch))
+    return trees.with_leaves(batch, (leaf[rows].clone() if index in batched else leaf for index, leaf in leaves))
+
+
+def signature(batch: Any) -> object:
+    """Describe the properties of a batch that usually select a path through the model: keys, flags and types."""
+    if isinstance(batch, Mapping):
+        return tuple((key, signature(item)) for key, item in batch.items())
+    if isinstance(batch, tuple | list):
+        return (str, len(batch)) if all(isinstance(item, str) for item in batch) else tuple(map(signature, batch))
+    if dataclasses.is_dataclass(batch) and not isinstance(batch, type):
+        return signature(trees.leaves(batch))
+    if isinstance(batch, Tensor):
+        return Tensor, batch.ndim
+    return batch if isinstance(batch, bool | Enum) or (isinstance(batch, str) and batch.isidentifier()) else type(batch)

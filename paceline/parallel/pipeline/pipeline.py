@@ -1,0 +1,247 @@
+"""Split a model into stages, and handle the script's calls into it."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections import deque
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from paceline.config.parallel import Parallel
+from paceline.errors import ScriptError
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, randomness, replicated, trees
+from paceline.parallel.pipeline.balancing import Balancer
+from paceline.parallel.pipeline.dataflow import outside_use_error
+from paceline.parallel.pipeline.interception import Interceptor
+from paceline.parallel.pipeline.messages import Channel
+from paceline.parallel.pipeline.placement import Placement
+from paceline.parallel.pipeline.plan import Plan
+from paceline.parallel.pipeline.probe import Probe
+from paceline.parallel.pipeline.relay import relay
+from paceline.parallel.pipeline.stages import Span, StageRunner
+from paceline.parallel.pipeline.workload import Workload
+
+MICRO_BATCHES_PER_RANK = 4
+"""The default, which keeps the bubble below a fifth of a step."""
+
+MAX_SPANS = 4096
+
+
+class Pipeline:
+    """Pipelines a model in place. All ranks must then call it with the same inputs, and all get the same output.
+
+    Args:
+        model: The model, with the same weights on all ranks. Other stages' parameters become empty.
+        blocks: The modules to divide into stages, in the order of their calls.
+        mesh: The worker's ranks.
+        parallel: The settings.
+
+    Attributes:
+        after_backward: Functions that every stage calls when a whole backward pass has ended.
+
+    Raises:
+        ModelError: The model has too few blocks, or does not fit `cuts` or `replicate`.
+    """
+
+    def __init__(self, model: nn.Module, blocks: Sequence[nn.Module], mesh: RankMesh, parallel: Parallel) -> None:
+        self.after_backward: list[Callable[[], None]] = []
+        self._mesh, self._parallel, self._channel = mesh, parallel, Channel(mesh)
+        self._placement = Placement(model, blocks, parallel)
+        self._placement.release_foreign_parameters(self._channel.rank)
+        self._interceptor = Interceptor(model, self._placement.units.values(), self._enter)
+        self._probe = Probe(self._placement, self._interceptor, self._channel)
+        self._balancer = Balancer(self._placement, self._interceptor, self._channel)
+        self._on_moved: Callable[[], None] | None = None
+        self._plans: dict[Hashable, dict[bool, Plan]] = {}
+        self._spans: deque[Span] = deque(maxlen=MAX_SPANS)
+        self._guarded = WeakIdKeyDictionary()
+        self._is_in_backward = self._has_new_gradients = False
+        self._micro_batches_run, self._awaited_task = 0, -1
+
+    @property
+    def cuts(self) -> tuple[int, ...]:
+        """The index of the first block of each stage after the first."""
+        return self._placement.cuts
+
+    @property
+    def local_blocks(self) -> list[nn.Module]:
+        """The blocks that this rank holds, except for an embedding that is tied to the head."""
+        blocks = self._placement.blocks[1:] if self._placement.has_tied_ends else self._placement.blocks
+        return list({unit.module: None for unit in blocks if unit.rank == self._channel.rank})
+
+    def holders(self, name: str) -> tuple[int, ...]:
+        """Return the pipeline indices that hold a parameter or buffer: either one or all."""
+        return self._placement.holders(name)
+
+    def enable_balancing(self, on_moved: Callable[[], None]) -> None:
+        """Let the first training pass move blocks by measured time, and then call `on_moved`. Optimizer state stays.
+
+        Explicit cuts stay, and so do blocks that FSDP or tensor parallelism has split.
+        """
+        if not self._parallel.cuts and self._parallel.ranks == self._parallel.pipeline:
+            self._on_moved = on_moved
+
+    def disable_balancing(self) -> None:
+        """Keep the current cuts, which depend only on the model and the settings."""
+        self._on_moved = None
+
+    def take_spans(self) -> list[Span]:
+        """Return this rank's latest computations since the previous call."""
+        return [self._spans.popleft() for _ in range(len(self._spans))]
+
+    def finish_gradients(self) -> None:
+        """Make the gradients of replicated parameters bitwise identical on all stages. A second call does nothing."""
+        if self._has_new_gradients:
+            self._has_new_gradients = False
+            replicated.copy_from_first_stage(self._replicated_parameters(), self._channel)
+
+    def backward(
+        self,
+        loss_fn: Callable[[Any], Tensor],
+        batch: Any,
+        weight: Callable[[Any], Any] | None = None,
+        scale: Callable[[Tensor], Tensor] | None = None,
+    ) -> Tensor:
+        """Accumulate the gradient of the batch's mean loss, by default under the 1F1B schedule.
+
+        Args:
+            loss_fn: Returns a micro-batch's mean loss. Only the last stage runs it to its end.
+            batch: Tensors with one row per example, alone or in nested containers.
+            weight: Counts the terms of a micro-batch's mean. The default counts rows.
+            scale: Multiplies a loss by a constant before it is differentiated.
+
+        Returns:
+            The weighted mean of the losses, detached, unscaled and equal on all stages.
+
+        Raises:
+            ModelError: The model cannot be pipelined, or the loss is not such a mean.
+            ScriptError: `loss_fn` does not call the model, or a weight is invalid.
+        """
+        work = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight)
+        function = loss_fn.func if isinstance(loss_fn, functools.partial) else loss_fn
+        plan = self._prepare(work, getattr(function, "__code__", type(function)))
+        if not plan.calls:
+            raise ScriptError("loss_fn does not call the model's blocks", "call the model inside loss_fn")
+        weights = [work.weigh(plan.batched, rows) for rows in work.parts]
+        shares = [each / (sum(weights) or 1) for each in weights]
+        # A mean of no tokens is NaN. FSDP needs every pass, so another micro-batch stands in with a share of 0.
+        heaviest = work.parts[weights.index(max(weights))]
+        work.parts = [rows if share else heaviest for rows, share in zip(work.parts, shares, strict=True)]
+
+        def objective(index: int, loss: Tensor) -> Tensor:
+            return loss * shares[index] if scale is None else scale(loss * shares[index])
+
+        runner = StageRunner(work, plan, self._interceptor, self._channel, self._spans.append, objective)
+        inputs = trees.differentiable(work.batch)
+        with self._summed_gradients(inputs):
+            runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
+        self._end_backward()
+        mean = sum(loss.detach() * share for loss, share in zip(runner.results, shares, strict=False))
+        pairs = zip(trees.differentiable(batch), inputs, strict=True)
+        if upstream := [(tensor, leaf.grad) for tensor, leaf in pairs if leaf.grad is not None]:
+            torch.autograd.backward([tensor for tensor, _ in upstream], [gradient for _, gradient in upstream])
+        return self._channel.broadcast(mean, runner.stages[-1].rank)
+
+    def _enter(
+        self, module: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Handle the script's call of the model or of a part of it."""
+        huggingface.check_requested_outputs(module, kwargs)
+        if not torch.is_grad_enabled():
+            self._mesh.barrier("a forward pass without gradients")
+            with self._interceptor.routed_to(functools.partial(relay, self._channel)):
+                return forward(*args, **kwargs)
+        if huggingface.find_caches((args, kwargs)):
+            huggingface.reject_cache()
+        work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach((args, kwargs)))
+        plan = self._prepare(work, module, is_divided=module not in self._placement.units)
+        if not plan.calls:
+            return forward(*args, **kwargs)
+        runner = StageRunner(work, plan, self._interceptor, self._channel, self._spans.append)
+        return plain_loop.run_forward(runner, (args, kwargs), functools.partial(self._plain_backward, module))
+
+    def _prepare(self, work: Workload, caller: object, is_divided: bool = True) -> Plan:
+        """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
+        modes = bytes(module.training for module in self._placement.model.modules())
+        plans = self._plans.setdefault((caller, micro_batches.signature(work.batch), modes), {})
+        batched = set(micro_batches.batched_leaves(work.batch))
+        usable = [has_parts for has_parts, plan in plans.items() if batched.issuperset(plan.batched)]
+        own = micro_batches.count_rows(work.batch), randomness.fingerprint(self._mesh.device), usable
+        rows, seeds, known = zip(*self._mesh.all_gather("a pipelined forward pass", own), strict=True)
+        peers = self._mesh.ranks("pipeline")
+        if len(sizes := {rows[peer] for peer in peers}) > 1:
+            raise ScriptError(f"pipeline stages got batches of {sorted(sizes)} rows", "give all stages the same batch")
+        # FSDP ranks gather weights for each micro-batch together, so they need the same number.
+        wanted = self._parallel.micro_batches or MICRO_BATCHES_PER_RANK * self._parallel.pipeline
+        count = max(1, min(wanted, *rows)) if is_divided else 1
+        work.parts, work.seed = micro_batches.divide(own[0], count), seeds[peers[0]]
+        if not all((count > 1) in each for each in known):
+            plans[count > 1] = self._probe.plan(work)
+        plan = plans[count > 1]
+        self._balance_once(work, plan)
+        self._guard_parameters()
+        self._micro_batches_run += count
+        if plan.is_random:
+            randomness.draw_seed()
+        else:  # The script's stream stays that of one process. Dropout that is turned on later still gets new masks.
+            work.seed += self._micro_batches_run
+        return plan
+
+    def _balance_once(self, work: Workload, plan: Plan) -> None:
+        """Blocks can move only before they have graphs, and only if the pass has timed them all."""
+        called = {call.unit for call in plan.calls}
+        if self._on_moved is not None and not called.isdisjoint(self._placement.blocks):
+            on_moved, self._on_moved = self._on_moved, None
+            if called.issuperset(self._placement.blocks) and self._balancer.balance(work, plan):
+                on_moved()
+
+    def _guard_parameters(self) -> None:
+        for name, parameter in self._placement.model.named_parameters():
+            if parameter.requires_grad and parameter not in self._guarded:
+                self._guarded[parameter] = parameter.register_hook(functools.partial(self._on_gradient, name))
+
+    def _on_gradient(self, name: str, gradient: Tensor) -> None:
+        """Reject a gradient that bypasses its unit's stage, because it comes from a loss that differs by rank."""
+        holders = self.holders(name)
+        if self._channel.rank not in holders or (len(holders) == 1 and not self._is_in_backward):
+            raise outside_use_error(name)
+        if not self._is_in_backward:
+            self._await_end_of_backward()
+
+    def _await_end_of_backward(self) -> None:
+        self._has_new_gradients = True
+        if (task := torch._C._current_graph_task_id()) != self._awaited_task:
+            self._awaited_task = task
+            torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
+
+    def _end_backward(self) -> None:
+        for callback in self.after_backward:
+            callback()
+
+    def _plain_backward(self, module: nn.Module, inputs: list[Tensor]) -> contextlib.AbstractContextManager[None]:
+        if self._parallel.schedule == "1f1b" and module not in self._placement.units:
+            raise ScriptError(
+                'parallel.schedule = "1f1b" needs the loss of each micro-batch, which loss.backward() does not provide',
+                'call worker.backward(loss_fn, batch), or use schedule = "gpipe"',
+            )
+        self._mesh.barrier("a pipelined backward pass")
+        self._await_end_of_backward()
+        return self._summed_gradients(inputs)
+
+    @contextlib.contextmanager
+    def _summed_gradients(self, inputs: list[Tensor]) -> Iterator[None]:
+        self._is_in_backward = True
+        try:
+            with replicated.summed_over_stages([*self._replicated_parameters(), *inputs], self._channel):
+                yield
+        finally:
+            self._is_in_backward = False
+
+    def _replicated_parameters(self) -> list[nn.Parameter]:
+        return [each for each in self._placement.parameters(replicated=True).values() if each.requires_grad]

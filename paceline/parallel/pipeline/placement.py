@@ -1,0 +1,165 @@
+"""Decide which pipeline rank holds each block, the embedding and the head."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.dropout import _DropoutNd
+
+from paceline.config.parallel import Parallel
+from paceline.errors import ModelError, nearest
+from paceline.parallel.pipeline.foreign_parameters import watch_exports
+from paceline.parallel.pipeline.partition import best_cuts
+
+LARGE_LAYER_ELEMENTS = 2**20
+"""An embedding or linear layer of this size outside the blocks is not replicated."""
+
+INTERLEAVED_STAGES = 2
+"""The number of stages per rank under the interleaved schedule, unless `cuts` gives more."""
+
+
+@dataclass(eq=False)
+class Unit:
+    """A module that only one rank runs."""
+
+    name: str
+    module: nn.Module
+    rank: int | None
+    """The pipeline index of its owner. None runs a stateless module on the rank of the preceding unit."""
+    cost: float
+    """The time of one call relative to other units: a parameter count until it has been measured."""
+
+
+class Placement:
+    """The units of a model and their ranks. Raises ModelError if the blocks do not fit the settings."""
+
+    def __init__(self, model: nn.Module, blocks: Sequence[nn.Module], parallel: Parallel) -> None:
+        self.model, self.size = model, parallel.pipeline
+        # In a flat nn.Sequential, the embedding and the head are blocks. A tied head must still join its embedding.
+        self.has_tied_ends = _has_tied_ends(blocks)
+        head, blocks = (blocks[-1:], blocks[:-1]) if self.has_tied_ends else ((), blocks)
+        names = {module: name for name, module in model.named_modules()}
+        in_blocks = {module for block in blocks for module in block.modules()}
+        ranks: dict[nn.Module, int | None] = dict.fromkeys(blocks, 0)
+        # Stages must agree on a dropout mask in outer code, so one of them computes the result and passes it on.
+        ranks |= {each: None for each in names if isinstance(each, _DropoutNd) and each.p and each not in in_blocks}
+        ranks |= {block: None for block in blocks if blocks.count(block) > 1 and not block.state_dict()}
+        outer_layers = _place_outer_layers(model, in_blocks, parallel) | dict.fromkeys(head, 0)
+        ranks |= outer_layers
+        self.units = {each: Unit(names[each], each, rank, _estimate_cost(each)) for each, rank in ranks.items()}
+        self.blocks = [self.units[block] for block in blocks]
+        self._named_owners = self._name_owners()
+        fixed = [sum(self.units[m].cost for m in outer_layers if ranks[m] == rank) for rank in range(self.size)]
+        stages = _count_stages(len(blocks), parallel)
+        self.assign(parallel.cuts or best_cuts([unit.cost for unit in self.blocks], stages, fixed, [1] * self.size))
+
+    def assign(self, cuts: tuple[int, ...]) -> None:
+        """Give the blocks their ranks. This moves no tensors."""
+        self.cuts = cuts
+        for index, unit in enumerate(self.blocks):
+            if unit.rank is not None:
+                unit.rank = bisect_right(cuts, index) % self.size
+
+    def holders(self, name: str) -> tuple[int, ...]:
+        """Return the pipeline indices that hold the parameter or buffer called `name`."""
+        unit = self._named_owners.get(name)
+        return tuple(range(self.size)) if unit is None or unit.rank is None else (unit.rank,)
+
+    def parameters(self, *, replicated: bool) -> dict[str, nn.Parameter]:
+        """Return the replicated or the owned parameters. They are looked up by name, because FSDP replaces them."""
+        named = self.model.named_parameters()
+        return {name: parameter for name, parameter in named if (name not in self._named_owners) == replicated}
+
+    def release_foreign_parameters(self, rank: int) -> None:
+        """Empty other ranks' parameters in place, so that optimizers stay valid and skip them."""
+        replacements: dict[Tensor, nn.Parameter] = {}
+        for name, parameter in list(self.model.named_parameters(remove_duplicate=False)):
+            if rank not in self.holders(name):
+                empty = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
+                parameter.grad = None
+                if type(parameter.data) is Tensor:
+                    parameter.data = empty
+                else:  # A DTensor cannot be emptied. `SplitModel` binds the optimizers to its replacement.
+                    path, _, attribute = name.rpartition(".")
+                    replacement = replacements.setdefault(parameter, nn.Parameter(empty, parameter.requires_grad))
+                    setattr(self.model.get_submodule(path), attribute, replacement)
+                watch_exports(self.model.get_parameter(name))
+
+    def _find_owners(self) -> dict[Tensor, Unit]:
+        users: dict[Tensor, list[Unit | None]] = defaultdict(list)
+
+        def visit(module: nn.Module, unit: Unit | None) -> None:
+            unit = unit or self.units.get(module)
+            for tensor in chain(module.parameters(recurse=False), module.buffers(recurse=False)):
+                users[tensor].append(unit)
+            for child in module.children():
+                visit(child, unit)
+
+        visit(self.model, None)
+        # A tied embedding and head share a rank. A tensor that a block shares with anything else is replicated.
+        unpinned = {None, *(self.blocks[1:] if self.has_tied_ends else self.blocks)}
+        return {
+            tensor: units[0]
+            for tensor, units in users.items()
+            if units[0] is not None and (len(set(units)) == 1 or unpinned.isdisjoint(units))
+        }
+
+    def _name_owners(self) -> dict[str, Unit]:
+        model, owners = self.model, self._find_owners()
+        named = chain(model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False))
+        return {name: owners[tensor] for name, tensor in named if tensor in owners}
+
+
+def _place_outer_layers(model: nn.Module, in_blocks: set[nn.Module], parallel: Parallel) -> dict[nn.Module, int]:
+    """Put embeddings on the first rank and heads on the last. A tied head joins its embedding."""
+    modules = dict(model.named_modules(remove_duplicate=False))
+    outer = [name for name, module in modules.items() if name and module not in in_blocks]
+    for name in parallel.replicate:
+        if name not in outer:
+            what = f"parallel.replicate names {name!r}, which is not a module outside the blocks"
+            raise ModelError(what, nearest(name, outer))
+    excluded = in_blocks | {module for name in parallel.replicate for module in modules[name].modules()}
+    ordered = list(model.modules())
+    embeddings = [each for each in ordered if isinstance(each, nn.Embedding) and each not in excluded]
+    linears = [each for each in ordered if type(each) is nn.Linear and each not in excluded]
+    vocabularies = {each.num_embeddings for each in embeddings} & {each.out_features for each in linears}
+    stem = ordered[: next((index for index, each in enumerate(ordered) if each in in_blocks), 0)]
+    layers: list[nn.Embedding | nn.Linear] = [*embeddings, *linears]
+    weight_ranks: dict[Tensor, int] = {}
+    return {
+        layer: weight_ranks.setdefault(layer.weight, 0 if layer in (*embeddings, *stem) else parallel.pipeline - 1)
+        for layer in layers
+        if len(layer.weight) in vocabularies or layer.weight.numel() >= LARGE_LAYER_ELEMENTS
+    }
+
+
+def _has_tied_ends(blocks: Sequence[nn.Module]) -> bool:
+    match blocks:
+        case [nn.Embedding() as embedding, _, *_, nn.Linear() as head]:
+            return embedding.weight is head.weight
+    return False
+
+
+def _estimate_cost(unit: nn.Module) -> float:
+    """Count the parameters that take part in arithmetic, which an embedding's do not."""
+    layers = (module for module in unit.modules() if not isinstance(module, nn.Embedding))
+    return 1 + sum(parameter.numel() for layer in layers for parameter in layer.parameters(recurse=False))
+
+
+def _count_stages(blocks: int, parallel: Parallel) -> int:
+    stages = parallel.pipeline * (INTERLEAVED_STAGES if parallel.schedule == "interleaved" else 1)
+    if blocks < stages:
+        raise ModelError(
+            f"parallel = {parallel} has {stages} stages, but the model has {blocks} blocks",
+            "use fewer stages, put the layers in an nn.ModuleList or nn.Sequential, or name them in parallel.blocks",
+        )
+    if parallel.cuts and parallel.cuts[-1] >= blocks:
+        what = f"parallel.cuts = {list(parallel.cuts)}, but the model has {blocks} blocks"
+        raise ModelError(what, f"give block indices from 1 to {blocks - 1}")
+    return stages

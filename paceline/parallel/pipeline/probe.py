@@ -1,0 +1,292 @@
+"""Plan a pipeline from trial passes over a few rows, and check that micro-batches do not change the result."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import math
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
+
+from paceline.errors import ModelError, PacelineError
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pipeline import huggingface, randomness, trees
+from paceline.parallel.pipeline.dataflow import Dataflow, Source, side_channel_error
+from paceline.parallel.pipeline.interception import Interceptor, Invocation, StageFinished
+from paceline.parallel.pipeline.messages import Channel, encode
+from paceline.parallel.pipeline.micro_batches import batched_leaves, take_rows
+from paceline.parallel.pipeline.placement import Placement
+from paceline.parallel.pipeline.plan import END, WHOLE_BATCHES, Call, Plan
+from paceline.parallel.pipeline.workload import Workload
+
+SAMPLE_ROWS = 2
+"""The size of a trial micro-batch in the plain loop."""
+
+OUTPUT_TOLERANCE, LOSS_TOLERANCE, HALF_TOLERANCE = 1e-3, 2e-5, 5e-2
+"""Relative differences that rounding can explain. The last applies to half precision and to accelerators' TF32."""
+
+
+class Probe:
+    """Runs trial passes without gradients. All ranks of the worker take part, and all raise the same ModelError."""
+
+    def __init__(self, placement: Placement, interceptor: Interceptor, channel: Channel) -> None:
+        self._placement, self._interceptor, self._channel = placement, interceptor, channel
+        self._consensus = _Consensus(channel.mesh)
+
+    def plan(self, work: Workload) -> Plan:
+        """Return a verified plan. An input that has the batch's length by chance, such as a mask, is left whole."""
+        batched = batched_leaves(work.batch)
+        candidates = [batched, *([index for index in batched if index != whole] for whole in batched[1:])]
+        attempts = max(self._channel.mesh.all_gather("pipeline probe", len(candidates)))
+        errors = []
+        for attempt in range(attempts if len(work.parts) > 1 else 1):
+            try:
+                with self._consensus.shared_errors():
+                    return self._plan(work, candidates[attempt % len(candidates)])
+            except ModelError as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _plan(self, work: Workload, batched: list[int]) -> Plan:
+        samples = _choose_samples(work, batched)
+        whole = self._run(work, batched, slice(samples[0].start, samples[-1].stop))
+        plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
+        if not plan.calls:
+            return plan
+        parts = []
+        for rows in samples:
+            parts.append(self._run(work, batched, rows, stop=None if work.is_loss else len(plan.calls)))
+            self._check_buffers(parts[-1].changed_buffers, len(samples))
+            if parts[-1].flow.units != whole.flow.units:
+                raise changed_path_error()
+        if len(samples) > 1:
+            self._consensus.check()
+            flags = whole.flow.is_repeatable, whole.flow.has_half_precision or self._channel.device.type != "cpu"
+            repeatable, coarse = zip(*self._channel.mesh.all_gather("pipeline tolerance", flags), strict=True)
+            tolerance = HALF_TOLERANCE if any(coarse) else LOSS_TOLERANCE if work.is_loss else OUTPUT_TOLERANCE
+            tolerance = tolerance if all(repeatable) else math.inf
+            if work.is_loss:
+                weights = [work.weigh(batched, rows) for rows in samples]
+                _compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)
+            else:
+                for index, call in enumerate(plan.calls):
+                    _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
+        return plan
+
+    def _run(self, work: Workload, batched: list[int], rows: slice, stop: int | None = None) -> _Trial:
+        # In the plain loop, a number drawn once per batch would be drawn once per micro-batch. Make that visible.
+        scalar_draw = 0.25 if rows.start and not work.is_loss else 0.75
+        flow = Dataflow(self._placement.parameters(replicated=False), scalar_draw)
+        trial = _Trial(flow, self._channel, self._consensus, stop, keeps_outputs=not work.is_loss)
+        with (
+            without_side_effects(self._placement.model, self._channel.device) as trial.changed_buffers,
+            self._interceptor.routed_to(trial),
+            contextlib.suppress(StageFinished),
+        ):
+            trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss)
+        trial.check_outputs_released()
+        return trial
+
+    def _merge(self, flow: Dataflow, batched: list[int], must_share_draws: bool) -> Plan:
+        """Combine the ranks' observations, because each sees only the inside of its own units."""
+        self._consensus.check()
+        plan = Plan([Call(unit) for unit in flow.units], batched, is_random=False)
+        reads: set[tuple[Source, int]] = set()
+        own, kind = (flow.reads, flow.mutated, flow.is_random), tuple[set[tuple[Source, int]], set[int], bool]
+        for seen, mutated, is_random in self._channel.mesh.all_gather("pipeline dataflow", own, kind):
+            reads |= seen
+            plan.is_random |= is_random
+            for index in mutated:
+                plan.calls[index].is_mutated = True
+        for source, reader in sorted(reads):
+            if source.kind == "output":
+                plan.calls[source.call].last_readers[source.leaf] = reader
+            elif must_share_draws and reader != END and (source, END) in reads:
+                raise ModelError(
+                    f"forward() draws random numbers that both {flow.units[reader].name} and the code after the last "
+                    "block use, but a pipeline runs these parts separately",
+                    "draw them in the loop and pass them in, use nn.Dropout, or call worker.backward(loss_fn, batch)",
+                )
+        return plan
+
+    def _check_buffers(self, changed: Sequence[str], micro_batches: int) -> None:
+        for name in changed:
+            what = f"the forward pass updates the buffer {name}, as batch norm does in training mode"
+            fix = "use LayerNorm or GroupNorm, put the module in eval mode, or"
+            if len(self._placement.holders(name)) > 1:
+                raise ModelError(f"{what}, and pipeline stages would repeat the update", f"{fix} use `fsdp`")
+            if micro_batches > 1:
+                raise ModelError(f"{what}, so micro-batches would change the result", f"{fix} {WHOLE_BATCHES}")
+
+
+class _Trial:
+    """One observed pass, in which every rank receives every unit's output."""
+
+    def __init__(
+        self, flow: Dataflow, channel: Channel, consensus: _Consensus, stop: int | None, keeps_outputs: bool
+    ) -> None:
+        self.flow = flow
+        self.outputs: list[Any] = []
+        self.changed_buffers: list[str] = []
+        self.loss = math.nan
+        self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
+        self._owner = 0
+        self._hooked_outputs: list[tuple[str, weakref.ref[Any]]] = []
+
+    def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool) -> None:
+        with self.flow:
+            result = function(batch)
+        if is_loss:
+            if not isinstance(result, Tensor) or result.numel() != 1:
+                found = f"shape {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
+                raise ModelError(f"loss_fn returned {found}", "return the mean loss as a tensor with one element")
+            self.loss = float(result)
+        # The result may be an object of any class, such as a distribution.
+        caches = huggingface.find_caches
+        attributes = [getattr(leaf, "__dict__", None) for leaf in trees.leaves(result) if not caches(leaf)]
+        self.flow.read(self.flow.sources(trees.tensors((result, attributes))), END)
+
+    def __call__(self, invocation: Invocation) -> Any:
+        unit, flow, output = invocation.unit, self.flow, None
+        flow.units.append(unit)
+        self._owner = self._owner if unit.rank is None else unit.rank
+        if self._owner == self._channel.rank:
+            with flow.inside_unit(), huggingface.without_recording(unit.module):
+                computed = invocation.compute()
+                encode(computed, [])  # An unsupported output must fail before the other ranks wait for it.
+                output = trees.map_tensors(Tensor.clone, computed)
+            if unit.module._forward_hooks:
+                self._hooked_outputs += [(unit.name, weakref.ref(each)) for each in flow.internal_storages(computed)]
+        with _disable_current_modes():
+            self._consensus.check(unit.name)
+            output = self._channel.broadcast(output, self._owner)
+            if self._keeps_outputs:
+                self.outputs.append(trees.map_tensors(Tensor.clone, output))
+        flow.label_output(output)
+        huggingface.record_output(invocation, output)
+        if len(flow.units) == self._stop:
+            raise StageFinished
+        return output
+
+    def check_outputs_released(self) -> None:
+        """Raise ModelError if a hook has stored a unit's output, of which it would see only micro-batches."""
+        if any(reference() is not None for _, reference in self._hooked_outputs):
+            gc.collect()
+        for name, reference in self._hooked_outputs:
+            if reference() is not None:
+                raise side_channel_error(name)
+
+
+class _Consensus:
+    """Spreads one rank's error to all, which meet in `check` before every other collective."""
+
+    def __init__(self, mesh: RankMesh) -> None:
+        self._mesh = mesh
+        self._is_shared = False
+
+    @contextlib.contextmanager
+    def shared_errors(self) -> Iterator[None]:
+        self._is_shared = False
+        try:
+            yield
+        except Exception as error:
+            if self._is_shared:
+                raise
+            self.check(error=error)
+        self.check()
+
+    def check(self, position: str = "", error: Exception | None = None) -> None:
+        """Raise ModelError if a rank has failed or is at another position. A diagnosis outranks its symptoms."""
+        report = None
+        if isinstance(error, PacelineError):
+            report = 0, error.what, error.fix
+        elif error is not None:
+            what = f"the model failed on a trial micro-batch with {type(error).__name__}: {error}"
+            fix = "if it works in one process, give inputs the batch dimension first, and return tensors from blocks"
+            report = 1, what, f"{fix} instead of collecting them"
+        positions, reports = zip(*self._mesh.all_gather("pipeline trial", (position, report)), strict=True)
+        if any(reports) or len(set(positions)) > 1:
+            self._is_shared = True
+            raise (ModelError(*min(filter(None, reports))[1:]) if any(reports) else changed_path_error()) from error
+
+
+@contextlib.contextmanager
+def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[list[str]]:
+    """Disable gradients, and restore buffers and random states. Afterwards, the list names the changed buffers."""
+    saved = {name: (buffer, buffer.clone()) for name, buffer in model.named_buffers() if not buffer.is_sparse}
+    changed: list[str] = []
+    has_fast_path = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(False)  # The real pass has gradients, and will not take it.
+    with torch.no_grad(), randomness.preserved(device):
+        try:
+            yield changed
+        finally:
+            torch.backends.mha.set_fastpath_enabled(has_fast_path)
+            torch.clear_autocast_cache()  # Weights that were cast without gradients must not be reused.
+            for name, now in list(model.named_buffers()):
+                buffer, value = saved.get(name, (now, now))
+                is_cache = (now.shape, now.dtype) != (value.shape, value.dtype) or now is value
+                if not is_cache and not torch.allclose(now, value, rtol=0, atol=0, equal_nan=True):
+                    changed.append(name)
+                    path, _, attribute = name.rpartition(".")
+                    buffer.data.copy_(value)
+                    setattr(model.get_submodule(path), attribute, buffer)
+
+
+def changed_path_error() -> ModelError:
+    return ModelError(
+        "the path through the model's blocks depends on the data or on chance, which a pipeline cannot follow",
+        "move the decision into the block, select it with a bool argument of forward(), or use `fsdp`",
+    )
+
+
+def _choose_samples(work: Workload, batched: list[int]) -> list[slice]:
+    """Return two adjacent trial micro-batches, or the batch itself if it is not divided."""
+    if len(work.parts) == 1:
+        return work.parts
+    if work.is_loss:
+        first = next((index for index, rows in enumerate(work.parts[:-1]) if work.weigh(batched, rows)), -2)
+        return work.parts[first:][:2]
+    sizes = [min(SAMPLE_ROWS, rows.stop - rows.start) for rows in work.parts[:2]]
+    return [slice(0, sizes[0]), slice(sizes[0], sum(sizes))]
+
+
+def _compare_losses(whole: float, losses: Sequence[float], weights: Sequence[float], tolerance: float) -> None:
+    terms = [loss * weight / sum(weights) for loss, weight in zip(losses, weights, strict=True) if weight]
+    if terms and abs(sum(terms) - whole) > tolerance * max(sum(map(abs, terms)), 0.1):
+        raise ModelError(
+            f"loss_fn returns {whole:.7g} for two micro-batches together, but their weighted mean is {sum(terms):.7g}",
+            "return a mean, and pass weight= a function that counts its tokens. If the loss compares examples, as a "
+            "contrastive loss does, use loss.backward()",
+        )
+
+
+def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: float) -> None:
+    """Find the batch dimensions of a call's output, and check the leaves that the end of the forward pass needs."""
+    for index, (leaf, part) in enumerate(zip(trees.leaves(whole), trees.leaves(parts[0]), strict=True)):
+        if isinstance(leaf, Tensor):
+            for dim, (size, smaller) in enumerate(zip(leaf.shape, part.shape, strict=True)):
+                if size != smaller:
+                    call.batch_dims[index] = dim
+    joined = call.join([call.prune(part, END) for part in parts])
+    for expected, found in zip(trees.leaves(whole), trees.leaves(joined), strict=True):
+        if not isinstance(found, trees.Placeholder) and not _is_close(expected, found, tolerance):
+            raise ModelError(
+                f"the output of {call.unit.name} changes when the batch is divided into micro-batches",
+                f"give inputs the batch dimension first and keep examples independent, or {WHOLE_BATCHES}",
+            )
+
+
+def _is_close(expected: Any, found: Any, tolerance: float) -> bool:
+    if not isinstance(expected, Tensor):
+        return bool(expected == found)
+    if expected.shape != found.shape:
+        return False
+    dtype = torch.promote_types(expected.dtype, torch.float32)
+    expected, found = (tensor.to(dtype).nan_to_num(0, 0, 0) for tensor in (expected, found))
+    return not (expected - found).norm() > tolerance * expected.norm()

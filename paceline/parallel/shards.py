@@ -1,0 +1,196 @@
+"""One rank's shard of a tensor, and collectives that address the whole tensor whatever the split."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from math import prod
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from paceline.model.tensor_bytes import flat
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.region import Region
+
+CHUNK_BYTES = 4 << 20
+
+
+def to_local(tensor: Tensor) -> Tensor:
+    """Return this rank's elements as a plain, detached tensor that shares their memory."""
+    return Tensor.detach(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)
+
+
+def wrap_like(like: Tensor, local: Tensor) -> Tensor:
+    """Undo `to_local` for a tensor that is laid out as `like`."""
+    if not isinstance(like, DTensor):
+        return local
+    return DTensor.from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+
+
+@dataclass(eq=False)
+class TensorShard:
+    """A tensor of the whole model. Every rank has this object, even a rank that holds none of the elements.
+
+    Attributes:
+        name: The first name in the whole model.
+        shape: The shape of the whole tensor.
+        regions: The elements of each rank, or None. Two regions are either equal or disjoint.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    regions: tuple[Region | None, ...]
+    mesh: RankMesh
+
+    @property
+    def value(self) -> Tensor:
+        """The local elements, as a plain tensor that may be written in place. Meaningless unless `is_held`."""
+        raise NotImplementedError
+
+    @property
+    def numel(self) -> int:
+        """The size of the whole tensor."""
+        return prod(self.shape)
+
+    @property
+    def region(self) -> Region | None:
+        return self.regions[self.mesh.rank]
+
+    @property
+    def is_held(self) -> bool:
+        return self.region is not None
+
+    @cached_property
+    def holders(self) -> list[int]:
+        """The ranks that have a region."""
+        return [rank for rank, region in enumerate(self.regions) if region is not None]
+
+    @cached_property
+    def primaries(self) -> list[int]:
+        """The first holder of each region. Together they have each element exactly once."""
+        return [rank for rank in self.holders if self.regions.index(self.regions[rank]) == rank]
+
+    @property
+    def is_primary(self) -> bool:
+        return self.mesh.rank in self.primaries
+
+    @property
+    def is_split(self) -> bool:
+        """True if the holders have only a part each. All ranks agree on this."""
+        return len(self.primaries) > 1
+
+    def move(self, regions: tuple[Region | None, ...]) -> None:
+        """Record that other ranks now hold the elements."""
+        self.regions = regions
+        for cached in ("holders", "primaries"):
+            vars(self).pop(cached, None)
+
+    def chunks(self) -> Iterator[tuple[int, int]]:
+        """Yield flat ranges that cover the whole tensor and are small enough to copy."""
+        size = CHUNK_BYTES // self.dtype.itemsize
+        return ((start, min(start + size, self.numel)) for start in range(0, self.numel, size))
+
+    def gather(
+        self, local: Tensor | None, start: int, stop: int, to: int = 0, dtype: torch.dtype | None = None
+    ) -> Tensor | None:
+        """Return a CPU copy of `whole.flatten()[start:stop]` on rank `to`, and None elsewhere. All ranks call this.
+
+        `local` is shaped like `value`, as gradients and optimizer state are. None counts as zeros.
+        """
+        mesh, dtype = self.mesh, dtype or self.dtype
+        result = torch.empty(stop - start, dtype=dtype, device="cpu") if mesh.rank == to else None
+        for rank, region, span in self._overlaps(self.primaries, start, stop, to):
+            if rank == mesh.rank and local is not None:
+                part = flat(to_local(local))[span].to(mesh.device, dtype)
+            else:
+                part = torch.zeros(span.stop - span.start, dtype=dtype, device=mesh.device)
+            self._transfer(part, rank, to)
+            if result is not None:
+                result[region.positions(start, stop)] = part.cpu()
+        return result
+
+    def scatter(self, local: Tensor | None, start: int, stop: int, values: Tensor | None, source: int = 0) -> None:
+        """Write `values`, a flat range of the whole tensor on rank `source`, into `local` on every holder.
+
+        All ranks call this. Only holders need `local`. Its dtype must be that of `values`.
+        """
+        mesh = self.mesh
+        for rank, region, span in self._overlaps(self.holders, start, stop, source):
+            if mesh.rank == source:
+                assert values is not None
+                part = flat(values)[region.positions(start, stop)].to(mesh.device)
+            else:
+                assert local is not None
+                part = torch.empty(span.stop - span.start, dtype=local.dtype, device=mesh.device)
+            self._transfer(part, source, rank)
+            if rank == mesh.rank:
+                assert local is not None
+                target = to_local(local)
+                dense = target.contiguous()
+                dense.view(-1)[span].copy_(part)
+                if dense is not target:
+                    target.copy_(dense)
+
+    def load(self, whole: Tensor) -> None:
+        """Copy this rank's elements from a whole tensor, without communication."""
+        if self.region is not None:
+            self.value.copy_(self.region.take(whole.detach()))
+
+    def _overlaps(self, ranks: list[int], start: int, stop: int, root: int) -> Iterator[tuple[int, Region, slice]]:
+        """Yield the transfers between `root` and `ranks` in which this rank takes part."""
+        for rank in ranks:
+            region = self.regions[rank]
+            if region is not None and self.mesh.rank in (rank, root):
+                span = region.local_range(start, stop)
+                if span.start < span.stop:
+                    yield rank, region, span
+
+    def _transfer(self, part: Tensor, sender: int, receiver: int) -> None:
+        if sender == receiver:
+            return
+        raw = part.as_strided(part.shape, (1,)).view(torch.uint8)  # backends support only some dtypes
+        if self.mesh.rank == sender:
+            dist.send(raw, receiver)
+        else:
+            dist.recv(raw, sender)
+
+
+@dataclass(eq=False)
+class ParameterShard(TensorShard):
+    """A parameter. `parameter` is the object that the optimizer holds: a DTensor, or a plain and maybe empty tensor."""
+
+    parameter: nn.Parameter
+
+    @property
+    def value(self) -> Tensor:
+        return to_local(self.parameter)
+
+    @property
+    def gradient(self) -> Tensor | None:
+        """The local elements of `.grad`, as a plain tensor that may be written in place or assigned."""
+        gradient = self.parameter.grad
+        return None if gradient is None or not self.is_held else to_local(gradient)
+
+    @gradient.setter
+    def gradient(self, local: Tensor | None) -> None:
+        self.parameter.grad = None if local is None or not self.is_held else self.wrap(local)
+
+    def wrap(self, local: Tensor) -> Tensor:
+        """Give a tensor shaped like `value` the type of `parameter`, as gradients and optimizer state need."""
+        return wrap_like(self.parameter, local)
+
+
+@dataclass(eq=False)
+class BufferShard(TensorShard):
+    """A persistent buffer, which each holder has whole."""
+
+    module: nn.Module
+
+    @property
+    def value(self) -> Tensor:
+        return to_local(getattr(self.module, self.name.rpartition(".")[2]))  # a forward pass may assign a new tensor

@@ -1,0 +1,186 @@
+"""Split a model over the ranks of one worker, with any mix of tensor, pipeline and fully sharded parallelism."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from paceline.errors import ModelError
+from paceline.job import Job
+from paceline.model.describe import describe
+from paceline.model.sparse.embedding import find_embeddings
+from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec
+from paceline.model.tensor_bytes import dtype_name, dtype_of
+from paceline.parallel.blocks import find_block_lists
+from paceline.parallel.fsdp.sharded_model import ShardedModel
+from paceline.parallel.initial_weights import equalize
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.partial_scalars import reduce_before_reading
+from paceline.parallel.pipeline import Pipeline
+from paceline.parallel.precision import apply_autocast, master_dtypes
+from paceline.parallel.rebinding import Slot, find_slots, rebind, split_like
+from paceline.parallel.recompute import apply_recompute
+from paceline.parallel.region import Region
+from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
+from paceline.parallel.state_dicts import WholeStateDicts
+from paceline.parallel.tensor import allow_mixed_parameters, apply_tensor_parallel
+
+
+class SplitModel:
+    """Splits `model` in place, and binds the optimizers to this rank's shards. All ranks construct it together.
+
+    Args:
+        job: Supplies `precision` and `recompute`. The split is that of `mesh`.
+        weight: Returns the weight of this rank's batch. FSDP calls it during each backward pass.
+
+    Attributes:
+        spec: The whole model.
+        shards: One for each of `spec.tensors`, whether or not this rank holds any of it.
+        buffers: One for each of `spec.buffers`.
+
+    Raises:
+        ModelError: The ranks' models differ, or the model cannot be split in this way.
+        OptimizerError: An optimizer does not match the model, or has state that cannot be split.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], mesh: RankMesh, job: Job, weight: Callable[[], float]
+    ) -> None:
+        self.model, self.optimizers, self.mesh = model, optimizers, mesh
+        _check_splittable(model)
+        dtypes = master_dtypes(model, optimizers, job.precision)
+        self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
+        equalize(model, self.spec, mesh)
+        slots = find_slots(model, dtypes)
+        gradients = [slot.parameter.grad for slot in slots]
+        model.zero_grad()
+        self._split(slots, dtypes, job, weight)
+
+        self.shards = [
+            ParameterShard(each.name, each.shape, slot.dtype, self._regions(each), mesh, slot.parameter)
+            for each, slot in zip(self.spec.tensors, slots, strict=True)
+        ]
+        self.buffers = [self._buffer_shard(each) for each in self.spec.buffers]
+        self._slots = slots  # keeps the ids of the original parameters from being reused
+        self._by_id: dict[int, ParameterShard] = {}
+        for slot, shard, gradient in zip(slots, self.shards, gradients, strict=True):
+            self._by_id[id(slot.original)] = self._by_id[id(shard.parameter)] = shard
+            if gradient is not None and shard.is_held:
+                shard.parameter.grad = split_like(shard, gradient.to_dense())
+        for optimizer in optimizers:
+            rebind(optimizer, self._by_id)
+            allow_mixed_parameters(optimizer)
+        self._state_dicts = WholeStateDicts(model, self._by_name(), mesh)
+        reduce_before_reading(mesh.stage)
+
+    def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:
+        """Return the shards of these parameters, which may date from before the split. Other tensors are skipped."""
+        return [self._by_id[id(each)] for each in parameters if id(each) in self._by_id]
+
+    def finish_gradients(self) -> None:
+        """Make each `.grad` a shard of the whole batch's gradient. All ranks call this, any number of times."""
+        if self._fsdp is not None:
+            self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
+        if self.pipeline is not None:
+            self.pipeline.finish_gradients()
+        self._state_dicts.warn_of_lost_edits()
+
+    def gradient_norm(self, shards: Iterable[ParameterShard] | None = None, norm_type: float = 2.0) -> float:
+        """Return the norm of the finished gradients, counting each element once. All ranks get the same number."""
+        gradients = [shard.gradient for shard in (self.shards if shards is None else shards) if shard.is_primary]
+        norms = [_norm(each, norm_type) for each in gradients if each is not None and each.numel()]
+        own = [_norm(torch.stack(norms), norm_type).item()] if norms else []
+        found = [norm for row in self.mesh.all_gather("the gradient norm", own) for norm in row]
+        return _norm(torch.tensor(found, dtype=torch.float64), norm_type).item() if found else 0.0
+
+    def _split(
+        self, slots: list[Slot], dtypes: Mapping[str, torch.dtype], job: Job, weight: Callable[[], float]
+    ) -> None:
+        model, mesh, parallel = self.model, self.mesh, self.mesh.parallel
+        blocks = {name: block for each in find_block_lists(model, parallel.blocks) for name, block in each.items()}
+        self._tensor_splits = apply_tensor_parallel(model, mesh, parallel) if parallel.tensor > 1 else {}
+        for slot in slots:
+            if slot.name in self._tensor_splits:
+                slot.materialize(mesh.device)
+        apply_recompute(model, job.recompute, parallel.blocks)
+
+        self.pipeline: Pipeline | None = None
+        local_blocks = blocks
+        if parallel.pipeline > 1:
+            self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel)
+            self.pipeline.enable_balancing(self._update_regions)
+            local_blocks = {name: block for name, block in blocks.items() if block in self.pipeline.local_blocks}
+        for name, buffer in model.named_buffers():
+            is_mapped = not buffer.is_sparse and not buffer.untyped_storage().resizable()
+            buffer.data = buffer.to(mesh.device, dtypes.get(name), copy=is_mapped)
+
+        self._fsdp: ShardedModel | None = None
+        self._sharded: set[str] = set()
+        if parallel.fsdp > 1:
+            held = [slot for slot in slots if self._is_held(slot.name, mesh.rank)]
+            self._fsdp = ShardedModel(model, local_blocks, held, mesh, weight)
+            self._sharded.update(*mesh.all_gather("prepare()", self._fsdp.sharded))
+            if self.pipeline is not None:
+                self.pipeline.after_backward.append(self._fsdp.end_pipelined_backward)
+        for slot in slots:
+            slot.materialize(mesh.device)
+            slot.redirect()
+        apply_autocast(model, job.precision, list(blocks.values()))
+
+    def _is_held(self, name: str, rank: int) -> bool:
+        return self.pipeline is None or self.mesh.index("pipeline", rank) in self.pipeline.holders(name)
+
+    def _regions(self, tensor: TensorSpec | BufferSpec | TensorShard) -> tuple[Region | None, ...]:
+        mesh, regions = self.mesh, []
+        for rank in range(mesh.size):
+            region = Region.whole(tensor.shape)
+            if split := self._tensor_splits.get(tensor.name):
+                region = region.select(split.dim, split.ranges(mesh.index("tensor", rank)))
+            if tensor.name in self._sharded:
+                region = region.chunk(0, mesh.index("fsdp", rank), mesh.parallel.fsdp)
+            regions.append(region if self._is_held(tensor.name, rank) else None)
+        return tuple(regions)
+
+    def _update_regions(self) -> None:
+        """Follow blocks that the pipeline has moved to another stage."""
+        for shard in (*self.shards, *self.buffers):
+            shard.move(self._regions(shard))
+
+    def _buffer_shard(self, spec: BufferSpec) -> BufferShard:
+        module = self.model.get_submodule(spec.name.rpartition(".")[0])
+        return BufferShard(spec.name, spec.shape, dtype_of(spec.dtype), self._regions(spec), self.mesh, module)
+
+    def _by_name(self) -> dict[str, TensorShard]:
+        buffers = {id(self.model.get_buffer(shard.name)): shard for shard in self.buffers}
+        shards: dict[int, TensorShard] = {**self._by_id, **buffers}
+        named = (
+            *self.model.named_parameters(remove_duplicate=False),
+            *self.model.named_buffers(remove_duplicate=False),
+        )
+        return {name: shards[id(tensor)] for name, tensor in named if id(tensor) in shards}
+
+
+def _check_splittable(model: nn.Module) -> None:
+    if name := next((name for name, each in model.named_parameters() if isinstance(each, DTensor)), None):
+        raise ModelError(f"parameter {name} is already a DTensor", "pass the unsplit model: `parallel` splits it")
+    if tables := list(find_embeddings(model)):
+        what = f"a split model cannot contain the paceline.nn table {tables[0]!r}"
+        raise ModelError(what, "use torch.nn.Embedding, which FSDP shards, or leave `parallel` out")
+
+
+def _with_dtypes(spec: ModelSpec, dtypes: Mapping[str, torch.dtype]) -> ModelSpec:
+    def cast(entry: Any) -> Any:
+        return replace(entry, dtype=dtype_name(dtypes[entry.name])) if entry.name in dtypes else entry
+
+    return replace(spec, tensors=tuple(map(cast, spec.tensors)), buffers=tuple(map(cast, spec.buffers)))
+
+
+def _norm(tensor: Tensor, norm_type: float) -> Tensor:
+    values = tensor.coalesce().values() if tensor.is_sparse else tensor
+    return torch.linalg.vector_norm(values, norm_type, dtype=torch.promote_types(values.dtype, torch.float32)).double()

@@ -1,0 +1,129 @@
+"""Make `state_dict`, `load_state_dict` and `save_pretrained` of a split model mean the whole model."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import os
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from paceline.errors import ModelError
+from paceline.log import notice
+from paceline.model.scratch import MIN_FILE_BYTES, temporary_file
+from paceline.model.tensor_bytes import as_bytes
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.shards import TensorShard
+
+Shards = Mapping[str, TensorShard]
+
+
+class WholeStateDicts:
+    """Hooks every module, so that submodules and wrappers work too. `shards` has all names of tied tensors."""
+
+    def __init__(self, model: nn.Module, shards: Shards, mesh: RankMesh) -> None:
+        self._mesh = mesh
+        self._latest: dict[TensorShard, tuple[str, weakref.ref[Tensor]]] = {}
+        self._edit_probes: list[tuple[str, Tensor, int]] = []
+        for path, module in model.named_modules():
+            prefix = f"{path}." if path else ""
+            keys = [key for key in (*module._parameters, *module._buffers) if prefix + key in shards]
+            if own := {key: shards[prefix + key] for key in keys}:
+                handle = module.register_state_dict_post_hook(functools.partial(self._gather, own))
+                module._state_dict_hooks.move_to_end(handle.id, last=False)  # the script's hooks get whole tensors
+                module.register_load_state_dict_pre_hook(functools.partial(self._load, own))
+            save = getattr(type(module), "save_pretrained", None)
+            if save is not None and "is_main_process" in inspect.signature(save).parameters:
+                vars(module)["save_pretrained"] = functools.partial(self._save_pretrained, save.__get__(module))
+        # Copying and pickling visit the attributes in order, so this error precedes PyTorch's obscure ones.
+        model.__dict__ = {"_whole_state_dicts": self, **vars(model)}
+
+    def __reduce__(self) -> NoReturn:
+        raise ModelError(
+            "a split model cannot be copied or pickled, because each rank has only a part of it",
+            "save or copy model.state_dict(), or copy the model before prepare()",
+        )
+
+    def warn_of_lost_edits(self) -> None:
+        """Warn if the script has written to a state dict, which in one process would have changed the model."""
+        if name := next((name for name, probe, version in self._edit_probes if probe._version != version), None):
+            notice(
+                f"state_dict()[{name!r}] was changed in place, but a split model's state dict is a copy. "
+                "Call load_state_dict() to change the model"
+            )
+        self._edit_probes.clear()
+
+    def _gather(self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
+        for attribute, shard in own.items():
+            key = prefix + attribute
+            if key not in state or state[key] is getattr(module, attribute):  # keep_vars=True
+                continue
+            first_key, reference = self._latest.get(shard, (key, lambda: None))
+            if (tied := reference()) is not None and state.get(first_key) is tied:
+                state[key] = state[first_key].detach()
+                continue
+            with torch.inference_mode(False):
+                whole = state[key] = gather_whole(shard)
+                probe = whole.detach()  # shares the version counter
+                probe.data = whole.new_empty(0)
+            self._latest[shard] = key, weakref.ref(whole)
+            self._edit_probes.append((key, probe, probe._version))
+
+    def _load(
+        self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *rest: Any
+    ) -> None:
+        if metadata.pop("assign_to_params_buffers", False):
+            what = "load_state_dict(assign=True) would replace the shards of a split model"
+            raise ModelError(what, "leave `assign` out, or load before prepare()")
+        self._edit_probes.clear()
+        errors: list[str] = rest[-1]
+        for attribute, shard in own.items():
+            key, current = prefix + attribute, getattr(module, attribute)
+            if not isinstance(whole := state.get(key), Tensor) or whole is current:
+                continue
+            if whole.shape == shard.shape:
+                shard.load(whole)
+            else:
+                errors.append(f"size mismatch for {key}: got {tuple(whole.shape)}, but the model has {shard.shape}.")
+            state[key] = current  # PyTorch goes on to copy it onto itself
+
+    def _save_pretrained(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Let only the leader write, and keep the other ranks from reading the files before they are complete."""
+        call = inspect.signature(save).bind(*args, **kwargs)
+        call.arguments["is_main_process"] = self._mesh.is_leader and call.arguments.get("is_main_process", True)
+        result = save(*call.args, **call.kwargs)
+        self._mesh.barrier("the end of save_pretrained()")
+        return result
+
+
+def gather_whole(shard: TensorShard) -> Tensor:
+    """Return a CPU copy of the whole tensor on every rank. The ranks of a host map one file, copy-on-write."""
+    mesh, call, size_bytes = shard.mesh, f"state_dict() of {shard.name}", shard.numel * shard.dtype.itemsize
+    local = shard.value if shard.is_held else None
+    whole = None
+    if size_bytes < MIN_FILE_BYTES:
+        mesh.barrier(call)
+        if (whole := shard.gather(local, 0, shard.numel)) is None:
+            whole = torch.empty(shard.numel, dtype=shard.dtype, device="cpu")
+        if size_bytes:
+            dist.broadcast(whole.view(torch.uint8), 0, mesh.control_group)
+        return whole.view(shard.shape)
+    with contextlib.ExitStack() as files:
+        while not all(has_copy := mesh.all_gather(call, whole is not None)):
+            writer = has_copy.index(False)
+            path = files.enter_context(temporary_file(size_bytes)) if mesh.rank == writer else os.devnull
+            with open(path, "r+b") as file:
+                for start, stop in shard.chunks():
+                    if (values := shard.gather(local, start, stop, writer)) is not None:
+                        file.write(as_bytes(values))
+            path = mesh.broadcast(path, writer, name=call)
+            if whole is None and os.access(path, os.R_OK):
+                whole = torch.from_file(path, False, shard.numel, dtype=shard.dtype, device="cpu")
+    assert whole is not None
+    return whole.view(shard.shape)

@@ -1,0 +1,68 @@
+"""The entry point of tensor parallelism."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from paceline import log
+from paceline.config.parallel import Parallel
+from paceline.errors import ModelError
+from paceline.parallel.fast_path import avoid_fast_path
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.tensor.layers import TensorSplit
+from paceline.parallel.tensor.plan import block_name, make_plan
+from paceline.parallel.tensor.splitting import split_layers
+from paceline.parallel.tensor.verification import verify_on_first_call
+
+
+def apply_tensor_parallel(model: nn.Module, mesh: RankMesh, parallel: Parallel) -> dict[str, TensorSplit]:
+    """Split the model's layers in place over the tensor ranks, before any other kind of parallelism.
+
+    Split parameters become new DTensors with the same names and shapes, so optimizers must be rebound. The others
+    stay plain, and the backward pass gives them their whole gradient on every rank.
+
+    Args:
+        model: The whole model, with the same weights on every tensor rank.
+        mesh: The ranks of the worker.
+        parallel: The settings, including the user's `tensor_plan`.
+
+    Returns:
+        The split of each split parameter, under all of its names.
+
+    Raises:
+        ModelError: The plan does not fit the model. A plan that changes a block's result raises in the first forward
+            pass instead.
+    """
+    if parallel.tensor == 1:
+        return {}
+    # A pipeline places the embedding and the head itself.
+    plan = make_plan(model, parallel.tensor, parallel.tensor_plan, splits_vocabulary=parallel.pipeline == 1)
+    tensor_mesh = mesh.device_mesh["tensor"]
+    verify_on_first_call(model, plan, tensor_mesh)
+    for module in model.modules():
+        if hasattr(vars(module).get("config"), "output_attentions") and hasattr(module, "base_model_prefix"):
+            module.register_forward_pre_hook(_reject_attention_weights, with_kwargs=True)
+    splits = split_layers(model, plan, tensor_mesh)
+    avoid_fast_path(model)
+    if not parallel.tensor_plan:
+        _warn_if_mostly_replicated(model, splits)
+    return splits
+
+
+def _warn_if_mostly_replicated(model: nn.Module, splits: dict[str, TensorSplit]) -> None:
+    sizes = {name: parameter.numel() for name, parameter in model.named_parameters() if block_name(name)}
+    replicated = {name: size for name, size in sizes.items() if name not in splits}
+    share = sum(replicated.values()) / (sum(sizes.values()) or 1)
+    if share > 0.5:
+        log.notice(
+            f"Tensor parallelism leaves {share:.0%} of the blocks' weights replicated, such as "
+            f"{max(replicated, key=replicated.__getitem__)}. Give a `parallel.tensor_plan`, or add `fsdp`."
+        )
+
+
+def _reject_attention_weights(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Hugging Face models collect these from inside their blocks, where the comparison does not see them."""
+    if kwargs.get("output_attentions", model.config.output_attentions):
+        raise ModelError("output_attentions=True would return only one tensor rank's heads", "use `fsdp` instead")

@@ -1,0 +1,217 @@
+"""Choose the style of each layer, and check that the model's sizes allow it."""
+
+from __future__ import annotations
+
+import difflib
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
+from operator import attrgetter
+
+from torch import nn
+
+from paceline import log
+from paceline.config.tensor_styles import Style, parse_style
+from paceline.errors import ModelError
+from paceline.parallel.tensor.layers import TensorSplit, parameter_splits
+from paceline.parallel.tensor.rules import HEAD_COUNTS, propose_table
+
+Plan = dict[str, Style]
+"""Styles by the full name of a module or an integer attribute."""
+
+
+def make_plan(model: nn.Module, ranks: int, table: Mapping[str, str] | None, splits_vocabulary: bool = True) -> Plan:
+    """Resolve the user's table, or else the model's `tp_plan`, or else the built-in rules.
+
+    Args:
+        model: The whole model, which is not changed.
+        ranks: The number of tensor ranks.
+        table: The user's styles by name pattern.
+        splits_vocabulary: Whether to follow a `tp_plan` for the embedding and the head too.
+
+    Raises:
+        ModelError: There is nothing to split, or the plan does not fit the model.
+    """
+    plan = _parse(_match_table(model, table)) if table else _automatic_plan(model, ranks, splits_vocabulary)
+    if not any(style.splits_weight for style in plan.values()):
+        raise ModelError(
+            f"Tensor parallelism found no layers to split in {type(model).__name__}",
+            'name them, as in parallel={"tensor_plan": {"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}}',
+        )
+    _validate(model, plan, ranks)
+    return plan
+
+
+def block_name(name: str) -> str:
+    """Return the outermost numbered module above a layer, or "" if there is none.
+
+    >>> block_name("model.layers.3.mlp.0")
+    'model.layers.3'
+    """
+    match = re.match(r"((?:[^.]+\.)*?\d+)\.", name)
+    return match[1] if match else ""
+
+
+def subplan(plan: Plan, prefix: str) -> Plan:
+    """Return the entries below a module, named relative to it."""
+    start = f"{prefix}." if prefix else ""
+    return {name.removeprefix(start): style for name, style in plan.items() if name.startswith(start)}
+
+
+def region_name(model: nn.Module, plan: Plan, name: str) -> str:
+    """Return the innermost callable module above `name` that has both a column-wise and a row-wise layer.
+
+    Raises:
+        ModelError: There is none, so split activations would reach code that expects whole ones.
+    """
+    prefix = name
+    while prefix:
+        prefix = prefix.rpartition(".")[0]
+        styles = subplan(plan, prefix).values()
+        has_pair = any(style.has_split_output for style in styles) and any(style.has_split_input for style in styles)
+        if has_pair and type(model.get_submodule(prefix)).forward is not nn.Module.forward:
+            return prefix
+    raise ModelError(
+        f"The tensor plan's entry for {name} needs a colwise layer that is followed by a rowwise layer",
+        'add the missing layer, or split a single layer with "colwise_gather_output" or "rowwise_split_input"',
+    )
+
+
+def _automatic_plan(model: nn.Module, ranks: int, splits_vocabulary: bool) -> Plan:
+    declared = _declared_table(model)
+    # The embedding and head are optional, since many vocabularies have an odd size. Some models declare nothing else.
+    optional = {name: style for name, style in _parse(declared).items() if style.is_standalone and not block_name(name)}
+    required = {name: style for name, style in declared.items() if name not in optional}
+    plan = _parse(_without_unknown_styles(required) if required else propose_table(model))
+    return optional | plan if splits_vocabulary and _fits(model, optional | plan, ranks) else plan
+
+
+def _parse(table: Mapping[str, str]) -> Plan:
+    return {name: style for name, text in table.items() if (style := parse_style(text)) and style.kind != "replicated"}
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Match the end of a name, so that wrappers such as PEFT's need no prefix. A wildcard does not cross a dot."""
+    words, patterns = name.split("."), pattern.split(".")
+    return len(words) >= len(patterns) and all(map(fnmatchcase, reversed(words), reversed(patterns)))
+
+
+def _match_table(model: nn.Module, table: Mapping[str, str]) -> dict[str, str]:
+    modules = [name for name, _ in model.named_modules() if name]
+    integers = [
+        f"{prefix}.{name}".lstrip(".")
+        for prefix, module in model.named_modules()
+        for name, value in vars(module).items()
+        if type(value) is int
+    ]
+    matched: dict[str, str] = {}
+    for pattern, style in table.items():
+        kind, candidates = ("integer attribute", integers) if style == "divide" else ("module", modules)
+        names = [pattern] if pattern in candidates else [name for name in candidates if _matches(name, pattern)]
+        if not names:
+            nearest = difflib.get_close_matches(pattern, candidates, cutoff=0)
+            raise ModelError(
+                f"The tensor plan's pattern {pattern!r} matches no {kind} of {type(model).__name__}",
+                f"the nearest names are {', '.join(nearest)}",
+            )
+        matched |= dict.fromkeys(names, style)
+    return matched
+
+
+def _declared_table(model: nn.Module) -> dict[str, str]:
+    """Collect the `tp_plan` of the model and of the models that it wraps."""
+    table: dict[str, str] = {}
+    for prefix, module in model.named_modules():
+        declared = getattr(module, "tp_plan", None)
+        for pattern, style in declared.items() if isinstance(declared, Mapping) else ():
+            for name in _expand(module, pattern.split(".")):
+                table.setdefault(f"{prefix}.{name}".lstrip("."), style)
+    return table
+
+
+def _expand(module: nn.Module, patterns: list[str]) -> Iterator[str]:
+    first, *rest = patterns
+    if not rest and (first in module._parameters or type(vars(module).get(first)) is int):
+        yield first
+    for name, child in module.named_children():
+        if fnmatchcase(name, first):
+            yield from (f"{name}.{tail}" for tail in _expand(child, rest)) if rest else [name]
+
+
+def _without_unknown_styles(table: dict[str, str]) -> dict[str, str]:
+    """Drop the whole attention or MLP around an unknown style, because the styles in it depend on each other."""
+    unknown = {name: str(style) for name, style in table.items() if parse_style(style) is None}
+    dropped = {_sublayer_name(name) for name in unknown}
+    if dropped:
+        names = sorted({re.sub(r"\.\d+\.", ".*.", name) for name in dropped})
+        log.notice(
+            f"Every tensor rank holds all of {', '.join(names)}, because the model's tp_plan gives it unsupported "
+            f"styles ({', '.join(sorted(set(unknown.values())))}). Add `fsdp` to shard it."
+        )
+    return {name: style for name, style in table.items() if _sublayer_name(name) not in dropped}
+
+
+def _sublayer_name(name: str) -> str:
+    block = block_name(name)
+    return ".".join(name.split(".")[: block.count(".") + 2]) if block else name
+
+
+def _fits(model: nn.Module, plan: Plan, ranks: int) -> bool:
+    try:
+        _validate(model, plan, ranks)
+    except ModelError:
+        return False
+    return True
+
+
+def _validate(model: nn.Module, plan: Plan, ranks: int) -> None:
+    splits: dict[tuple[nn.Module, str], TensorSplit] = {}
+    head_counts: list[tuple[int, str]] = []
+    sizes: list[tuple[int, str]] = []
+    for name, style in plan.items():
+        parent, _, last = name.rpartition(".")
+        target = attrgetter(name)(model)
+        if style.kind == "divide":
+            (head_counts if last in HEAD_COUNTS else sizes).append((target, f"{name} = {target}"))
+        if not style.splits_weight:
+            continue
+        head_width = 0 if style.is_standalone else _head_width(model.get_submodule(parent))
+        for leaf, attribute, split in parameter_splits(name, target, style, ranks):
+            splits[leaf, attribute] = split
+            for size in split.sections:
+                sizes.append((size, f"the {size} {'rows' if style.kind == 'embedding' else 'features'} of {name}"))
+                if head_width and size % head_width == 0:
+                    head_counts.append((size // head_width, f"the {size // head_width} attention heads of {name}"))
+    _check_divisible(head_counts + sizes, ranks)
+    _check_tied_weights(model, splits)
+
+
+def _head_width(module: nn.Module) -> int:
+    return next((width for name in ("head_dim", "head_size") if type(width := vars(module).get(name)) is int), 0)
+
+
+def _check_divisible(sizes: list[tuple[int, str]], ranks: int) -> None:
+    culprit = next((text for size, text in sizes if size % ranks), None)
+    if culprit is None:
+        return
+    common = math.gcd(*(size for size, _ in sizes))
+    valid = [count for count in range(2, common + 1) if common % count == 0]
+    fix = "no size above 1 divides every layer, so use `fsdp` or `pipeline`, or split fewer layers with `tensor_plan`"
+    if valid:
+        fix = f"the nearest size that divides every layer is tensor={min(valid, key=lambda count: abs(count - ranks))}"
+    raise ModelError(f"tensor={ranks} does not divide {culprit}", fix)
+
+
+def _check_tied_weights(model: nn.Module, splits: dict[tuple[nn.Module, str], TensorSplit]) -> None:
+    uses: dict[nn.Parameter, dict[TensorSplit | None, str]] = defaultdict(dict)
+    for prefix, module in model.named_modules():
+        for attribute, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
+            uses[parameter][splits.get((module, attribute))] = f"{prefix}.{attribute}".lstrip(".")
+    for names in uses.values():
+        if len(names) > 1:
+            raise ModelError(
+                f"{' and '.join(names.values())} are tied, but the tensor plan splits them differently",
+                'split neither, or pair "embedding_rowwise" with "colwise_gather_output"',
+            )

@@ -1,0 +1,106 @@
+"""Carry out a plan: replace parameters with DTensors, and make their layers compute on the local shards."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Shard
+from torch.nn import functional as F
+
+from paceline.parallel.tensor.collectives import gather_features, split_features, sum_gradient, sum_partials
+from paceline.parallel.tensor.layers import TensorSplit, is_transposed, parameter_splits
+from paceline.parallel.tensor.plan import Plan, region_name
+from paceline.parallel.tensor.region import SplitRegion
+
+
+def split_layers(model: nn.Module, plan: Plan, mesh: DeviceMesh) -> dict[str, TensorSplit]:
+    """Split a module in place, without communication. Return the splits by parameter name, with tied aliases."""
+    splits = _shard_parameters(model, plan, mesh)
+    regions: dict[str, SplitRegion] = {}
+    for name, style in plan.items():
+        parent_name, _, attribute = name.rpartition(".")
+        parent = model.get_submodule(parent_name)
+        target = getattr(parent, attribute)
+        if style.kind == "divide":
+            setattr(parent, attribute, target // mesh.size())
+        elif style.kind == "partial":
+            for module in target.modules():
+                module.forward = partial(_with_summed_gradients, module, mesh, module.forward)
+        else:
+            region = None
+            if not style.is_standalone:
+                owner = region_name(model, plan, name)
+                if owner not in regions:
+                    regions[owner] = SplitRegion(model.get_submodule(owner), mesh)
+                region = regions[owner]
+                region.add_boundary(name, target, style)
+            for leaf in target.modules():
+                if isinstance(leaf._parameters.get("weight"), DTensor):
+                    leaf.forward = partial(_FORWARDS[style.kind], leaf, mesh, region)
+    return splits
+
+
+def _shard_parameters(model: nn.Module, plan: Plan, mesh: DeviceMesh) -> dict[str, TensorSplit]:
+    shards: dict[nn.Parameter, nn.Parameter] = {}  # Keyed by the whole parameter, so that tied weights stay tied.
+    splits: dict[nn.Parameter, TensorSplit] = {}
+    for name, style in plan.items():
+        if not style.splits_weight:
+            continue
+        for leaf, attribute, split in parameter_splits(name, model.get_submodule(name), style, mesh.size()):
+            whole = getattr(leaf, attribute)
+            if whole not in shards:
+                local = split.take(whole.detach(), mesh.get_local_rank())
+                shards[whole] = nn.Parameter(DTensor.from_local(local, mesh, [Shard(split.dim)]), whole.requires_grad)
+                splits[shards[whole]] = split
+            setattr(leaf, attribute, shards[whole])
+    return {name: splits[shard] for name, shard in model.named_parameters(remove_duplicate=False) if shard in splits}
+
+
+def _local_weight(layer: Any) -> Tensor:
+    weight = layer.weight.to_local()
+    return weight.t() if is_transposed(layer) else weight
+
+
+def _colwise(layer: Any, mesh: DeviceMesh, region: SplitRegion | None, input: Tensor) -> Tensor:
+    bias = None if layer.bias is None else layer.bias.to_local()
+    if region is not None:
+        return F.linear(region.enter(input), _local_weight(layer), bias)
+    return gather_features(F.linear(sum_gradient(input, mesh), _local_weight(layer), bias), mesh)
+
+
+def _rowwise(layer: Any, mesh: DeviceMesh, region: SplitRegion | None, input: Tensor) -> Tensor:
+    if region is None:
+        input = split_features(input, mesh)
+    output = sum_partials(F.linear(input, _local_weight(layer)), mesh)
+    return output if layer.bias is None else output + layer.bias.to(output.dtype)
+
+
+def _embedding(layer: Any, mesh: DeviceMesh, region: SplitRegion | None, input: Tensor) -> Tensor:
+    weight = _local_weight(layer)
+    start = mesh.get_local_rank() * len(weight)
+    stop = start + len(weight)
+    # An index outside the vocabulary is not masked, so it raises as it does in one process.
+    is_foreign = ((input >= 0) & (input < start)) | ((input >= stop) & (input < layer.num_embeddings))
+    has_padding = layer.padding_idx is not None and start <= layer.padding_idx < stop
+    padding = layer.padding_idx - start if has_padding else None
+    rows = F.embedding((input - start).masked_fill(is_foreign, 0), weight, padding)
+    return sum_partials(rows.masked_fill(is_foreign.unsqueeze(-1), 0), mesh)
+
+
+_FORWARDS = {"colwise": _colwise, "rowwise": _rowwise, "embedding": _embedding}
+
+
+def _with_summed_gradients(module: Any, mesh: DeviceMesh, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a replicated module, such as a q or k norm, that sees only this rank's heads.
+
+    A gradient hook would be lost when FSDP replaces the parameter, so the sum is part of the graph.
+    """
+    parameters = dict(module.named_parameters(recurse=False))
+    module._parameters.update({name: sum_gradient(value, mesh) for name, value in parameters.items()})
+    try:
+        return forward(*args, **kwargs)
+    finally:
+        module._parameters.update(parameters)

@@ -1,0 +1,1 @@
+"""`paceline calc`: textbook formulas for distributed training. Importing `entries` registers all of them."""

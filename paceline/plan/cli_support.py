@@ -1,0 +1,45 @@
+"""Option parsing and output helpers shared by the planning commands."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+from cyclopts import Parameter, Token
+from rich.console import Console
+
+from paceline.costs.units import Count, Number, Quantity, UnitError, choice
+from paceline.errors import JobError
+
+Json = Annotated[bool, Parameter(name="--json", negative=(), help="Print JSON instead of tables.")]
+
+
+def option(text: str, unit: type[Quantity] = Number, name: str | None = None) -> Parameter:
+    """Declare a flag that accepts any usual spelling of its choices, or a number with an optional `unit`."""
+
+    def convert(kind: Any, tokens: Sequence[Token]) -> Any:
+        kind, value = get_args(kind)[0] if type(None) in get_args(kind) else kind, tokens[-1].value
+        try:
+            if get_origin(kind) is Literal:
+                return choice("value", value, get_args(kind))
+            with contextlib.suppress(ValueError):
+                return kind(value)
+            return int(Count(value)) if kind is int else float(unit(value))
+        except UnitError as error:  # Cyclopts would catch this TypeError and drop its fix.
+            raise JobError(f"{tokens[-1].keyword}: {error.what}", error.fix) from None
+
+    return Parameter(name=name, help=text, converter=convert)
+
+
+def plain_console(width: int = 140) -> Console:
+    """Return a console that prints text literally. `width` applies when the output is not a terminal."""
+    return Console(markup=False, emoji=False, highlight=False, width=None if Console().is_terminal else width)
+
+
+def write_text(path: Path, text: str) -> None:
+    try:
+        path.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise JobError(f"cannot write {str(path)!r}: {error.strerror}", "give another path") from None

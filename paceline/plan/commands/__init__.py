@@ -1,0 +1,1 @@
+"""Entry points of the `plan`, `describe`, `hardware` and `presets` commands."""

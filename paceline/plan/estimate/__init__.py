@@ -1,0 +1,1 @@
+"""Analytical model of the step time and memory of one parallelism strategy."""

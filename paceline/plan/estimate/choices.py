@@ -1,0 +1,9 @@
+"""Valid values of plan options, kept separate so that `--help` imports little."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+Goal = Literal["time", "cost", "quality"]
+Recompute = Literal["none", "selective", "full"]
+Schedule = Literal["gpipe", "1f1b", "interleaved", "zero-bubble"]

@@ -1,0 +1,1 @@
+"""Microbenchmarks behind `paceline bench`, which produce a hardware profile."""

@@ -1,0 +1,134 @@
+"""Run all microbenchmarks within a time budget and assemble a hardware profile."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from paceline.artifacts.events.cpu_steal import StealCounter
+from paceline.costs.hardware import Device, Exchange, Link, Model, Profile, Serving
+from paceline.plan.measure import host_info, links, memory_bandwidth, remote_link
+from paceline.plan.measure.noise_filter import least_disturbed
+from paceline.plan.measure.timing import Sample, significant, spread
+
+if TYPE_CHECKING:
+    from paceline.plan.measure.model_step import Workload
+
+BUDGET_S = 15.0
+QUICK_BUDGET_S = 0.5
+"""Total measurement time, excluding process and PyTorch startup."""
+
+EXCHANGE_S = 7.0
+"""Extra time for exchange measurements, which --quick skips."""
+
+CONTENTION_S, IN_RUN_S = 3.0, 2.0
+"""Extra time for core contention and in-run overhead, which --quick also skips."""
+
+QUICK_COPY_BYTES = 32_000_000
+SHARES = {"peer": 4, "model": 4, "unix": 3, "loopback": 3, "shm": 2, "copy": 2, "float32": 3, "bfloat16": 3}
+
+
+def measure(
+    name: str,
+    *,
+    peer_address: str = "",
+    token_file: str = "",
+    script: str = "",
+    quick: bool = False,
+    report: Callable[[str, float], object] = lambda _what, _share: None,
+) -> Profile:
+    """Profile this host, and optionally the link to a peer and a script's model.
+
+    User input is measured first, so that mistakes fail early. The callback gets the next task and the fraction done.
+    """
+    left_out = ({"peer"} if not peer_address else set()) | ({"model"} if not script else set())
+    shares = {key: share for key, share in SHARES.items() if key not in left_out}
+    total, behind = sum(shares.values()), 0
+
+    def next_s(key: str, what: str) -> float:
+        nonlocal behind
+        report(what, behind / total)
+        behind += shares[key]
+        return (QUICK_BUDGET_S if quick else BUDGET_S) * shares[key] / total
+
+    facts, stolen = host_info.facts(), StealCounter()  # before measuring raises the load
+    workload = _build(script, report) if script else None
+    found: list[Link] = []
+    if peer_address:
+        found.append(remote_link.link(peer_address, token_file, next_s("peer", f"link to {peer_address}")))
+    models = _models(workload, next_s("model", f"steps of {workload.name}")) if workload else ()
+    unix, handoff = links.local("unix", next_s("unix", "Unix socket"))
+    loopback, _ = links.local("tcp", next_s("loopback", "TCP over loopback"))
+    shared = memory_bandwidth.shared(next_s("shm", "shared memory"), handoff)
+    device = _cpu(next_s, quick)
+    local = (shared, unix, loopback)
+    costs, serving = ((), None) if quick else _exchanges(local, report)
+    profile = Profile(name, datetime.date.today(), facts, (device,), (*local, *found), models, costs, serving)
+    if workload and not quick:
+        profile = dataclasses.replace(profile, models=_with_run_overhead(script, workload, profile, report))
+    report("done", 1.0)
+    return dataclasses.replace(profile, host=dataclasses.replace(facts, stolen=stolen.share()))
+
+
+def _with_run_overhead(
+    script: str, workload: Workload, profile: Profile, report: Callable[[str, float], object]
+) -> tuple[Model, ...]:
+    """Add core contention and in-run overhead to the profile's models."""
+    from paceline.plan.measure.parallel_compute import contended_speed
+    from paceline.plan.measure.run_overhead import in_run
+
+    report("model on all cores", 1.0)
+    busy = contended_speed(script, workload, host_info.cores(), CONTENTION_S)
+    models = [dataclasses.replace(model, together=busy) for model in profile.models]
+    report("model in a run", 1.0)
+    found = in_run(script, models[-1], profile, IN_RUN_S)
+    return tuple(dataclasses.replace(model, in_run=found.in_run, crowded=found.crowded) for model in models)
+
+
+def _exchanges(local: tuple[Link, ...], report: Callable[[str, float], object]) -> tuple[tuple[Exchange, ...], Serving]:
+    from paceline.plan.measure.exchange_cost import exchanges
+
+    return exchanges({link.kind: link.latency_s for link in local}, EXCHANGE_S, lambda what: report(what, 1.0))
+
+
+def _build(script: str, report: Callable[[str, float], object]) -> Workload:
+    report(f"building {script}", 0.0)
+    from paceline.plan.measure.model_step import build
+
+    return build(script)
+
+
+def _models(workload: Workload, budget_s: float) -> tuple[Model, ...]:
+    """Measure the model with all cores, and with one thread, as workers that share a host have."""
+    from paceline.plan.measure import model_step as script
+
+    counts = sorted({host_info.cores(), 1}, reverse=True)
+    each_s = budget_s / len(counts)
+    first, *others = (least_disturbed(partial(script.measure, workload, count, each_s)) for count in counts)
+    return first, *(dataclasses.replace(model, name=f"{model.name}, {model.threads} thread") for model in others)
+
+
+def _cpu(next_s: Callable[[str, str], float], quick: bool) -> Device:
+    large: dict[str, Any] = {"nbytes": QUICK_COPY_BYTES} if quick else {}
+    samples: dict[str, Sample] = {}
+    copied = memory_bandwidth.copy(next_s("copy", "memory copies"), **large)
+    from paceline.plan.measure import matmul_flops
+
+    for dtype in matmul_flops.DTYPES:
+        sizes = matmul_flops.QUICK_SIZES if quick else matmul_flops.SIZES
+        samples[dtype] = matmul_flops.matmul(dtype, host_info.cores(), next_s(dtype, f"{dtype} matmuls"), sizes)
+    return Device(
+        name="cpu",
+        kind="cpu",
+        cores=host_info.cores(),
+        memory_bytes=host_info.memory_bytes(),
+        copy_bytes_per_s=significant(copied.median),
+        matmul_flops={dtype: significant(sample.median) for dtype, sample in samples.items()},
+        spread={
+            "copy_bytes_per_s": spread(copied),
+            **{f"matmul_flops.{dtype}": spread(sample) for dtype, sample in samples.items()},
+        },
+    )

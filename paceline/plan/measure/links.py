@@ -1,0 +1,183 @@
+"""Measure link latency and bandwidth against an `echo_server`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import selectors
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Literal
+
+import paceline
+from paceline.comm.transport import connect
+from paceline.costs.hardware import Link
+from paceline.errors import AddressError, TimedOut
+from paceline.plan.measure.echo_server import END, HEAD, IDLE_TIMEOUT_S, MAX_BYTES, PING, SINK, recv_exact
+from paceline.plan.measure.link_curve import PAYLOADS_BYTES, curve
+from paceline.plan.measure.timing import Sample, repeat, spread, summarise
+
+START_S = 15.0
+CONNECT_S = 5.0
+STOP_S = 2.0
+BATCH_S = 0.005
+LATENCY_SHARE = 0.2
+"""The fraction of a link's time budget spent on measuring latency."""
+
+
+class EchoClient:
+    """The client side of a link measurement. Calls raise TimedOut on silence and AddressError on disconnect."""
+
+    def __init__(self, sock: socket.socket, name: str) -> None:
+        self._sock = sock
+        self._name = name
+        self._payload = memoryview(bytes(MAX_BYTES))
+        self._byte = memoryview(bytearray(1))
+        sock.settimeout(IDLE_TIMEOUT_S)
+
+    def ping(self, count: int) -> list[float]:
+        """Seconds of each of `count` round trips of one byte."""
+        times_s = []
+        with self._link_errors():
+            self._sock.sendall(HEAD.pack(PING, count, 1))
+            for _ in range(count):
+                began_s = time.perf_counter()
+                self._sock.sendall(self._byte)
+                recv_exact(self._sock, self._byte)
+                times_s.append(time.perf_counter() - began_s)
+        return times_s
+
+    def send(self, size: int, count: int) -> float:
+        """Time `count` consecutive payloads of `size` bytes, including the acknowledgement."""
+        payload = self._payload[:size]
+        with self._link_errors():
+            began_s = time.perf_counter()
+            self._sock.sendall(HEAD.pack(SINK, count, size))
+            for _ in range(count):
+                self._sock.sendall(payload)
+            recv_exact(self._sock, self._byte)
+            return time.perf_counter() - began_s
+
+    def end(self) -> None:
+        with self._link_errors():
+            self._sock.sendall(HEAD.pack(END, 0, 0))
+
+    @contextlib.contextmanager
+    def _link_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except TimeoutError:
+            what = f"{self._name} did not answer within {IDLE_TIMEOUT_S:g} s"
+            raise TimedOut(what, "check the other host and the network") from None
+        except (EOFError, OSError) as error:
+            raise AddressError(f"{self._name} disconnected: {error}", "check the peer's output") from None
+
+
+def local(kind: Literal["unix", "tcp"], budget_s: float) -> tuple[Link, Sample]:
+    """Measure a link to a local subprocess. Raises AddressError or TimedOut if that process fails."""
+    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
+        address = f"unix:{folder}/echo" if kind == "unix" else "tcp:127.0.0.1:0"
+        with _local_echo_server(address) as sock:
+            return measure(sock, "unix" if kind == "unix" else "loopback", kind, budget_s)
+
+
+def measure(sock: socket.socket, name: str, kind: Literal["unix", "tcp"], budget_s: float) -> tuple[Link, Sample]:
+    """Return a connection's link profile and latency sample. Payloads too slow for the budget are skipped."""
+    client = EchoClient(sock, f"link {name!r}")
+    latency = _latency(client, budget_s * LATENCY_SHARE)
+    samples: dict[int, Sample] = {}
+    each_s = budget_s * (1 - LATENCY_SHARE) / len(PAYLOADS_BYTES)
+    for size in PAYLOADS_BYTES:
+        if samples:
+            last_bytes, last = max(samples.items())
+            if last.median * size / last_bytes > max(2 * each_s, BATCH_S):
+                break
+        samples[size] = _payload(client, size, 2 * latency.median, each_s)
+    client.end()
+    rates, spreads = curve(samples)
+    return Link(name, kind, latency.median, rates, {"latency_s": spread(latency), **spreads}), latency
+
+
+def _latency(client: EchoClient, budget_s: float) -> Sample:
+    """Seconds one way: half of the round trips."""
+    until_s = time.perf_counter() + budget_s
+    times_s = client.ping(5)
+    while time.perf_counter() < until_s:
+        left = (until_s - time.perf_counter()) / summarise(times_s).median
+        times_s += client.ping(max(1, min(int(left / 4), 1000)))
+    found = summarise(times_s[1:]).scaled(0.5)
+    return Sample(*(float(f"{value:.4g}") for value in (found.median, found.low, found.high)))
+
+
+def _payload(client: EchoClient, size: int, round_trip_s: float, budget_s: float) -> Sample:
+    """Measure the transfer time per payload, excluding latency."""
+    count = 1
+    longest_s = max(BATCH_S, min(4 * round_trip_s, budget_s / 4))
+    while client.send(size, count) < longest_s and 2 * count * size <= 4 * MAX_BYTES:
+        count *= 2
+
+    def each_s() -> float:
+        taken_s = client.send(size, count)
+        return max(taken_s - round_trip_s, taken_s / 10) / count
+
+    return repeat(each_s, budget_s)
+
+
+@contextlib.contextmanager
+def _local_echo_server(address: str) -> Iterator[socket.socket]:
+    """Start an echo server, yield a connection to it, and stop it on exit."""
+    token = secrets.token_bytes(32)
+    child = subprocess.Popen(
+        [sys.executable, "-m", "paceline.plan.measure.echo_server", address],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=child_environment(),
+        start_new_session=True,
+    )
+    assert child.stdin is not None
+    assert child.stdout is not None
+    try:
+        with contextlib.suppress(BrokenPipeError):  # `_line` reports an early exit
+            child.stdin.write(token.hex().encode() + b"\n")
+            child.stdin.flush()
+        with connect(_line(child.stdout), token, CONNECT_S) as sock:
+            yield sock
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(STOP_S)
+    finally:
+        with contextlib.suppress(BrokenPipeError):
+            child.stdin.close()  # tells the child to exit
+        try:
+            child.wait(STOP_S)
+        except subprocess.TimeoutExpired:
+            child.kill()
+            child.wait()
+        child.stdout.close()
+
+
+def child_environment() -> dict[str, str]:
+    """Return an environment in which a subprocess imports this same paceline."""
+    paths = [str(Path(paceline.__file__).absolute().parents[1]), os.environ.get("PYTHONPATH")]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+
+
+def _line(pipe: IO[bytes]) -> str:
+    """Read the server's listening address."""
+    until_s = time.monotonic() + START_S
+    data = b""
+    with selectors.DefaultSelector() as selector:
+        selector.register(pipe, selectors.EVENT_READ)
+        while not data.endswith(b"\n"):
+            if not selector.select(max(0.0, until_s - time.monotonic())):
+                raise TimedOut(f"the echo server did not listen within {START_S:g} s", "is the host overloaded?")
+            chunk = os.read(pipe.fileno(), 4096)
+            if not chunk:
+                raise AddressError("the echo server ended before it listened", "its error is above")
+            data += chunk
+    return data.decode().strip()

@@ -1,0 +1,1 @@
+"""Planner output: tables, JSON, explanations, plots and job files."""

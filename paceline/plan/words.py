@@ -1,9 +1,0 @@
-"""The words that settings of a plan may be."""
-
-from __future__ import annotations
-
-from typing import Literal
-
-Goal = Literal["time", "cost", "quality"]
-Recompute = Literal["none", "selective", "full"]
-Schedule = Literal["gpipe", "1f1b", "interleaved", "zero-bubble"]

@@ -1,0 +1,78 @@
+"""The side effects that the coordinator asks its driver to perform."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from paceline.protocol import messages as m
+from paceline.protocol.manifest import Manifest
+from paceline.protocol.membership.leases import Member
+
+
+@dataclass(frozen=True, slots=True)
+class SendTo:
+    """Send `message` to `member`."""
+
+    member: Member
+    message: m.Message
+
+
+@dataclass(frozen=True, slots=True)
+class LogEvent:
+    """Append an event to the run's event log."""
+
+    kind: str
+    fields: dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class CommitCheckpoint:
+    """Write the manifest of a checkpoint whose files are complete, then call `Coordinator.checkpoint_committed`."""
+
+    manifest: Manifest
+    needs_fsync: bool
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardCheckpoint:
+    """Delete the files of a checkpoint that failed, and show the `warning`, if any."""
+
+    number: int
+    warning: str
+
+
+@dataclass(frozen=True, slots=True)
+class SetTimer:
+    """Deliver `message` to the coordinator, as if from server 0, after `after_s` seconds."""
+
+    after_s: float
+    message: m.Message
+
+
+@dataclass(frozen=True, slots=True)
+class EndRun:
+    """End the run. `error` names a class in `paceline.errors`, and is empty on success."""
+
+    error: str = ""
+    what: str = ""
+    fix: str = ""
+
+
+Action = SendTo | LogEvent | CommitCheckpoint | DiscardCheckpoint | SetTimer | EndRun
+
+
+def send_each(messages: Mapping[int, m.Message]) -> list[Action]:
+    """Send each worker its own message, keyed by rank."""
+    return [SendTo(("worker", rank), message) for rank, message in messages.items()]
+
+
+def broadcast(members: Iterable[int], message: m.Message) -> list[Action]:
+    """Send the same message to several workers."""
+    return send_each(dict.fromkeys(members, message))
+
+
+def notice(text: str) -> Action:
+    """Log a message that the launcher shows to the user."""
+    return LogEvent("notice", {"text": text})

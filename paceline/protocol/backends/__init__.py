@@ -1,0 +1,1 @@
+"""The coordinator's side of each backend (`via`). Start with `base.py`."""

@@ -1,0 +1,175 @@
+"""The coordinator's entry points, which route connections, messages and clock ticks to its collaborators."""
+
+from __future__ import annotations
+
+from paceline.errors import PacelineError, RunOver
+from paceline.protocol import messages as m
+from paceline.protocol.actions import Action, SendTo
+from paceline.protocol.coordinator import message_validation
+from paceline.protocol.coordinator.departures import Departures
+from paceline.protocol.coordinator.preemption import Preemption
+from paceline.protocol.coordinator.shutdown import Shutdown
+from paceline.protocol.coordinator.startup import Startup
+from paceline.protocol.coordinator.state import RunState
+from paceline.protocol.membership import leases
+from paceline.protocol.membership.leases import Member, name
+
+
+class Coordinator:
+    """A pure state machine: the actions that it returns to its driver depend only on the sequence of calls."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self.startup = Startup(run)
+        self.shutdown = Shutdown(run)
+        self.preemption = Preemption(run)
+        self.departures = Departures(run, self.startup, self.shutdown)
+
+    def assign_slot(self, wanted: int = -1) -> tuple[int, int]:
+        """Return the rank and incarnation for an external worker, or raise NoPlace or RunOver."""
+        run = self.run
+        if run.phase in ("saving", "ended") or run.interrupted or (run.training and run.training.updates.stopping):
+            raise RunOver("the run is over and accepts no more workers", "start another one: paceline serve JOB.toml")
+        may_return = {*self.departures.timed_out, *self.departures.absent}
+        if wanted < 0 and run.phase == "running":
+            awaited = run.missing.reasons.keys() - run.connected - may_return
+            wanted = min(filter(run.admission.is_external, awaited), default=wanted)
+        return run.admission.assign_slot(run.membership, wanted, may_return)
+
+    def rejoin_status(self, rank: int, incarnation: int) -> m.RejoinStatus:
+        """Return whether a worker whose link dropped can connect as this incarnation."""
+        run = self.run
+        if run.phase == "ended" or (run.phase == "saving" and rank != self.shutdown.saver):
+            return "over"
+        if incarnation > run.membership.incarnations.get(("worker", rank), -1):
+            return "ok"
+        return "full" if run.connected >= set(range(run.admission.launched, run.admission.slots)) else "taken"
+
+    def connect(self, member: Member, incarnation: int, now_s: float) -> list[Action]:
+        """Handle a process's `Hello`. A newer incarnation replaces an older one."""
+        out: list[Action] = []
+        if member[0] == "worker":
+            self.departures.timed_out.pop(member[1], None)
+        for action in leases.step(self.run.membership, leases.Arrive(member, incarnation, now_s)):
+            match action:
+                case leases.Departed():
+                    out += self.departures.on_lost(action, now_s)
+                case leases.Refused(_, _, reason):
+                    out.append(SendTo(member, m.Abort("WorkerLost", reason, "a newer process has replaced it")))
+        if (
+            member[0] == "worker" and incarnation % leases.INCARNATIONS_PER_PROCESS == 0
+        ):  # A new process has no replica.
+            out += self.departures.give_up_on(member[1])
+        return out + (self.startup.set_up_if_ready() if member[0] == "server" else [])
+
+    def disconnect(self, member: Member, incarnation: int, reason: str, now_s: float) -> list[Action]:
+        """Handle a closed link."""
+        return self.departures.on_disconnect(member, incarnation, reason, now_s)
+
+    def interrupt(self) -> list[Action]:
+        """End the run gracefully at the user's request, after the steps in progress."""
+        return self.shutdown.interrupt()
+
+    def tick(self, now_s: float) -> list[Action]:
+        """Check leases and timeouts. The driver must call this several times per lease."""
+        if self.run.phase == "ended":
+            return []
+        out = self.departures.expire_leases(now_s) + self.departures.expire_absent(now_s)
+        out += self.run.complete_gather()  # a worker may have left before training began
+        return out + (
+            self.startup.check_timeout(now_s)
+            or self.departures.check_missing(now_s)
+            or self.departures.check_timeout(now_s)
+        )
+
+    def checkpoint_committed(self, number: int, problem: str) -> list[Action]:
+        """Handle the result of a `CommitCheckpoint` action."""
+        if self.run.phase == "ended" or self.run.training is None:
+            return []
+        try:
+            out = self.run.training.checkpoint_committed(number, problem)
+            return out + self.preemption.release_workers(number, problem)
+        except PacelineError as error:
+            return self.run.abort(type(error).__name__, error.what, error.fix)
+
+    def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> list[Action]:
+        """Handle a message, unless its sender has departed. An invalid one raises FrameError and changes nothing."""
+        run = self.run
+        role, index = member
+        if run.phase == "ended" or not leases.is_current(run.membership, member, incarnation):
+            return []
+        if role == "worker":
+            message_validation.check(message, run.versions)
+        leases.step(run.membership, leases.Seen(member, now_s))
+        run.checkpoints.now_s = now_s
+        try:
+            match message:
+                case m.Heartbeat():
+                    return []
+                case m.CheckpointSaved() if run.training is not None:
+                    out = run.training.checkpoint_saved(member, message)
+                    if message.problem:
+                        out += self.preemption.release_workers(message.cut, message.problem)
+                    return out
+                case m.Suspend(alone=True) if role == "worker":
+                    return self.preemption.suspend_worker(index, incarnation)
+                case m.Suspend():
+                    return self.preemption.suspend_run()
+                case m.Failed(error, what, fix):
+                    what = what if what.startswith(name(member)) else f"{name(member)}: {what}"
+                    return self.departures.on_error(member, incarnation, m.Failed(error, what, fix), now_s)
+                case _ if role == "worker":
+                    return self._from_worker(index, incarnation, message, now_s)
+                case _:
+                    return self._from_shard(index, message)
+        except PacelineError as error:
+            if role == "worker" and run.is_optional(index):
+                abort = SendTo(member, m.Abort(type(error).__name__, error.what, error.fix))
+                return [*self.departures.remove_optional(index, incarnation, error.what, now_s), abort]
+            return run.abort(type(error).__name__, error.what, error.fix)
+
+    def _from_worker(self, rank: int, incarnation: int, message: m.Message, now_s: float) -> list[Action]:
+        run = self.run
+        match message:
+            case m.Register():
+                return self.startup.register(rank, message)
+            case m.ArchiveWritten(problem) if rank == run.initial.writer:
+                return run.initial.archive_written(problem) + self.startup.set_up_if_ready()
+            case m.Interrupted():
+                run.interrupted, run.on_loss = True, "continue"
+                run.expected &= run.connected
+            case m.Finished(early):
+                return run.review_missing() + self.departures.on_finished(rank, incarnation, early, now_s)
+            case m.WeightsSaved() if rank == self.shutdown.saver:
+                return self.shutdown.on_weights_saved(rank, incarnation)
+            case m.Gather() if run.phase == "running" and rank not in run.registered:
+                return [SendTo(("worker", rank), m.Gathered({}))]
+            case m.Gather():
+                run.gathers[rank] = message
+                return run.complete_gather()
+            case _ if rank not in run.registered and rank not in run.standby:
+                return []
+            case m.WeightsDigest():
+                self.startup.verify_weights(rank, message)
+            case _ if run.training is not None:
+                return run.training.receive(rank, incarnation, message)
+        return []
+
+    def _from_shard(self, index: int, message: m.Message) -> list[Action]:
+        phase, training = self.run.phase, self.run.training
+        match message:
+            case m.ShardReady() if phase == "setting up":
+                return self.startup.on_shard_ready(index)
+            case m.ShardInitialised() if phase == "initialising":
+                return self.startup.on_shard_initialised(index)
+            case m.Staged(contributions) if training is not None and phase == "running":
+                return training.staged(index, contributions)
+            case m.GraceExpired() if training is not None and phase == "running":
+                return training.grace_expired(message)
+            case m.PartialNorm() if training is not None:
+                return training.backend.partial_norm(index, message)
+            case m.SnapshotTaken() if training is not None:
+                return training.backend.snapshot_taken() + training.end_turn()
+            case m.TablesSaved():
+                return self.shutdown.on_tables_saved(index)
+        return []

@@ -1,0 +1,57 @@
+"""Reject well-formed but invalid worker messages before they change any state. Only the sender's link is closed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from paceline.errors import FrameError
+from paceline.model.spec import ALL_PARTS
+from paceline.protocol import messages as m
+from paceline.protocol.manifest import FILE_NAME
+
+
+def check(message: m.Message, versions: Sequence[int]) -> None:
+    """Raise FrameError if no correct worker could send `message` while the model is at `versions`."""
+    if problem := _problem(message, versions):
+        raise FrameError(f"{type(message).__name__} with {problem}", "use the same paceline version everywhere")
+
+
+def _problem(message: m.Message, versions: Sequence[int]) -> str:
+    match message:
+        case m.Register(link=m.LinkSpeed(rate, seconds)) if not (0 < rate < math.inf and 0 <= seconds < math.inf):
+            return f"a link of {rate} bytes/s and {seconds} s"
+        case m.Timing(steps, busy, blocked) if not (steps > 0 and 0 < busy < math.inf and 0 <= blocked < math.inf):
+            return f"{steps} steps in {busy} + {blocked} s"
+        case m.Progress(epoch, read, components) if epoch < 0 or read < -1 or "place" not in components:
+            return f"no valid position (epoch {epoch}, batch {read})"
+        case m.Register():
+            return _register_problem(message)
+        case m.RequestBatch(epoch) | m.LeaveEpoch(epoch) | m.EpochOrder(epoch) if epoch < 0:
+            return f"epoch {epoch}"
+        case m.Announce(part=part) | m.AllReduceStarted(part=part) | m.AwaitingRelease(part) if (
+            not 0 <= part < len(versions)
+        ):
+            return f"part {part} of {len(versions)}"
+        case m.Announce() if not 0 <= message.weight < math.inf:
+            return f"weight {message.weight}"
+        case m.CheckpointSaved(parts=parts) if not all(FILE_NAME.fullmatch(part.file) for part in parts):
+            return "files outside the checkpoint folder"
+        case m.Announce() | m.AwaitingRelease() if message.version > versions[message.part]:
+            return f"version {message.version}, which does not exist yet"
+    return ""
+
+
+def _register_problem(register: m.Register) -> str:
+    spec, data = register.spec, register.data
+    if data.batch < 1 or data.examples < 0:
+        return f"batches of {data.batch} of {data.examples} examples"
+    parts = range(len(spec.optimizers))
+    places = [(tensor.name, tensor.part) for tensor in spec.tensors]
+    places += [(table.name, table.part) for table in spec.tables]
+    places += [(buffer.name, buffer.part) for buffer in spec.buffers if buffer.part != ALL_PARTS]
+    shapes = [(tensor.name, tensor.shape) for tensor in spec.tensors]
+    shapes += [(buffer.name, buffer.shape) for buffer in spec.buffers]
+    wrong = [f"{name} in part {part} of {len(parts)}" for name, part in places if part not in parts]
+    wrong += [f"{name} of shape {shape}" for name, shape in shapes if min(shape, default=0) < 0]
+    return wrong[0] if wrong else ""

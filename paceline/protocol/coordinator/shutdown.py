@@ -1,0 +1,106 @@
+"""End a run in order: one worker saves the final weights, the shards save their sparse tables, and servers exit."""
+
+from __future__ import annotations
+
+import contextlib
+
+from paceline.errors import WorkerLost
+from paceline.protocol import messages as m
+from paceline.protocol.actions import Action, EndRun, SendTo, broadcast, notice
+from paceline.protocol.coordinator.state import RunState
+
+
+class Shutdown:
+    """Owns the "saving" phase. `saver` is the worker that is writing the final weights."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self.saver: int | None = None
+        self._tables_saved: set[int] = set()
+
+    def interrupt(self) -> list[Action]:
+        """Stop training, and save the progress from wherever the weights still exist."""
+        run = self.run
+        run.interrupted = True
+        if run.phase in ("saving", "ended"):
+            return []
+        if run.training is not None and run.phase == "running" and run.unfinished:
+            return run.training.receive(min(run.unfinished), 0, m.Stop())
+        if run.standby:
+            return self.end_without_workers("", "")
+        if run.training is not None and run.phase == "running":  # only the shards have the weights
+            return run.training.suspend() + run.training.end_turn()
+        return run.abort("Interrupted", "the run was interrupted on its server")
+
+    def end_without_workers(self, what: str, fix: str) -> list[Action]:
+        """End a run in which no worker is training. This is an error unless a finished worker is on standby."""
+        if self.run.phase == "running" and self.run.missing.reasons and not self.run.interrupted:
+            return self.run.abort(*self.run.missing.error(min(self.run.missing.reasons)))
+        if not self.run.standby or self.run.training is None:
+            return self.run.abort("WorkerLost", what, fix)
+        return self.start_save(self.run.training.backend.choose_saver(min(self.run.standby)))
+
+    def save_then_abort(self, rank: int, failure: m.Failed) -> list[Action]:
+        """Abort the other workers, and let the worker whose script raised save the weights before the run fails."""
+        assert self.run.training is not None
+        self.run.failure = failure
+        self.run.standby.clear()
+        others = sorted(self.run.connected - {rank})
+        out = self._dismiss(others, m.Abort(failure.error, failure.what, failure.fix))
+        for other in others:
+            out += self.run.training.backend.leave(other)
+        return out + self.start_save(rank)
+
+    def start_save(self, rank: int) -> list[Action]:
+        """Send `rank` the final weights to save, and dismiss the other standby workers."""
+        run = self.run
+        assert run.training is not None
+        out = run.retire(rank, "finished") + run.training.backend.finish()
+        out += self._dismiss(sorted(run.standby - {rank}), m.Goodbye(False, run.versions))
+        self.saver, run.phase = rank, "saving"
+        if not any(run.versions):
+            out.append(notice("no worker called optimizer.step(): the saved weights are the initial weights"))
+        out += run.training.backend.send_weights([rank], run.versions, everything=True)
+        if self._has_unsaved_tables():
+            out += run.training.backend.command(m.SaveTables())
+        return [*out, SendTo(("worker", rank), m.Goodbye(True, run.versions))]
+
+    def cancel_save(self) -> None:
+        """Return to the running phase after the saver has left, so that another worker can save."""
+        run = self.run
+        assert run.training is not None
+        assert self.saver is not None
+        for rank in (*sorted(run.standby), self.saver):  # `start_save` has dismissed the standby workers.
+            with contextlib.suppress(WorkerLost):  # A lost model is reported to the next worker that joins.
+                run.training.backend.leave(rank)
+        run.standby.clear()
+        self.saver, run.phase = None, "running"
+
+    def on_weights_saved(self, rank: int, incarnation: int) -> list[Action]:
+        self.saver = None
+        out = self.run.remove(rank, incarnation, "finished")
+        if self.run.reconnect_s.get(rank):  # Without a confirmation, it would reconnect and save again.
+            out.append(SendTo(("worker", rank), m.Goodbye(False, self.run.versions)))
+        return out + ([] if self._has_unsaved_tables() else self.end())
+
+    def on_tables_saved(self, shard: int) -> list[Action]:
+        self._tables_saved.add(shard)
+        is_saved = self.run.phase == "saving" and self.saver is None and not self._has_unsaved_tables()
+        return self.end() if is_saved else []
+
+    def end(self) -> list[Action]:
+        """Shut the servers down, or report the failure that was held back for the save."""
+        if self.run.failure is not None:
+            return self.run.abort()
+        self.run.phase = "ended"
+        return [*[SendTo(("server", index), m.Shutdown()) for index in range(self.run.servers)], EndRun()]
+
+    def _has_unsaved_tables(self) -> bool:
+        layout = self.run.initial.layout
+        return layout is not None and bool(layout.tables) and len(self._tables_saved) < self.run.servers
+
+    def _dismiss(self, ranks: list[int], message: m.Message) -> list[Action]:
+        """Send workers their last message, and end their leases so that their exit does not count as a failure."""
+        for rank in ranks:
+            self.run.membership.seen_s.pop(("worker", rank), None)
+        return broadcast(ranks, message)

@@ -1,0 +1,188 @@
+"""Bring workers into a run, at its start or later: registration, shard set-up and the initial weights."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+
+from paceline.config.backends import AMONG_WORKERS, Complete
+from paceline.errors import ModelError
+from paceline.model.layout import Layout, lay_out
+from paceline.policies import ASP
+from paceline.protocol import messages as m
+from paceline.protocol.actions import Action, SendTo, notice
+from paceline.protocol.backends.allreduce import AllReduceBackend
+from paceline.protocol.backends.base import CoordinatorBackend
+from paceline.protocol.backends.gossip import GossipBackend
+from paceline.protocol.backends.servers import ServerBackend, SharedMemoryBackend
+from paceline.protocol.coordinator.autotune import Autotuner
+from paceline.protocol.coordinator.registration_checks import check_resumed, check_same_model_and_data
+from paceline.protocol.coordinator.state import RunState
+from paceline.protocol.coordinator.training import Training
+from paceline.protocol.coordinator.updates import UpdateLoop
+from paceline.protocol.dispatch.epochs import create_epochs
+from paceline.protocol.rounds import Rounds
+
+
+class Startup:
+    """Owns the phases "gathering" (workers register), "setting up" (shards allocate) and "initialising" (the `provider`
+    uploads the initial weights). A worker that registers after these is admitted directly."""
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self.provider = -1
+        self._began_s: float | None = None
+        self._reference: dict[int, m.Register] = {}  # checks joiners even after all initial workers have left
+        self._awaited_shards: set[int] = set()
+        self._digest = ""
+
+    def register(self, rank: int, message: m.Register) -> list[Action]:
+        """Handle a worker's `prepare()`. Raise ModelError or DataError if it does not match the other workers."""
+        run = self.run
+        if run.phase == "saving":
+            what = f"worker {rank} joined when the run was over"
+            return [SendTo(("worker", rank), m.Abort("WorkerLost", what, "nothing is left to do"))]
+        check_same_model_and_data(run.registered or self._reference, rank, message)
+        run.registered[rank] = message
+        run.reconnect_s.pop(rank, None)
+        if message.reconnect_s:
+            run.reconnect_s[rank] = message.reconnect_s
+        run.remote = run.remote - {rank} if message.has_folder else run.remote | {rank}
+        run.expected.discard(rank)
+        self._expect_any_ranks()
+        run.empty_since_s = None
+        out = run.missing.on_register(rank, run.membership.incarnations["worker", rank])
+        return out + self._admit([rank]) if run.phase == "running" else self.set_up_if_ready()
+
+    def set_up_if_ready(self) -> list[Action]:
+        """Set up training and the shards, once all expected workers have registered and all servers have connected."""
+        run = self.run
+        if run.phase != "gathering" or run.expected or not run.registered:
+            return []
+        if any(("server", index) not in run.membership.seen_s for index in range(run.servers)):
+            return []
+        first = run.registered[min(run.registered)]
+        self._reference = {min(run.registered): first}
+        complete: Complete = "summed" if first.address == m.RELAYED else run.complete
+        layout = None if complete in AMONG_WORKERS else lay_out(first.spec, run.servers, run.piece_bytes)
+        requests = self._request_archive(first, has_shards=layout is not None)
+        if run.initial.writer is not None:
+            return requests
+        run.initial.layout, run.checkpoints.archived = layout, run.initial.archived
+        run.checkpoints.spec, run.checkpoints.shards = first.spec, 0 if layout is None else run.servers
+        run.training = self._create_training(first, complete, layout)
+        if run.resumed is not None:
+            check_resumed(run.resumed, first)
+            run.training.resume(run.resumed)
+        if layout is None:
+            return self._start_training()
+        run.phase, self._awaited_shards = "setting up", set(range(run.servers))
+        setup = m.SetUpShard(first.spec, run.servers, run.piece_bytes, has_archive=bool(run.initial.archived))
+        return [SendTo(("server", index), setup) for index in range(run.servers)]
+
+    def on_shard_ready(self, shard: int) -> list[Action]:
+        """After the last shard is set up, request the initial weights that the shards cannot read from disk."""
+        run = self.run
+        self._awaited_shards.discard(shard)
+        if self._awaited_shards:
+            return []
+        self._awaited_shards = {chunk.shard for chunk in run.initial.to_upload()}
+        if run.resumed is not None or not self._awaited_shards:
+            return self._start_training()
+        if not run.registered:
+            return self.restart()
+        run.phase = "initialising"
+        reliable = [rank for rank in run.registered if not run.is_optional(rank)]
+        self.provider, requests = run.initial.request_uploads(run.registered, reliable)
+        return requests
+
+    def on_shard_initialised(self, shard: int) -> list[Action]:
+        self._awaited_shards.discard(shard)
+        return [] if self._awaited_shards else self._start_training()
+
+    def restart(self) -> list[Action]:
+        """Start again with the remaining workers, after the provider of the initial weights has left."""
+        self.run.phase, self.run.training = "gathering", None
+        self._expect_any_ranks()
+        return self.set_up_if_ready()
+
+    def verify_weights(self, rank: int, message: m.WeightsDigest) -> None:
+        """Record that a worker has the weights. Raise ModelError if its initial weights differ from the others'."""
+        self._digest = self._digest or message.digest
+        if message.digest and message.digest != self._digest:
+            raise ModelError(
+                f"worker {rank}'s initial weights differ from the other workers' after the broadcast",
+                "look for a parameter that changes between prepare() and the first step, or is shared between modules",
+            )
+        if self.run.training is not None:
+            self.run.training.backend.weights_received(rank, message.generation)
+
+    def check_timeout(self, now_s: float) -> list[Action]:
+        """Abort the run if expected workers take too long to register."""
+        run, wait_s = self.run, self.run.admission.wait_s
+        if self._began_s is None:
+            self._began_s = now_s
+        if run.phase != "gathering" or not run.expected or now_s - self._began_s <= wait_s:
+            return []
+        missing = ", ".join(str(rank) for rank in sorted(run.expected))
+        fix = f"see {run.logs.of(('worker', min(run.expected)))}; raise start_s if starting takes longer"
+        return run.abort("TimedOut", f"worker {missing} did not call prepare() within {wait_s:g} s", fix)
+
+    def _expect_any_ranks(self) -> None:
+        """A run that launched no workers waits for a number of them, not for particular ranks."""
+        run = self.run
+        if run.phase == "gathering" and not run.admission.launched:
+            free = (rank for rank in range(run.admission.slots) if rank not in run.registered)
+            run.expected = set(islice(free, max(0, run.workers - len(run.registered))))
+
+    def _request_archive(self, first: m.Register, has_shards: bool) -> list[Action]:
+        """Have the frozen weights archived if servers, checkpoints or a remote worker's final save will need them."""
+        run = self.run
+        if run.resumed is not None and run.resumed.archived:
+            run.initial.archived = run.resumed.archived if first.digests else {}
+            return []
+        saves = run.checkpoints.every_updates or run.checkpoints.every_s or run.checkpoints.every_update
+        return run.initial.request_archive(run.registered) if has_shards or saves or run.remote else []
+
+    def _create_training(self, first: m.Register, complete: Complete, layout: Layout | None) -> Training:
+        run = self.run
+        policy = ASP() if complete == "mixed" else run.policy  # gossip workers wait for their neighbours directly
+        rounds = [Rounds(part, policy) for part in range(len(first.spec.optimizers))]
+        batch_sizes = [register.data.batch for register in run.registered.values()]
+        epochs = create_epochs(first.data, batch_sizes, run.assignment == "fixed", policy.is_even(len(batch_sizes)))
+        backend = _create_backend(complete, layout, len(rounds), policy.needs_read)
+        plan = run.resumed.plan if run.resumed else None
+        tuner = Autotuner(first.spec, run.servers, plan) if run.autotune and layout is not None else None
+        return Training(UpdateLoop(rounds, epochs, backend, run.checkpoints, tuner))
+
+    def _start_training(self) -> list[Action]:
+        self.run.phase = "running"
+        return self.run.review_missing() + self._admit(sorted(self.run.registered))
+
+    def _admit(self, ranks: Iterable[int]) -> list[Action]:
+        """Add registered workers to training, at the current versions."""
+        run, out = self.run, list[Action]()
+        assert run.training is not None
+        for rank in ranks:
+            register, incarnation = run.registered[rank], run.membership.incarnations["worker", rank]
+            run.training.join(rank, incarnation, register)
+            if not run.training.backend.has_model_for([rank]):
+                holder = min(run.training.backend.absent)
+                what = f"worker {rank} waits for worker {holder}, which holds the model, to reconnect"
+                out.append(notice(f"{what}; if that process has ended, join with --rank {holder}"))
+            out += run.training.progress.request_large_state(rank, incarnation)
+            if run.initial.archived:
+                out.append(SendTo(("worker", rank), m.Archived(run.initial.archived)))
+            if register.digests:
+                out += run.training.backend.command(m.HoldsInitial(rank, incarnation, run.initial.held_by(register)))
+        return out + run.training.end_turn()
+
+
+def _create_backend(complete: Complete, layout: Layout | None, parts: int, remember: bool) -> CoordinatorBackend:
+    if layout is None:
+        return GossipBackend() if complete == "mixed" else AllReduceBackend()
+    shards_per_part = [
+        layout.shards if part in layout.table_parts else len({chunk.shard for chunk in layout.of_part(part)})
+        for part in range(parts)
+    ]
+    return (SharedMemoryBackend if complete == "applied" else ServerBackend)(layout.shards, shards_per_part, remember)

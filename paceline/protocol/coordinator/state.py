@@ -1,0 +1,136 @@
+"""The settings and state that the coordinator's collaborators share."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Literal
+
+from paceline.config.backends import Complete
+from paceline.errors import PacelineError
+from paceline.policies.core import Policy
+from paceline.protocol import messages as m
+from paceline.protocol.actions import Action, EndRun, SendTo, broadcast
+from paceline.protocol.backends.initial_weights import InitialWeights
+from paceline.protocol.coordinator.checkpoints import CheckpointTracker
+from paceline.protocol.coordinator.missing_data import MissingData
+from paceline.protocol.coordinator.training import Training
+from paceline.protocol.manifest import Manifest
+from paceline.protocol.membership import leases
+from paceline.protocol.membership.admission import CLOSED, Admission
+from paceline.protocol.membership.log_locations import LogLocations
+
+UNPREPARED = "it returned before prepare()"
+
+
+@dataclass(slots=True)
+class RunState:
+    """A run's settings (the fields before `phase`), its phase, and the role of each worker.
+
+    A worker is `expected` until it calls `prepare()`, and then `registered` until it finishes. After that it may stay
+    on `standby`, to save the final weights or to take part in the others' all-reduces.
+    """
+
+    workers: int
+    servers: int
+    policy: Policy
+    assignment: str
+    lease_s: float
+    start_s: float
+    on_loss: str
+    piece_bytes: int
+    complete: Complete = "staged"
+    autotune: bool = False
+    logs: LogLocations = field(default_factory=LogLocations)
+    admission: Admission = CLOSED
+    checkpoints: CheckpointTracker = field(default_factory=CheckpointTracker)
+    resumed: Manifest | None = None  # the shards have already loaded this checkpoint
+
+    phase: Literal["gathering", "setting up", "initialising", "running", "saving", "ended"] = "gathering"
+    membership: leases.Membership = field(init=False)
+    expected: set[int] = field(init=False)
+    missing: MissingData = field(init=False)
+    registered: dict[int, m.Register] = field(default_factory=dict)
+    standby: set[int] = field(default_factory=set)
+    remote: set[int] = field(default_factory=set)  # workers without access to the run folder
+    reconnect_s: dict[int, float] = field(default_factory=dict)  # how long each worker retries a dropped link
+    gathers: dict[int, m.Gather] = field(default_factory=dict)  # workers waiting in an all-gather
+    initial: InitialWeights = field(default_factory=InitialWeights)
+    training: Training | None = None
+    empty_since_s: float | None = None  # when the last training worker failed
+    interrupted: bool = False
+    failure: m.Failed | None = None  # a script's error, held back while its worker saves the weights
+
+    def __post_init__(self) -> None:
+        self.membership = leases.Membership(self.lease_s)
+        self.expected = set(range(self.workers))
+        if not self.admission.slots:
+            self.admission = Admission(self.workers, self.workers, self.start_s)
+        self.missing = MissingData(self.start_s if math.isinf(self.admission.wait_s) else self.admission.wait_s)
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        """The number of updates of each optimizer group."""
+        return self.training.updates.versions if self.training is not None else ()
+
+    @property
+    def connected(self) -> set[int]:
+        return {index for role, index in self.membership.seen_s if role == "worker"}
+
+    @property
+    def unfinished(self) -> set[int]:
+        return self.connected - self.standby
+
+    def is_optional(self, rank: int) -> bool:
+        """Return whether this is an external worker that may leave or fail in any phase without ending the run."""
+        return self.admission.is_external(rank) and self.on_loss != "stop"
+
+    def complete_gather(self) -> list[Action]:
+        """Answer an all-gather once every expected and registered worker has entered it.
+
+        A worker that still replays its script is elsewhere in it, so it gathers alone.
+        """
+        replaying = self.training.progress.entering if self.training is not None else set()
+        if alone := sorted(replaying & self.gathers.keys()):
+            return [SendTo(("worker", rank), m.Gathered({rank: self.gathers.pop(rank)})) for rank in alone]
+        if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying:
+            return []
+        requests, self.gathers = self.gathers, {}
+        return broadcast(sorted(requests), m.Gathered(requests))
+
+    def review_missing(self) -> list[Action]:
+        """Decide whether to wait for failed workers' data. The kind of data is known only once training runs."""
+        if self.training is None or self.phase != "running":
+            return []
+        return self.missing.review(self.training, self.on_loss == "restart" and not self.interrupted)
+
+    def retire(self, rank: int, reason: str) -> list[Action]:
+        """Take a worker out of training, but keep it connected."""
+        self.expected.discard(rank)
+        self.registered.pop(rank, None)
+        self.initial.left(rank)
+        self.gathers.pop(rank, None)
+        return [] if self.training is None else self.training.retire(rank, reason) + self.complete_gather()
+
+    def remove(self, rank: int, incarnation: int, reason: str) -> list[Action]:
+        """Take a worker out of the run entirely."""
+        leases.step(self.membership, leases.Depart(("worker", rank), incarnation, reason))
+        self.standby.discard(rank)
+        is_unfinished = self.phase != "saving" and (rank in self.expected or rank in self.registered)
+        if is_unfinished and reason not in ("finished", UNPREPARED):
+            self.missing.reasons[rank] = reason
+        out = self.review_missing() + self.retire(rank, reason)
+        if self.training is None or self.phase != "running":
+            return out
+        try:
+            return out + self.training.backend.leave(rank) + self.training.end_turn()
+        except PacelineError as error:
+            return out + self.abort(type(error).__name__, error.what, error.fix)
+
+    def abort(self, error: str = "", what: str = "", fix: str = "") -> list[Action]:
+        """End the run with an error. An earlier `failure` takes precedence, because it is the root cause."""
+        self.phase = "ended"
+        if self.failure is not None:
+            error, what, fix = self.failure.error, self.failure.what, self.failure.fix
+        abort = m.Abort(error, what, fix)
+        return [*[SendTo(member, abort) for member in sorted(self.membership.seen_s)], EndRun(error, what, fix)]

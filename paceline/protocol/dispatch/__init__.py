@@ -1,0 +1,1 @@
+"""Distribute each epoch's examples among the workers."""

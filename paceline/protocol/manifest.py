@@ -1,0 +1,60 @@
+"""The manifest that describes a committed checkpoint. Its field names are part of the stored format."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from paceline.model.spec import ModelSpec
+from paceline.protocol import messages as m
+
+FORMAT = 3
+"""The version of the checkpoint format. Version 2 added the frozen-weight archive, and 3 the manifest's checksum."""
+
+FILE_NAME = re.compile(r"(?:(?:server|replica|worker)-[0-9]{1,9}|frozen)\.safetensors")
+"""Matches the files that a manifest may list. Names come from peers, and must not lead out of the folder."""
+
+Range = tuple[int, int]
+"""A half-open range of positions."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataPosition:
+    """The dispatcher's state in a checkpoint. The remaining ranges are in assignment order: `pool` for any worker,
+    `own` reserved per worker. `batches` holds the workers' batch sizes."""
+
+    assignment: Literal["dynamic", "fixed"]
+    epoch: int
+    is_open: bool
+    examples: int
+    used: int
+    skipped: int
+    pool: tuple[Range, ...]
+    own: dict[int, tuple[Range, ...]]
+    batches: dict[int, int]
+
+    def awaits(self, rank: int) -> bool:
+        """Return whether this rank had failed with its own data, and was not yet replaced."""
+        return not self.examples and rank in self.own and rank not in self.batches
+
+
+class Manifest(Struct, frozen=True):
+    """`versions` has one entry per optimizer group, `order` belongs to the open epoch, and `parts` lists the files."""
+
+    number: int
+    versions: tuple[int, ...]
+    spec: ModelSpec
+    data: DataPosition
+    order: m.EpochOrder | None
+    parts: tuple[m.CheckpointFile, ...] = ()
+    plan: m.SyncPlan | None = None
+    """Set if `preset = "auto"` has switched to local steps."""
+    format: int = 1
+    archived: dict[str, str] = msgspec.field(default_factory=dict)
+    """The digests of the tensors in the frozen-weight archive, by name."""
+    progress: m.Progress | None = None
+    """The furthest progress report, for workers that enter the resumed run without a state file."""

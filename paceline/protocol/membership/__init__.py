@@ -1,0 +1,1 @@
+"""Track which processes are alive, and which may join."""

@@ -1,0 +1,50 @@
+"""Assign slots to external workers, which join a run instead of being launched with it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from paceline.errors import NoPlace
+from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS, Membership
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The first `launched` of the `slots` are reserved. The run waits up to `wait_s` for missing workers.
+
+    >>> Admission(0, 2, 60.0).assign_slot(Membership(10.0, {("worker", 0): 0.0}, {("worker", 0): 0}))
+    (1, 0)
+    """
+
+    launched: int
+    slots: int
+    wait_s: float
+
+    def is_external(self, rank: int) -> bool:
+        return rank >= self.launched
+
+    def assign_slot(self, membership: Membership, wanted: int = -1, timed_out: Collection[int] = ()) -> tuple[int, int]:
+        """Return a joining worker's rank and first incarnation, or raise NoPlace.
+
+        A `wanted` rank replaces its holder. Otherwise the lowest free rank is used, those of timed-out workers last.
+        """
+        free = range(self.launched, self.slots)
+        if wanted >= 0:
+            if wanted not in free:
+                fix = f"valid ranks are {free.start} to {free.stop - 1}" if free else "the run has no slots for joiners"
+                raise NoPlace(f"cannot join as rank {wanted}", fix)
+            rank = wanted
+        else:
+            vacant = [rank for rank in free if ("worker", rank) not in membership.seen_s]
+            if not vacant:
+                fix = f'allow more with a range, as in workers = "{max(1, self.launched)}:{self.slots + 1}"'
+                raise NoPlace(f"the run is full: all {self.slots} worker slots are taken", fix)
+            rank = min(vacant, key=lambda rank: (rank in timed_out, rank))
+        return rank, (
+            membership.incarnations.get(("worker", rank), -1) // INCARNATIONS_PER_PROCESS + 1
+        ) * INCARNATIONS_PER_PROCESS
+
+
+CLOSED = Admission(launched=0, slots=0, wait_s=0.0)
+"""Admits no external workers."""

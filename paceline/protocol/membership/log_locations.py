@@ -1,0 +1,27 @@
+"""Name the log of a process, for use in error messages."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from paceline.protocol.membership.leases import Member
+
+
+@dataclass(frozen=True, slots=True)
+class LogLocations:
+    """Each launched process has a log in `folder`. A colocated server shares its worker's log.
+
+    >>> LogLocations("runs/a/log").of(("server", 1)), LogLocations(launched=2).of(("worker", 2))
+    ('runs/a/log/server-1.log', 'the output of worker 2 on its host')
+    """
+
+    folder: str = "log"
+    colocated: bool = False
+    launched: float = math.inf
+
+    def of(self, member: Member) -> str:
+        role, index = member
+        if role == "worker" and index >= self.launched:
+            return f"the output of worker {index} on its host"
+        return f"{self.folder}/{'worker' if self.colocated else role}-{index}.log"

@@ -1,0 +1,9 @@
+"""The base class of wire messages."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class Message(Struct, frozen=True, tag=True):
+    """Base of every message. Each subclass names its wire `tag`, so that renaming the class keeps the protocol."""

@@ -1,0 +1,123 @@
+"""Connection-level messages: the handshake, heartbeats, and remote access to the run folder."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from paceline.errors import JobError
+from paceline.protocol.messages.base import Message
+
+PROTOCOL = 2
+"""The version of the wire protocol. Raise it with every change that an older peer would misread."""
+
+
+def check_protocol(worker: int, server: int) -> None:
+    """Raise JobError unless both ends of a join handshake speak the same protocol."""
+    if worker != server:
+        what = f"the worker speaks paceline protocol {worker}, and the server speaks protocol {server}"
+        raise JobError(what, f"upgrade paceline on the {'worker' if worker < server else 'server'}")
+
+
+class Hello(Message, frozen=True, tag="Hello"):
+    """The first message in each direction of a link, which identifies the sender.
+
+    An external worker sends -1 as `incarnation`, and usually as `index`. It greets again after server 0's `Welcome`.
+    """
+
+    role: Literal["worker", "server"]
+    index: int
+    incarnation: int = 0
+    lane: int = 0
+    """The index among parallel links between the same two processes. Lanes above 0 carry only chunks."""
+    pid: int = 0
+    host: str = ""
+    """With `pid`, lets a peer on the same host check that the process is alive."""
+    protocol: int = 1
+    """Set by a joining worker. Peers of protocol 1 omit it."""
+    session: str = ""
+    """A random ID of the server process, by which a reconnecting worker detects a restart."""
+
+
+class Welcome(Message, frozen=True, tag="Welcome"):
+    """Assigns a slot to an external worker. `folder` is the run folder on `host`, whose Unix time is `time_s`."""
+
+    index: int
+    incarnation: int
+    job: dict[str, Any]
+    addresses: tuple[str, ...]
+    folder: str
+    host: str
+    time_s: float
+    cut: int = -1
+    """The checkpoint to resume from. It is set only for the initial workers of a resumed run."""
+    protocol: int = 1
+    session: str = ""
+    """As in `Hello`, for a worker that must rejoin before it has been greeted."""
+
+
+class Rejoin(Message, frozen=True, tag="Rejoin"):
+    """Asks server 0, before `Hello`, whether a worker that lost its link to `session` can continue."""
+
+    session: str
+    rank: int
+    incarnation: int
+
+
+RejoinStatus = Literal["ok", "restarted", "taken", "full", "over"]
+"""With "taken" and "full", another process holds the rank. With "taken", other ranks are free."""
+
+
+class RejoinReply(Message, frozen=True, tag="RejoinReply"):
+    """The reply to `Rejoin`."""
+
+    status: RejoinStatus
+
+
+class FindLeader(Message, frozen=True, tag="FindLeader"):
+    """Asks server 0, without `Hello`, for the leader of the multi-rank worker whose ranks share `key`."""
+
+    key: str
+
+
+class Leader(Message, frozen=True, tag="Leader"):
+    """A leader's announcement, which server 0 repeats in reply to `FindLeader`. Until there is one, the reply has no
+    `address`, and `job` is the run's instead of the worker's."""
+
+    key: str
+    address: str
+    worker: int
+    job: dict[str, Any]
+
+
+class Heartbeat(Message, frozen=True, tag="Beat"):
+    """Sent periodically between the coordinator and every other process."""
+
+
+class ReadFile(Message, frozen=True, tag="Read"):
+    """Request a file of the resumed checkpoint, from byte `start`."""
+
+    file: str
+    start: int
+
+
+class FileData(Message, frozen=True, tag="Found"):
+    """The reply to `ReadFile`. `size` is the length of the whole file."""
+
+    data: bytes
+    size: int
+
+
+class WriteFile(Message, frozen=True, tag="Write"):
+    """Write the payload to a file in the run folder. A file with a `size` appears atomically; other files grow."""
+
+    name: str
+    start: int
+    size: int = 0
+
+
+class FileWritten(Message, frozen=True, tag="Written"):
+    """The number of bytes of a file that have been written, or the error."""
+
+    name: str
+    size: int
+    problem: str = ""

@@ -1,0 +1,211 @@
+"""Messages from a worker to the coordinator."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct, field
+
+from paceline.model.spec import ModelSpec
+from paceline.protocol.messages.autotune import LinkSpeed
+from paceline.protocol.messages.base import Message
+
+
+class DataSpec(Struct, frozen=True):
+    """The epoch size and this worker's batch size. `examples = 0` means that each worker loads its own data.
+
+    A batch from a custom batch sampler cannot be split, so it counts as one example.
+    """
+
+    examples: int = 0
+    batch: int = 1
+    drop_last: bool = False
+
+
+class Gpu(Struct, frozen=True):
+    """A GPU's unique name, and the rendezvous address for GPU-to-GPU all-reduce."""
+
+    name: str
+    address: str
+
+
+class Register(Message, frozen=True, tag="Register"):
+    """The worker has called `prepare()`. Peers reach it at `address` for all-reduce or gossip."""
+
+    spec: ModelSpec
+    data: DataSpec
+    address: str = ""
+    host: str = ""
+    gpu: Gpu | None = None
+    link: LinkSpeed | None = None
+    digests: dict[str, str] = field(default_factory=dict)
+    """The hash of each parameter and buffer, by name."""
+    near: tuple[int, ...] = ()
+    """The servers on this worker's host."""
+    has_folder: bool = True
+    """Whether this worker writes to the run folder directly."""
+    reconnect_s: float = 0.0
+    """How long this worker tries to reconnect if its link drops."""
+    split: str = ""
+    """How this worker's ranks divide the model, if they sum gradients with the same ranks of the other workers."""
+    endpoints: tuple[tuple[str, str, Gpu | None], ...] = ()
+    """With a `split`, the address, host and GPU of each rank."""
+
+
+class ArchiveWritten(Message, frozen=True, tag="ArchiveWritten"):
+    """The frozen-weight archive is in the run folder, unless there was a `problem`."""
+
+    problem: str = ""
+
+
+class WeightsDigest(Message, frozen=True, tag="Digest"):
+    """The worker has received the weights. `digest` hashes them, and is empty unless they are the initial weights."""
+
+    digest: str
+    generation: int = 0
+    """The generation of the group that sent them."""
+
+
+class EpochOrder(Message, frozen=True, tag="Order"):
+    """An epoch's size and the hash of its sample order (empty if it has none). All workers must agree on both."""
+
+    epoch: int
+    examples: int
+    digest: str = ""
+
+
+class RequestBatch(Message, frozen=True, tag="Take"):
+    """Request the next batch of `epoch`; see `batch_dispatcher.RequestBatch`."""
+
+    epoch: int
+    wait: bool
+
+
+class ReturnBatches(Message, frozen=True, tag="GiveBack"):
+    """Return unused batches, and any assigned after batch `since`. Unless `skip` is set, this worker gets them next."""
+
+    grants: tuple[int, ...]
+    skip: bool = False
+    since: int | None = None
+
+
+class LeaveEpoch(Message, frozen=True, tag="Leave"):
+    """The worker has broken out of `epoch`."""
+
+    epoch: int
+
+
+class Stop(Message, frozen=True, tag="Stop"):
+    """Stop training on all workers after the current step."""
+
+
+class AllReduceStarted(Message, frozen=True, tag="Begun"):
+    """The worker has started to reduce this step's gradient, so idle members must contribute zeros."""
+
+    step: int
+    part: int = 0
+    generation: int = 0
+    round: int = 0
+    """The gossip round within this generation."""
+
+
+class GroupBroken(Message, frozen=True, tag="Parted"):
+    """A link within the all-reduce group broke, although every member may still be alive."""
+
+    generation: int
+
+
+class Announce(Message, frozen=True, tag="Announce"):
+    """The metadata of a contribution, whose gradient travels separately. `grants` identifies its batches and `groups`
+    holds the optimizer's hyperparameters. `pushed` is False if the gradient was not finite or had no weight."""
+
+    step: int
+    version: int
+    weight: float
+    grants: tuple[int, ...]
+    groups: tuple[dict[str, Any], ...]
+    max_norm: float | None = None
+    max_value: float | None = None
+    pushed: bool = True
+    applied: bool = False
+    """The worker has already applied this step to the shared-memory model."""
+    redone: dict[int, int] = field(default_factory=dict)
+    """Per shard, the number of chunks pushed again because their gradients changed after they were sent."""
+    table_lrs: tuple[float, ...] = ()
+    """The current learning rate of each sparse table."""
+    changed: bool = False
+    """The script edited the weights or the optimizer state, and the edits were sent to the shards."""
+    total: float = 0.0
+    """The sum of the gradient's elements, used to detect duplicate data."""
+    given: str = ""
+    """A fingerprint of the model's inputs in the first steps, used to detect duplicate data."""
+    part: int = 0
+    generation: int = 0
+    """The generation of the all-reduce group that summed the gradient."""
+
+
+class ModelEdited(Message, frozen=True, tag="Changed"):
+    """The script edited the weights or optimizer state, and reads them or exits before its next step. `repeats` is set
+    if the worker already knows that another worker made the same edit."""
+
+    repeats: bool = False
+
+
+class FetchWeights(Message, frozen=True, tag="Fetch"):
+    """Request the latest weights."""
+
+
+class FetchOptimizerState(Message, frozen=True, tag="FetchState"):
+    """Request the optimizer state from the shards."""
+
+
+class CaughtUp(Message, frozen=True, tag="CaughtUp"):
+    """The script has replayed up to the resume point, so its further model edits are new."""
+
+
+class StateCaptured(Message, frozen=True, tag="Taken"):
+    """The worker has captured its state, as of just before its current batch, for checkpoint number `cut`. `edits` is a
+    digest of the script's edits to this worker's replica."""
+
+    cut: int
+    edits: float = 0.0
+
+
+class Halted(Message, frozen=True, tag="Halted"):
+    """The reply to `Halt`: the worker has reported all its steps and has stopped writing to the shared model."""
+
+
+class AwaitingRelease(Message, frozen=True, tag="Awaited"):
+    """The worker has finished its overlapped compute, and now blocks on its contribution from `version`."""
+
+    part: int
+    version: int
+
+
+class Suspend(Message, frozen=True, tag="Suspend"):
+    """The run is being preempted: write a checkpoint and exit. With `alone`, only the sender exits."""
+
+    alone: bool = False
+
+
+class Finished(Message, frozen=True, tag="Finished"):
+    """The train function has returned."""
+
+    early: bool = False
+    """The worker leaves before the end of its script, and the others continue."""
+
+
+class Interrupted(Message, frozen=True, tag="Interrupted"):
+    """The user pressed Ctrl-C. From now on the run tolerates the failure of unresponsive workers."""
+
+
+class WeightsSaved(Message, frozen=True, tag="Saved"):
+    """The final weights are on disk."""
+
+
+class Failed(Message, frozen=True, tag="Failed"):
+    """This process ends with an error; `error` is the class's name in `paceline.errors`."""
+
+    error: str
+    what: str
+    fix: str

@@ -1,0 +1,104 @@
+"""Messages that carry tensors between workers and shards: gradients, weights, sparse rows and model edits."""
+
+from __future__ import annotations
+
+from paceline.model.spec import StateEntry
+from paceline.protocol.messages.base import Message
+
+
+class InitialChunk(Message, frozen=True, tag="Init"):
+    """The initial weights of one chunk (payload: its bytes)."""
+
+    chunk: int
+
+
+class Push(Message, frozen=True, tag="Push"):
+    """One chunk of a gradient (payload: the `present` slices, or all if None). A later `attempt` replaces an earlier
+    one. With `shared` the bytes are in the worker's shared-memory segment; with `coded` they are compressed."""
+
+    step: int
+    chunk: int
+    present: tuple[int, ...] | None = None
+    attempt: int = 0
+    shared: bool = False
+    coded: bool = False
+
+
+class EditWeights(Message, frozen=True, tag="Edit"):
+    """A chunk that the script edited (payload: its bytes). With `read`, the bytes from before the edit follow, so that
+    the shard can preserve concurrent updates."""
+
+    chunk: int
+    read: bool = False
+
+
+class EditOptimizerState(Message, frozen=True, tag="EditState"):
+    """A chunk's optimizer state that the script edited (payload: the bytes of its tensors)."""
+
+    chunk: int
+    entries: tuple[StateEntry, ...]
+
+
+class EditReceived(Message, frozen=True, tag="Edited"):
+    """Acknowledges an edit, and says whether it differs from the shard's copy."""
+
+    differs: bool
+
+
+class OptimizerState(Message, frozen=True, tag="OptimizerState"):
+    """The optimizer's state of a chunk (payload: the bytes of its tensors)."""
+
+    chunk: int
+    entries: tuple[StateEntry, ...]
+
+
+class Weights(Message, frozen=True, tag="Values"):
+    """One chunk of the parameters at `version` (payload: its bytes).
+
+    If `slot` is 0 or more, the bytes stay in that shared-memory segment until the worker acknowledges number `sent`.
+    A `difference` is a delta from the previous weights, and has no payload if it is zero.
+    """
+
+    version: int
+    chunk: int
+    slot: int = -1
+    sent: int = 0
+    difference: bool = False
+    unchanged: bool = False
+    """There is no payload, because the worker already holds these values."""
+
+
+class PullRows(Message, frozen=True, tag="Pull"):
+    """Request rows of a sparse table once the shard has reached version `after` (payload: 64-bit row ids)."""
+
+    request: int
+    table: int
+    after: int
+
+
+class Rows(Message, frozen=True, tag="Rows"):
+    """The reply to `PullRows` (payload: the rows, in the requested order)."""
+
+    request: int
+    version: int
+
+
+class OfferSegment(Message, frozen=True, tag="Share"):
+    """The worker's shared-memory segment, which holds its gradients and its acknowledgement for each shard."""
+
+    path: str
+    nbytes: int
+
+
+class SegmentMapped(Message, frozen=True, tag="Shared"):
+    """The shard has mapped the worker's segment, unless there was a `problem`."""
+
+    problem: str = ""
+
+
+class WeightSegment(Message, frozen=True, tag="Slot"):
+    """A shard's shared-memory segment, which holds one copy of its chunks."""
+
+    slot: int
+    path: str
+    nbytes: int

@@ -1,0 +1,152 @@
+"""Messages from the coordinator to a worker."""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+from paceline.protocol.messages.base import Message
+from paceline.protocol.messages.from_worker import Gpu
+
+
+class UploadWeights(Message, frozen=True, tag="Provide"):
+    """Upload these chunks to the shards as the run's initial weights."""
+
+    chunks: tuple[int, ...]
+
+
+class WriteArchive(Message, frozen=True, tag="WriteArchive"):
+    """Write your frozen parameters and buffers to the run folder, and answer with `ArchiveWritten`."""
+
+
+class Archived(Message, frozen=True, tag="Archived"):
+    """The digests of the tensors in the frozen-weight archive, by name."""
+
+    digests: dict[str, str]
+
+
+class GroupMember(Struct, frozen=True):
+    """The identity and address of a worker in an all-reduce or gossip group."""
+
+    rank: int
+    incarnation: int
+    address: str
+    host: str
+    gpu: Gpu | None = None
+    endpoints: tuple[tuple[str, str, Gpu | None], ...] = ()
+    """The address, host and GPU of each rank of a split worker."""
+
+
+class Group(Message, frozen=True, tag="Group"):
+    """A new all-reduce group, in which unfinished collectives of earlier generations are retried. The ranks in `new`
+    first receive the weights, buffers and optimizer state from `source`."""
+
+    generation: int
+    members: tuple[GroupMember, ...]
+    source: int
+    new: tuple[int, ...] = ()
+
+
+class AverageModels(Message, frozen=True, tag="Average"):
+    """Gossip training has ended, and the members average their models."""
+
+    group: Group
+
+
+class ContributeZeros(Message, frozen=True, tag="Fill"):
+    """Join the next all-reduce with zeros, announce it with weight 0, and apply the update. `step` is below -1 to tell
+    it from the script's steps. In gossip, take part in all rounds up to `step`."""
+
+    step: int
+    part: int = 0
+
+
+class Release(Message, frozen=True, tag="Go"):
+    """The result of `step`: the worker may continue from `version` of `part`, unless `stop` is set.
+
+    `staleness` and `discarded` describe the contribution's outcome, and `group` replaces the all-reduce group. The
+    first release has step -1, and gives the batches per epoch (`rounds`) and the workers per host (`hosts`).
+    """
+
+    step: int
+    version: int
+    staleness: int = 0
+    discarded: str = ""
+    rounds: int = 0
+    hosts: dict[str, int] = field(default_factory=dict)
+    everything: bool = False
+    """The shards send all optimizer groups, at `versions`, and the frozen parameters."""
+    stop: bool = False
+    part: int = 0
+    versions: tuple[int, ...] = ()
+    group: Group | None = None
+    norm: float | None = None
+    """The norm of the averaged gradient, if the step clipped by norm."""
+    in_progress: bool = False
+    """In the first release: the run has a position that a new process must enter."""
+
+
+class WeightsSent(Message, frozen=True, tag="Now"):
+    """The reply to `FetchWeights`: the shards are sending the weights at these `versions`."""
+
+    versions: tuple[int, ...]
+    everything: bool = False
+
+
+class Batch(Message, frozen=True, tag="Granted"):
+    """A batch with the id `grant`, as ranges of the epoch's sample order. A stalled worker also gets fresh weights."""
+
+    grant: int
+    epoch: int
+    ranges: tuple[tuple[int, int], ...]
+    now: WeightsSent | None = None
+    speed: float = 1.0
+    """The sum of the workers' batch sizes, relative to that at the start."""
+
+
+class NoBatch(Message, frozen=True, tag="Empty"):
+    """No batch is available now, but the epoch is not over."""
+
+    epoch: int
+
+
+class EpochOver(Message, frozen=True, tag="Over"):
+    """The epoch has ended for this worker."""
+
+    epoch: int
+    stop: bool = False
+    """Training ends here."""
+    now: WeightsSent | None = None
+    """The weights from which all workers continue."""
+
+
+class CheckpointDue(Message, frozen=True, tag="CutDue"):
+    """Capture worker state at every batch and reply with `StateCaptured`, until `SaveCheckpoint` arrives. The run exits
+    after the `last` checkpoint, so pending local updates must be sent first."""
+
+    cut: int
+    last: bool = False
+
+
+class Halt(Message, frozen=True, tag="Halt"):
+    """Stop writing to the shared-memory model while it is copied for a checkpoint. With `over`, continue."""
+
+    over: bool = False
+
+
+class Goodbye(Message, frozen=True, tag="Bye"):
+    """The worker may exit. With `save`, it first receives the final weights at `versions` and writes them."""
+
+    save: bool
+    versions: tuple[int, ...] = ()
+
+
+class LeaseExpired(Message, frozen=True, tag="Lapsed"):
+    """The worker timed out and was removed. It may rejoin as its next incarnation."""
+
+
+class Abort(Message, frozen=True, tag="Abort"):
+    """The receiver must exit with this error."""
+
+    error: str
+    what: str
+    fix: str

@@ -1,0 +1,1 @@
+"""Run jobs on real processes. Top to bottom: compare, api, launch, process, server, then script and cluster."""

@@ -1,0 +1,103 @@
+"""`paceline.join()` and `paceline join`: add this process to a run as a worker."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from paceline import job as jobs
+from paceline.errors import JobError, ScriptError, ServerLost
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.runtime.cluster import invitation, launcher_environment
+from paceline.runtime.launch import external_launcher
+from paceline.runtime.launch.joined_worker import Joined, begin
+from paceline.runtime.launch.script_restart import RestartableJoin
+from paceline.runtime.process.interpreter import LAUNCHED
+from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.script.loading import load, parse, stop_loading, verify
+
+logger = logging.getLogger(__name__)
+
+
+def join(where: str = "", *, rank: int = -1, **settings: Any) -> Joined:
+    """Make this process a worker of a served run, or of a run under torchrun, srun or mpirun.
+
+    Call it before using any random numbers. The worker leaves the run when the script ends, fails or is interrupted.
+    If its link to a served run drops, it reconnects for up to `reconnect_s` seconds. If the run has resumed from a
+    checkpoint meanwhile, the training loop raises `ServerLost`, and a script that dies of that error is run again.
+
+    Args:
+        where: HOST:PORT, an invitation from `paceline invite`, or a file that holds one. A missing invitation is read
+            from `PACELINE_INVITATION` or prompted for. Omit this under torchrun, srun or mpirun.
+        rank: The rank to take, replacing any worker that holds it. By default, any free rank.
+        **settings: Fields of `Job`, such as `when="ssp:3"`. A served run accepts only `parallel` and its keys, such as
+            `fsdp=2`, which split this worker's model. Without a launcher, each further rank reruns the script.
+
+    Returns:
+        The worker, which is also a context manager.
+
+    Raises:
+        AddressError: The run cannot be reached.
+        AuthError: The invitation is missing or wrong.
+        JobError: The settings are invalid, or were given for a served run.
+        NoPlace: The run is full or has ended.
+    """
+    _reject_child_process()
+    if (
+        not where
+        and invitation.VARIABLE not in os.environ
+        and (ranks := launcher_environment.find(os.environ)) is not None
+    ):
+        return external_launcher.join(ranks, jobs.job(**settings))
+    if others := [key for key in jobs.canonical_keys(settings) if key != "parallel" and not jobs.is_parallel_key(key)]:
+        what = f"join() got {', '.join(others)} for a run that is served elsewhere"
+        raise JobError(what, f"pass settings to `paceline serve`, or {invitation.TORCHRUN_HINT}")
+    joining = RestartableJoin(where, rank, settings)
+    joining.restart_at_exit()
+    _announce(joining.joined.slot.spec)
+    return begin(joining.joined, on_exit_error=joining.restart_after)
+
+
+def run(words: Sequence[str], rank: int = -1, split: Mapping[str, Any] | None = None) -> int:
+    """Run `paceline join [WHERE] [SCRIPT:FUNCTION] [ARGUMENT...]`, and return its exit code."""
+    rest = list(words)
+    where = rest.pop(0) if rest and invitation.is_run_location(rest[0]) else ""
+    target = rest.pop(0) if rest else ""
+    script = parse(target) if target else None
+    if script is not None:
+        verify(script)
+    joining = RestartableJoin(where, rank, split or {})
+    spec = joining.joined.slot.spec
+    _announce(spec)
+    job = spec.to_job()
+    script = script or parse(job.script)
+    sys.path[:], sys.argv[:] = script.search_path(sys.path), [script.file, *(rest or job.argv)]
+    interrupts = Interrupts()
+    try:
+        joining.joined.run(lambda: load(script), interrupts)
+    except ServerLost as lost:
+        if not interrupts.was_received:
+            joining.restart_after(lost)
+        raise
+    return 130 if interrupts.was_received else 0
+
+
+def _reject_child_process() -> None:
+    """Keep processes that merely load the script, such as DataLoader workers, from joining."""
+    stop_loading()
+    is_copy = getattr(multiprocessing.current_process(), "_inheriting", False)
+    if os.environ.get(LAUNCHED) or is_copy:
+        fix = 'call it once, in the script, and put it under if __name__ == "__main__":'
+        raise ScriptError("join() was called in a process that the script has started", fix)
+
+
+def _announce(spec: ProcessSpec) -> None:
+    if spec.rank:
+        return
+    least = spec.to_job().workers
+    workers = f"{least} worker{'s' * (least > 1)}"
+    logger.info("joined %s as worker %d; training begins with %s", spec.folder, spec.index, workers)

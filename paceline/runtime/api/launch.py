@@ -1,0 +1,86 @@
+"""`paceline.launch()`: run a train function on several workers."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from paceline import job as jobs
+from paceline.artifacts.run import Run
+from paceline.errors import ScriptError
+from paceline.job import Job
+from paceline.runtime.cluster import launcher_environment
+from paceline.runtime.launch.launcher import Launcher
+from paceline.runtime.process.interpreter import LAUNCHED
+from paceline.runtime.script import globals_transfer
+from paceline.runtime.script.loading import from_function, load, parse, stop_loading, verify
+
+
+def launch(
+    train: Callable[[Any], Any] | str | Job,
+    job: Job | None = None,
+    /,
+    *,
+    progress: bool = True,
+    debug: bool = False,
+    resume: str | os.PathLike[str] = "",
+    **settings: Any,
+) -> Run:
+    """Train with worker and server processes on this host.
+
+    Under torchrun, srun or mpirun, each rank becomes one worker, and only rank 0 returns.
+
+    Args:
+        train: A function that takes the worker, a path such as `"script.py:train"`, or a `Job` that names its script.
+        job: The settings of the run.
+        progress: Show live progress and the workers' output.
+        debug: Run a single worker in this process, so that `breakpoint()` works.
+        resume: A run folder to resume from its newest checkpoint. Its saved settings are the default `job`.
+        **settings: Fields of `Job` that override `job`, such as `workers=4, when="ssp:3"`.
+
+    Returns:
+        The finished run.
+
+    Raises:
+        JobError, ScriptError, AddressError: The run cannot start. No process has been started.
+        TrainError: The script raised an exception.
+        WorkerLost, ServerLost, TimedOut: A process failed or stopped responding.
+        ModelError, OptimizerError, DataError: The script prepared an object that the job does not support.
+        NonFiniteError: Training diverged.
+    """
+    stop_loading()
+    if os.environ.get(LAUNCHED):
+        fix = 'call it once, in the script, and put it under if __name__ == "__main__":'
+        raise ScriptError("launch() was called in a process that launch() has started", fix)
+    if isinstance(train, Job):
+        return launch(train.script, train, progress=progress, debug=debug, resume=resume, **settings)
+    ranks = launcher_environment.find(os.environ)
+    if resume and job is None and (ranks is None or ranks.rank == 0):
+        job = jobs.job(Run(resume).job, argv=[])  # Use the current command line's arguments.
+    resolved = jobs.job(job, **settings)
+    if debug:
+        from paceline.runtime.launch.threads import launch_debug
+
+        return launch_debug(train, resolved)
+    if isinstance(train, str):
+        script = parse(train)
+        verify(script)
+        argv = [script.file, *resolved.argv]
+    else:
+        script = from_function(train)
+        argv = [sys.argv[0], *(resolved.argv or sys.argv[1:])]
+        if "seed" not in settings and job is None:
+            resolved = jobs.job(resolved, seed=globals_transfer.seed(resolved.seed))
+    shown = [os.fsencode(word).decode(errors="backslashreplace") for word in argv[1:]]
+    resolved = jobs.job(resolved, script=str(script), argv=shown)
+    if ranks is not None:
+        from paceline.runtime.launch import external_launcher
+
+        request = external_launcher.LaunchRequest(resolved, script, argv, progress, os.fspath(resume))
+        return external_launcher.launch(
+            ranks, request, (lambda: load(script)) if isinstance(train, str) else (lambda: train)
+        )
+    return Launcher(resolved, script, argv, progress, resume=Path(resume) if resume else None).run()

@@ -1,0 +1,171 @@
+"""`paceline.serve()`: start only the servers of a run, for workers that join from elsewhere."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+from paceline import job as jobs
+from paceline.artifacts.run import Run
+from paceline.errors import ScriptError
+from paceline.job import Job
+from paceline.runtime.cluster.invitation import VARIABLE
+from paceline.runtime.launch.launcher import Launcher
+from paceline.runtime.script.loading import Script, parse, stop_loading
+
+LISTEN = "127.0.0.1:0"
+"""By default, only this host can join."""
+
+
+class Serving:
+    """The handle of a served run. As a context manager, it stops the run when the block ends."""
+
+    def __init__(self, launcher: Launcher) -> None:
+        self._launcher = launcher
+        self._outcome: Future[Run] = Future()
+        self._is_ready = threading.Event()
+        launcher.on_ready = lambda _: self._is_ready.set()
+        threading.Thread(target=self._run, name="paceline-serving", daemon=True).start()
+        self._is_ready.wait()
+        if not launcher.invitation:
+            self._outcome.result()
+        if any(launcher.job.saves) and threading.current_thread() is threading.main_thread():
+            self._pid = os.getpid()
+            self._previous_handler = signal.signal(signal.SIGTERM, self._on_sigterm) or signal.SIG_DFL
+
+    def _on_sigterm(self, *_: object) -> None:
+        """Suspend the run, whose thread cannot handle signals. After the run, the previous handler applies."""
+        if self._outcome.done() or os.getpid() != self._pid:
+            signal.signal(signal.SIGTERM, self._previous_handler)
+            signal.raise_signal(signal.SIGTERM)
+        else:
+            self._launcher.suspend()
+
+    def _run(self) -> None:
+        try:
+            self._outcome.set_result(self._launcher.run())
+        except BaseException as error:
+            self._outcome.set_exception(error)
+        finally:
+            self._is_ready.set()
+
+    @property
+    def invitation(self) -> str:
+        """The argument for `paceline.join()`. Keep it secret, because anyone who has it can join."""
+        return self._launcher.invitation
+
+    @property
+    def folder(self) -> Path:
+        return self._launcher.folder
+
+    def wait(self) -> Run:
+        """Wait until all workers have finished their scripts.
+
+        Returns:
+            The finished run.
+
+        Raises:
+            PacelineError: The run failed or was stopped.
+        """
+        return self._outcome.result()
+
+    def stop(self) -> None:
+        """Stop the run after the current steps, and save the weights."""
+        self._launcher.stop()
+        self._outcome.exception()
+        if (
+            threading.current_thread() is threading.main_thread()
+            and signal.getsignal(signal.SIGTERM) == self._on_sigterm
+        ):
+            signal.signal(signal.SIGTERM, self._previous_handler)
+
+    def __enter__(self) -> Serving:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+
+def serve(
+    job: Job | str | os.PathLike[str] | None = None,
+    /,
+    *,
+    progress: bool = True,
+    wait_s: float = math.inf,
+    resume: str | os.PathLike[str] = "",
+    new_invitation: bool = False,
+    **settings: Any,
+) -> Serving:
+    """Start a run's servers in the background. Workers connect with `paceline.join()` or `paceline join`.
+
+    Args:
+        job: A `Job`, or the path of a job file.
+        progress: Show live progress.
+        wait_s: How long to wait whenever the run has too few workers.
+        resume: A run folder to resume from its newest checkpoint. Its saved settings are the default `job`.
+        new_invitation: With `resume`, revoke the earlier invitation. By default it stays valid.
+        **settings: Fields of `Job` that override `job`, such as `workers="2:8"` or `listen="0.0.0.0:7000"`. Training
+            starts once `workers` have joined. Without `listen`, only this host can join.
+
+    Returns:
+        A handle with the run's `invitation` and `folder`.
+
+    Raises:
+        JobError, AddressError: The run cannot start. No process has been started.
+    """
+    stop_loading()
+    return Serving(server_launcher(job, progress, wait_s, resume=resume, new_invitation=new_invitation, **settings))
+
+
+def print_join_command(launcher: Launcher) -> None:
+    """Show how to join. The invitation is printed only to a terminal, to keep it out of logs."""
+    job = launcher.job
+    count = f"{job.workers} workers" if job.places == job.workers else f"{job.workers} to {job.places} workers"
+    script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
+    command = f"paceline join {script}:{launcher.script.name or 'train'}"
+    if sys.stderr.isatty():
+        how = f"run this in the script's folder:\n\n    {VARIABLE}={launcher.invitation} {command}\n"
+    else:
+        how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
+    launcher.say(f"{launcher.folder} waits for {count}. On each machine {how}")
+
+
+def server_launcher(
+    job: Job | str | os.PathLike[str] | None,
+    progress: bool = True,
+    wait_s: float = math.inf,
+    on_ready: Callable[[Launcher], object] = lambda _: None,
+    resume: str | os.PathLike[str] = "",
+    new_invitation: bool = False,
+    **settings: Any,
+) -> Launcher:
+    """Return a launcher that starts no workers."""
+    if resume and job is None:
+        job = Run(resume).job
+    base = job if isinstance(job, Job) or job is None else jobs.load(job)
+    resolved = jobs.job(base, **settings)
+    resolved = jobs.job(resolved, listen=resolved.listen or LISTEN)
+    script = Script()
+    if resolved.script:
+        with contextlib.suppress(ScriptError):  # Usually only the workers need the script.
+            script = parse(resolved.script)
+    folder = Path(resume) if resume else None
+    return Launcher(
+        resolved,
+        script,
+        [script.file, *resolved.argv],
+        progress,
+        0,
+        wait_s,
+        on_ready,
+        resume=folder,
+        new_invitation=new_invitation,
+    )

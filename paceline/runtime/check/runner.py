@@ -1,0 +1,201 @@
+"""Launch the runs of a check in a scratch folder, and collect their findings."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline import job as jobs
+from paceline.artifacts import checkpoint_folder
+from paceline.config.parallel import require_unsplit
+from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, Suspended
+from paceline.job import Job
+from paceline.log import PREFIX
+from paceline.runtime.check.recorder import Recorder
+from paceline.runtime.check.reference import GlobalBatchReference, Reference
+from paceline.runtime.check.report import Finding, Report
+from paceline.runtime.check.resumed import compare_runs
+from paceline.runtime.check.trace import Trace
+from paceline.runtime.launch.launcher import Launcher
+from paceline.runtime.script import pickling
+from paceline.runtime.script.loading import Script, TrainFunction, load, parse, verify
+from paceline.train.patches.file_writes import FileGuard
+from paceline.train.worker import Worker
+
+Role = Callable[[TrainFunction, Worker], None]
+
+KEPT = (
+    "script", "argv", "args", "seed", "accumulate", "batch_size", "patch_torch", "on_nan", "start_s", "lease_s",
+    "piece_bytes", "recompute", "parallel",
+)  # fmt: skip
+APPROXIMATE = ("when", "via", "every", "outer", "merge", "codec", "codec_down", "autotune", "precision")
+"""Settings that are meant to change the result."""
+
+NEVER = 10**9
+REFERENCE_TIMEOUT_S = 86_400.0
+
+UNCHECKED_LOSS = (
+    "Only the global batch comparison finds a summed loss. Make sure that yours is a mean over independent examples."
+)
+UNREPEATABLE = (
+    "two identical runs already differ before any interruption. The script uses an unseeded generator, the time, a "
+    "file that it changes or a nondeterministic kernel. Seed generators with worker.seed"
+)
+
+
+def check(job: Job, steps: int = 8) -> Report:
+    """Compare the first updates of a job on two synchronous workers with one process, and with a resumed run.
+
+    Args:
+        job: The script and its settings. Those that change the result on purpose, such as compression, are not used.
+        steps: The number of updates to compare.
+
+    Returns:
+        The findings, which include any failure of the script.
+
+    Raises:
+        JobError: `steps` is below 2, or the job splits the model.
+        ScriptError: The train function cannot be found, or makes no update.
+    """
+    if steps < 2:
+        raise JobError(f"--steps {steps}", "give 2 or more, so that a step follows the interruption")
+    require_unsplit(job, "`paceline check`", "check the script on a whole model, with --parallel none")
+    script = parse(job.script)
+    verify(script)
+    with tempfile.TemporaryDirectory(prefix="paceline-check-") as scratch:
+        return _Check(job, script, steps, Path(scratch).resolve()).run()
+
+
+class _Check:
+    def __init__(self, job: Job, script: Script, steps: int, scratch: Path) -> None:
+        self._script, self._steps, self._scratch, self._report = script, steps, scratch, Report()
+        backend = ("via", "servers", "overlap") if job.via in ("servers", "allreduce") else ()
+        kept = {key: getattr(job, key) for key in (*KEPT, *backend)}
+        self._job = jobs.job(**kept, workers=2, threads=job.threads or 1, runs=str(scratch / "runs"))
+        if job.servers.hosts:
+            self._job = jobs.job(self._job, servers=1)
+        if unused := [key for key in APPROXIMATE if getattr(job, key) != getattr(self._job, key)]:
+            listed = ", ".join(f"{key} = {jobs.shown(getattr(job, key))}" for key in unused)
+            self._report.notes.append(f"These settings change the result on purpose, and were not used: {listed}.")
+
+    def run(self) -> Report:
+        report = self._report
+        if failure := self._attempt(self._two_workers):
+            report.findings["two workers"] = failure
+            return report
+        if not self._trace.steps:
+            what = f"{self._job.script} made no update"
+            raise ScriptError(what, "call worker.prepare(), and step the optimizer that it returns")
+        self._start = self._trace.read("start")
+        resume = self._attempt(self._resume)
+        if resume.cause == UNREPEATABLE:
+            report.findings["repeat"] = resume  # Every other comparison would differ for the same reason.
+            return report
+        report.findings["one process"] = plain = self._attempt(lambda: self._reference(Reference, self._trace))
+        if plain.status in ("agrees", "not checked"):
+            report.findings["global batch"] = self._attempt(self._global_batch)
+        report.findings["resume"] = resume
+        self._explain()
+        return report
+
+    def _explain(self) -> None:
+        finding = self._report.findings.get("global batch")
+        was_compared = finding is not None and finding.status in ("agrees", "differs")
+        if finding is not None and finding.status == "not checked":
+            self._report.notes.append(UNCHECKED_LOSS)
+        if norms := self._start["batch_norms"]:
+            self._report.notes.append(
+                f"Expected difference: batch norm (layer {norms[0]}) uses the statistics of each worker's batch, as "
+                "under DDP."
+                + (" The global batch was compared with these layers in eval mode." if was_compared else "")
+            )
+        if self._start["dropout"]:
+            self._report.notes.append(
+                "Expected difference: each worker draws its own dropout masks."
+                + (" The global batch was compared without dropout." if was_compared else "")
+            )
+        if self._start["tables"]:
+            self._report.notes.append("Sparse tables are compared only through their effect on the other parameters.")
+
+    def _two_workers(self) -> None:
+        self._trace = self._record("workers", with_gradients=True)
+
+    def _reference(self, kind: type[Reference], trace: Trace) -> Finding:
+        """Run a reference in a launched process, which loads the script just as the workers did."""
+        result = self._scratch / f"{kind.__name__}.json"
+        reference = kind(trace.folder, self._job, result)
+        self._launch(reference, kind.__name__, workers=1, servers=1, patch_torch=False, start_s=REFERENCE_TIMEOUT_S)
+        return msgspec.json.decode(result.read_bytes(), type=Finding)
+
+    def _global_batch(self) -> Finding:
+        trace = self._trace
+        if not any(call.batches for call in trace.calls(trace.steps[0])):
+            reason = "it needs the batches of a loader given to worker.prepare(), and none could be recorded"
+            return Finding("not checked", f"{reason}. This is expected with Trainer, accelerate and Lightning")
+        if self._start["batch_norms"] or self._start["dropout"]:
+            trace = self._attempt(lambda: self._record("neutral", is_neutral=True))
+            if isinstance(trace, Finding):
+                return Finding("not checked", f"the script fails without dropout and batch statistics: {trace.detail}")
+        return self._reference(GlobalBatchReference, trace)
+
+    def _resume(self) -> Finding:
+        expected, first = self._trace, Trace(self._scratch / "interrupted")
+        try:
+            self._record("interrupted", {"save_every": NEVER}, suspend_at=max(1, expected.steps[-1] * 5 // 8))
+        except Suspended:
+            pass
+        except PacelineError as error:
+            if "save_every" not in error.what:
+                raise
+            return Finding("not checked", str(error))
+        if finding := compare_runs(expected, first, first.steps):
+            return msgspec.structs.replace(finding, cause=UNREPEATABLE)
+        folder = self._scratch / "runs" / "interrupted"
+        checkpoint = checkpoint_folder.newest(folder)
+        if checkpoint is None or (saved := sum(checkpoint.manifest.versions)) >= expected.steps[-1]:
+            return Finding("not checked", "no step follows the first point at which the run can be saved")
+        found = self._record("resumed", {"save_every": NEVER, "resume": folder})
+        steps = sorted(step for step in {*expected.steps, *found.steps} if step > saved)
+        agreement = Finding("agrees", f"{len(steps)} steps after an interruption at step {saved}")
+        return compare_runs(expected, found, steps) or agreement
+
+    def _record(self, name: str, settings: dict[str, Any] | None = None, **options: Any) -> Trace:
+        folder = self._scratch / name
+        folder.mkdir()
+        self._launch(Recorder(folder, self._steps, **options), name, **(settings or {}))
+        return Trace(folder)
+
+    def _launch(self, role: Role, name: str, resume: Path | None = None, **settings: Any) -> None:
+        entry = functools.partial(_enter, role, Script(self._script.module, self._script.name), str(self._scratch))
+        script = Script(path=self._script.path, pickled=pickling.dumps(entry, {}, ()))
+        job = jobs.job(self._job, name=resume.name if resume else name, **settings)
+        try:
+            Launcher(job, script, [self._script.file, *job.argv], progress=False, resume=resume).run()
+        finally:
+            for log in sorted(Path(job.runs, job.name, "log").glob("*")) if name in ("workers", "resumed") else ():
+                lines = log.read_text(errors="replace").splitlines()
+                warnings = [line.removeprefix(PREFIX) for line in lines if line.startswith(PREFIX)]
+                self._report.warnings = list(dict.fromkeys(self._report.warnings + warnings))
+
+    def _attempt(self, compare: Callable[[], Any]) -> Any:
+        """Return the result of `compare`, or a finding if one of its runs fails."""
+        try:
+            return compare()
+        except (Interrupted, Suspended):
+            raise
+        except PacelineError as error:
+            advice = [part for part in error.fix.split("; ") if part and str(self._scratch) not in part]
+            return Finding("failed", "; ".join([error.what, *(advice or ["`paceline train` shows the traceback"])]))
+
+
+def _enter(role: Role, script: Script, scratch: str, worker: Worker) -> None:
+    """Run in a launched process. A few steps of training must not replace the user's trained models."""
+    guard = FileGuard(lambda path, _: not path.startswith(scratch), "during the check")
+    with contextlib.closing(guard):
+        role(load(script), worker)

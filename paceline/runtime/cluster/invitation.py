@@ -1,0 +1,119 @@
+"""An invitation holds server 0's address and the run's secret token: `tls:10.0.0.5:7000#FINGERPRINT/TOKEN`."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import getpass
+import os
+import re
+import sys
+from pathlib import Path
+
+import msgspec
+
+from paceline.atomic_files import read_private, write_private
+from paceline.errors import AuthError, JobError
+
+VARIABLE = "PACELINE_INVITATION"
+FILE = "invitation"
+"""Exists in the run folder while workers can join."""
+
+HOST_PORT = re.compile(r"(?P<host>[^/]+):(?P<port>\d+)")
+
+
+SCHEMES = "tcp:", "tls:", "unix:"
+
+TORCHRUN_HINT = "start all workers here, as in `torchrun --nproc-per-node 4 train.py`"
+
+
+class Invitation(msgspec.Struct, frozen=True):
+    """The address and token that a worker needs to join a run.
+
+    >>> Invitation.read(str(Invitation("tls:10.0.0.5:7000#JYd8fbW0", b"secret"))).token
+    b'secret'
+    """
+
+    address: str
+    token: bytes
+
+    def __str__(self) -> str:
+        return f"{self.address}/{base64.urlsafe_b64encode(self.token).decode().rstrip('=')}"
+
+    def __repr__(self) -> str:
+        return f"Invitation({self.address!r}, ...)"
+
+    @staticmethod
+    def read(text: str) -> Invitation:
+        """Parse an invitation. Raises AuthError."""
+        address, slash, token = text.strip().rpartition("/")
+        try:
+            secret = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
+        except binascii.Error:
+            secret = b""
+        if not (slash and secret and address.startswith(SCHEMES)):
+            fix = "paste the full output of `paceline invite` on the server, or give the path of a file with it"
+            raise AuthError("the value is neither an invitation nor an existing file", fix)
+        return Invitation(address, secret)
+
+    def at(self, host_port: str) -> Invitation:
+        """The same run, reached at another HOST:PORT."""
+        kind, _, rest = self.address.partition(":")
+        old = HOST_PORT.match(rest)
+        return Invitation(f"{kind}:{host_port}{rest[old.end() :] if old else ''}", self.token)
+
+
+def save(folder: Path, invitation: Invitation) -> None:
+    """Write the private file that `paceline invite` reads."""
+    write_private(folder / FILE, f"{invitation}\n")
+
+
+def of_run(folder: str = "") -> str:
+    """Return the invitation of a run, by default the newest. Raises JobError if it is not accepting workers."""
+    found = Path(folder) if folder else newest(Path("runs"))
+    try:
+        return ((found or Path("runs")) / FILE).read_text().strip()
+    except OSError:
+        what = f"{folder} is not accepting workers" if folder else "no run in ./runs is accepting workers"
+        raise JobError(what, "give the folder of a running `paceline serve`, such as runs/NAME") from None
+
+
+def newest(runs: Path) -> Path | None:
+    """Return the run folder with the most recent invitation."""
+    found = sorted(runs.glob(f"*/{FILE}"), key=lambda path: path.stat().st_mtime)
+    return found[-1].parent if found else None
+
+
+def is_run_location(word: str) -> bool:
+    """Return whether an argument is HOST:PORT or an invitation file. Raises AuthError if it exposes a token."""
+    if re.fullmatch(r"(tcp|tls|unix):.*/[\w-]{40,}", word):
+        raise AuthError("other users can read an invitation on the command line", f"set {VARIABLE} to it")
+    return HOST_PORT.fullmatch(word) is not None or (os.path.isfile(word) and not word.endswith(".py"))
+
+
+def find(where: str = "") -> Invitation:
+    """Resolve an invitation or its file. If `where` is empty or HOST:PORT, try the environment, then the newest local
+    run, then a prompt. Raises AuthError."""
+    host_port = where if HOST_PORT.fullmatch(where) else ""
+    text = "" if host_port else where
+    text = text or os.environ.pop(VARIABLE, "") or _of_newest(host_port)  # Child processes must not inherit it.
+    if not text and sys.stdin is not None and sys.stdin.isatty():
+        text = getpass.getpass("Invitation from `paceline invite` on the server (input is hidden): ")
+    if not text:
+        what = f"no invitation to {host_port or 'a run'}"
+        raise AuthError(what, f"set {VARIABLE} to the output of `paceline invite` on the server, or {TORCHRUN_HINT}")
+    if os.path.isfile(text):
+        text = read_private(Path(text), "the invitation")
+    invitation = Invitation.read(text)
+    return invitation.at(host_port) if host_port else invitation
+
+
+def _of_newest(host_port: str) -> str:
+    """Return the newest local run's invitation if its address matches."""
+    if (folder := newest(Path("runs"))) is None:
+        return ""
+    text = (folder / FILE).read_text()
+    host, _, port = host_port.rpartition(":")
+    kept = HOST_PORT.match(Invitation.read(text).address.partition(":")[2])
+    matches = not host_port or (kept and kept["port"] == port and host in (kept["host"], "127.0.0.1", "localhost"))
+    return text if matches else ""

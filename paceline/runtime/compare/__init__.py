@@ -1,0 +1,1 @@
+"""Train one script with several methods and compare the results."""

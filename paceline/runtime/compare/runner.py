@@ -1,0 +1,171 @@
+"""`paceline.compare()`: run each method in turn and report the results."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.text import Text
+
+from paceline import job as jobs
+from paceline.artifacts.events.best_effort_file import best_effort
+from paceline.artifacts.report import comparison_plot
+from paceline.artifacts.report.comparison import Baseline, Comparison
+from paceline.artifacts.report.comparison import compare as compare_folders
+from paceline.artifacts.report.comparison_verdict import conclusion
+from paceline.artifacts.report.summary_tables import in_seconds, print_text
+from paceline.artifacts.run import make_folder
+from paceline.errors import Interrupted, JobError, PacelineError
+from paceline.job import Job
+from paceline.runtime.api.launch import launch
+from paceline.runtime.cluster import launcher_environment
+from paceline.runtime.compare.baseline import LABEL, baseline_job
+from paceline.runtime.compare.grid import methods
+from paceline.runtime.script.loading import parse, verify
+
+
+class Compared:
+    """The results of a comparison. `exit_code` is that of the first failed run, or 0."""
+
+    def __init__(self, comparison: Comparison, folder: Path, picture: Path, exit_code: int) -> None:
+        self.comparison = comparison
+        self.folder = folder
+        self.picture = picture
+        self.exit_code = exit_code
+
+    def to_json(self) -> str:
+        return self.comparison.to_json()
+
+    def show(self, console: Console | None = None) -> None:
+        """Print the table, the path of the plot and the conclusion."""
+        console = console or Console()
+        self.comparison.show(console)
+        if self.picture.exists():
+            print_text(console, f"picture: {self.picture}")
+        console.print(Text(conclusion(self.comparison)))
+
+
+def compare(
+    train: Callable[[Any], Any] | str,
+    job: Job | None = None,
+    /,
+    *,
+    grid: Mapping[str, Sequence[Any]] | None = None,
+    baseline: bool = False,
+    seeds: int = 1,
+    target: float | None = None,
+    progress: bool = True,
+    **settings: Any,
+) -> Compared:
+    """Train once for every combination of the values in `grid`, and compare time, loss and traffic.
+
+    Args:
+        train: The train function, or its path, as for `launch`.
+        job: The settings that all methods share.
+        grid: The values of each setting to vary, as in `{"when": ["bsp", "ssp:3"], "every": [1, 16]}`.
+        baseline: Also train on one worker alone, at the global batch size of the first method.
+        seeds: The number of runs of each method.
+        target: The loss to time. By default it is the lowest loss that all runs reach.
+        progress: Show the progress of each run.
+        **settings: Fields of `Job` that override `job`.
+
+    Returns:
+        The results; `show()` prints them.
+
+    Raises:
+        JobError, ScriptError, AddressError: A method cannot run. All methods are checked before the first run.
+    """
+    found = methods(grid or {}, lambda point: jobs.job(job, **settings | point), baseline)
+    if isinstance(train, str):
+        found = {label: dataclasses.replace(made, script=train) for label, made in found.items()}
+    return compare_methods(found, seeds, target, progress, None if isinstance(train, str) else train, baseline)
+
+
+def compare_methods(
+    methods: Mapping[str, Job],
+    seeds: int = 1,
+    target: float | None = None,
+    progress: bool = True,
+    train: Callable[[Any], Any] | None = None,
+    baseline: bool = False,
+) -> Compared:
+    """Run and compare arbitrary jobs. A failed run is reported, and an interrupted run ends the comparison.
+
+    Args:
+        methods: The job of each method, by label.
+        seeds, target, progress, baseline: As for `compare`.
+        train: A train function that replaces each job's script.
+
+    Returns:
+        The results. Their folder holds all runs, `compare.json` and `compare.png`.
+
+    Raises:
+        JobError, ScriptError, AddressError: A method cannot run.
+    """
+    if (place := launcher_environment.find(os.environ)) is not None:
+        what = f"a comparison is several runs, and {place.launcher} has started {place.world} processes for one"
+        raise JobError(what, "run it in one process, or start one run for each method")
+    if seeds < 1:
+        raise JobError(f"seeds = {seeds}", "give 1 or more: each method runs once for each seed")
+    for script in {job.script for job in methods.values()} if train is None else ():
+        verify(parse(script))
+    console = Console(stderr=True, quiet=not progress)
+    first = next(iter(methods.values()))
+    if baseline:
+        if LABEL in methods:
+            raise JobError(f"a method is called {LABEL!r}, as the baseline is", "give that method another name")
+        methods = {**methods, LABEL: first}
+    is_same_batch = True
+    outer = make_folder(dataclasses.replace(first, name=first.name or time.strftime("compare-%Y%m%d-%H%M%S")))
+    for part in ("events", "log"):
+        (outer / part).rmdir()
+    exit_code, began_s = 0, time.monotonic()
+    runs = list(_runs(methods, seeds, outer))
+    for number, (label, name, job) in enumerate(runs):
+        if baseline and label == LABEL:
+            job, is_same_batch = baseline_job(job, reference=outer / runs[0][2].name)
+        left_s = (time.monotonic() - began_s) / number * (len(runs) - number) if number else 0.0
+        left = f", about {in_seconds(left_s)} left" if number else ""
+        console.rule(Text(f"{number + 1} of {len(runs)}: {name}{_slow(job)}{left}"), align="left")
+        try:
+            launch(train or job.script, job, progress=progress)
+        except (KeyboardInterrupt, Interrupted) as signalled:
+            if not (number or (outer / job.name).exists()):
+                raise
+            print_text(console, f"{name} was interrupted, and ends the comparison", style="red")
+            exit_code = getattr(signalled, "exit_code", 130)
+            break
+        except PacelineError as error:
+            if not (outer / job.name).exists():
+                raise
+            print_text(console, f"{name} failed: {error}", style="red")
+            exit_code = exit_code or error.exit_code
+    folders = {label: [outer / job.name for of, _, job in runs if of == label] for label in methods}
+    begun = {label: [folder for folder in found if folder.exists()] for label, found in folders.items()}
+    alone = Baseline(LABEL, is_same_batch) if baseline and begun[LABEL] else None
+    comparison = compare_folders({label: found for label, found in begun.items() if found}, target, alone)
+    picture = outer / "compare.png"
+    with best_effort(outer):
+        (outer / "compare.json").write_text(comparison.to_json(), "utf-8")
+        comparison_plot.draw(comparison, picture)
+    return Compared(comparison, outer, picture, exit_code)
+
+
+def _runs(methods: Mapping[str, Job], seeds: int, outer: Path) -> Iterator[tuple[str, str, Job]]:
+    """Yield each run's method, name and job. All methods run with one seed before the next seed starts."""
+    for seed in range(seeds):
+        for label, job in methods.items():
+            name = f"{label}, seed {job.seed + seed}" if seeds > 1 else label
+            folder = re.sub(r"[^\w.]+", "-", name)
+            yield label, name, dataclasses.replace(job, seed=job.seed + seed, name=folder, runs=str(outer))
+
+
+def _slow(job: Job) -> str:
+    slowed = [f"worker {rank} made {factor:g} times slower" for rank, factor in sorted(job.slow.items())]
+    return ", " + ", ".join(slowed) if slowed else ""

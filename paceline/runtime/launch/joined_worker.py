@@ -1,0 +1,214 @@
+"""Acquire a slot in a served run, and turn the running script into its worker."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NamedTuple
+
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.event_log import EventLog
+from paceline.comm import transport
+from paceline.errors import PacelineError, Stopped, Suspended
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.exchange.client.join_handshake import download_checkpoint, request_slot
+from paceline.exchange.client.run_files import RemoteRunFolder, RunFolder
+from paceline.parallel.mesh import RankMesh
+from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
+from paceline.runtime.cluster import invitation
+from paceline.runtime.process.ranks.group import RankGroup
+from paceline.runtime.process.setup import configure_process
+from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.process.worker_session import Session, run_worker
+from paceline.train.worker import Worker
+
+
+class Joined(Worker):
+    """The worker that `paceline.join()` returns. It leaves the run when its `with` block or the script ends."""
+
+    _leave: Callable[[BaseException | None], object]
+
+    def leave(self) -> None:
+        """Leave the run. The last worker to leave saves the final weights.
+
+        Raises:
+            PacelineError: The run has failed.
+        """
+        self._leave(None)
+
+    def __enter__(self) -> Joined:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        self._leave(error)
+        return isinstance(error, Stopped)
+
+
+def begin(
+    joined: JoinedRank,
+    is_guest: bool = True,
+    then: Callable[[], object] = lambda: None,
+    interrupts: Interrupts | None = None,
+    on_exit_error: Callable[[PacelineError], object] = lambda _: None,
+) -> Joined:
+    """Turn the running script into the joined worker. `then` is called once it has finished or was suspended, and
+    `on_exit_error` if leaving fails at interpreter exit."""
+    spec, link, folder, log = joined.slot
+    session = Session(spec, log, interrupts or Interrupts(), folder, link, Joined, is_guest, joined.mesh)
+    worker = session.worker
+    assert isinstance(worker, Joined)
+    lifetime = _ScriptLifetime(session, joined, then, on_exit_error)
+    worker._leave = lifetime.leave
+    try:
+        session.begin(in_script=True)
+    except BaseException:
+        session.close()
+        joined.close()
+        raise
+    lifetime.begin()
+    return worker
+
+
+class Slot(NamedTuple):
+    """A granted worker slot, with the connection that requested it and access to the run's files."""
+
+    spec: ProcessSpec
+    link: socket.socket | None
+    """None for the followers of a multi-rank worker."""
+    folder: RunFolder
+    log: EventLog
+
+    @contextlib.contextmanager
+    def released_on_error(self) -> Iterator[None]:
+        """Free the slot for another worker if the block raises."""
+        try:
+            yield
+        except BaseException:
+            self.log.close()
+            self.folder.close()
+            if self.link is not None:
+                self.link.close()
+            raise
+
+
+class JoinedRank(NamedTuple):
+    """This process's part in a joined worker: the slot, and the `group` if the worker has several ranks."""
+
+    slot: Slot
+    group: RankGroup | None = None
+
+    @property
+    def mesh(self) -> RankMesh | None:
+        return None if self.group is None else self.group.mesh
+
+    def run(self, find: Callable[[], Callable[[Any], Any]], interrupts: Interrupts, in_script: bool = False) -> None:
+        """Call `run_worker`, and close."""
+        spec, link, folder, log = self.slot
+        with contextlib.closing(self):
+            run_worker(spec, find, log, interrupts, folder, link, in_script, self.mesh)
+
+    def close(self) -> None:
+        self.slot.log.close()
+        if self.group is not None:
+            self.group.close()
+
+
+def acquire_slot(where: str, rank: int = -1) -> Slot:
+    """Perform the join handshake, and fetch the checkpoint if a remote run is resuming."""
+    found = invitation.find(where)
+    asked_s = time.time()
+    link, welcome = request_slot(found.address, found.token, rank)
+    skew_s = welcome.time_s - (asked_s + time.time()) / 2
+    is_local = welcome.host == transport.host() and os.access(f"{welcome.folder}/events", os.W_OK)
+    folder = RunFolder(Path(welcome.folder)) if is_local else RemoteRunFolder()
+    checkpoint = ""
+    if welcome.cut >= 0:
+        checkpoint = str(
+            checkpoint_folder.folder_of(folder.path, welcome.cut)
+            if is_local
+            else download_checkpoint(link, welcome, folder.path)
+        )
+    spec = ProcessSpec(
+        role="worker",
+        index=welcome.index,
+        incarnation=welcome.incarnation // INCARNATIONS_PER_PROCESS,
+        job=welcome.job,
+        addresses=transport.as_reached(welcome.addresses, found.address),
+        token=found.token,
+        folder=welcome.folder if is_local else f"{transport.host_of(found.address)}:{welcome.folder}",
+        threads=configure_process(welcome.job["threads"]),
+        checkpoint=checkpoint,
+        session=welcome.session,
+    )
+    records = folder.append_path(f"events/worker-{spec.index}.jsonl")
+    return Slot(spec, link, folder, EventLog(records, time.time if is_local else lambda: time.time() + skew_s))
+
+
+class _ScriptLifetime:
+    """Ends a session exactly once: on request, or at interpreter exit."""
+
+    def __init__(
+        self,
+        session: Session,
+        joined: JoinedRank,
+        then: Callable[[], object],
+        on_exit_error: Callable[[PacelineError], object],
+    ) -> None:
+        self._session = session
+        self._then = then
+        self._on_exit_error = on_exit_error
+        self._joined = joined
+        self._handlers = contextlib.ExitStack()
+        self._process = os.getpid()
+        self._is_over = False
+
+    def begin(self) -> None:
+        self._handlers.enter_context(self._session.interrupts.handling())
+        atexit.register(self._at_exit)
+
+    def leave(self, error: BaseException | None) -> None:
+        """Leave the run, reporting the script's `error` if any. Raises the run's error if it has failed."""
+        if self._is_over or os.getpid() != self._process:  # A forked child is not a worker.
+            return
+        self._is_over = True
+        atexit.unregister(self._at_exit)
+        self._handlers.close()  # From here on, Ctrl-C exits immediately.
+        session = self._session
+        try:
+            if (
+                error is None
+                or isinstance(error, KeyboardInterrupt)
+                or (isinstance(error, SystemExit) and not error.code)
+            ):
+                session.finish(early=session.is_guest and isinstance(error, KeyboardInterrupt))
+            else:
+                session.fail(error)
+                if isinstance(error, Suspended):
+                    with contextlib.suppress(Suspended):
+                        self._then()
+                self._then = lambda: None
+        except PacelineError as ended:
+            session.fail(ended)
+            raise
+        finally:
+            session.close()
+            self._joined.close()
+        self._then()
+
+    def _at_exit(self) -> None:
+        """Leave the run. `sys.last_value` holds the script's uncaught exception, if any."""
+        try:
+            self.leave(getattr(sys, "last_value", None))
+        except PacelineError as ended:
+            self._on_exit_error(ended)
+            print(f"error: {ended.what}\n  fix: {ended.fix}", file=sys.stderr, flush=True)
+            os._exit(ended.exit_code)

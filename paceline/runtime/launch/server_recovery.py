@@ -1,0 +1,58 @@
+"""Roll a run back to its last checkpoint after a server failure."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from pathlib import Path
+
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.event_log import paths, stream
+from paceline.artifacts.run import reopen
+from paceline.errors import JobError
+from paceline.job import Job
+
+MAX_ATTEMPTS = 3
+"""Limits restarts from the same checkpoint, because a deterministic failure would repeat forever."""
+
+
+class ServerRecovery:
+    """Counts a run's restarts. `checkpoint` is the folder that new processes start from, if any."""
+
+    def __init__(self, folder: Path, checkpoint: str) -> None:
+        self.checkpoint = checkpoint
+        self._folder = folder
+        self._number = int(Path(checkpoint).name) if checkpoint else -1
+        self._attempts = 0
+
+    def rewind(self, job: Job) -> str | None:
+        """Roll the run folder back and describe the restart point. Return None after too many attempts."""
+        known = _updates(self._folder)
+        found = checkpoint_folder.newest(self._folder)
+        number = found.manifest.number if found is not None else -1
+        self._attempts = self._attempts + 1 if number == self._number else 1
+        if self._attempts > MAX_ATTEMPTS:
+            return None
+        self._number = number
+        try:
+            again = reopen(self._folder, job)
+        except JobError:  # nothing is saved yet
+            _clear_events(self._folder)
+            self.checkpoint = ""
+            return f"from the beginning: there is no checkpoint yet, so {known} updates are lost"
+        self.checkpoint = str(again.folder)
+        lost = max(0, known - sum(again.manifest.versions))
+        return f"from checkpoint {number} at update {sum(again.manifest.versions)}, repeating {lost} updates"
+
+
+def _updates(folder: Path) -> int:
+    """Return the highest update count that any worker has logged."""
+    files = [path for name, path in paths(folder).items() if name.startswith("worker-")]
+    last = [deque(stream(path, "step"), 1) for path in files]
+    return max((events[0]["version"] + 1 for events in last if events), default=0)
+
+
+def _clear_events(folder: Path) -> None:
+    for name, path in paths(folder).items():
+        if name != "launcher":
+            os.truncate(path, 0)

@@ -1,0 +1,1 @@
+"""The lifecycle of one worker or server process, from fork to exit."""

@@ -1,0 +1,42 @@
+"""Tune glibc's allocator for speed, or for low memory use when a model is split."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+"""See mallopt(3)."""
+
+LARGEST = 2**31 - 1
+LARGE_TENSOR_BYTES = 1 << 20
+PIPELINE_TENSOR_BYTES = 32 << 20
+"""A pipeline gathers no weights, and would spend a fifth of its time on faulting in each micro-batch's activations."""
+
+SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
+
+
+def keep_freed_memory() -> bool:
+    """Stop glibc from returning freed memory to the system, unless the user has tuned it. Return True on success.
+
+    Otherwise, each backward pass faults in the gradients that `zero_grad` freed, which can double its time.
+    """
+    return _set_mmap_threshold(LARGEST)
+
+
+def release_freed_tensors(from_bytes: int = LARGE_TENSOR_BYTES) -> bool:
+    """Make glibc return large freed blocks to the system, unless the user has tuned it. Return True on success.
+
+    Otherwise, the weights that a rank drops or gathers briefly fragment the heap, and sharding saves no memory.
+    """
+    return _set_mmap_threshold(from_bytes)
+
+
+def _set_mmap_threshold(nbytes: int) -> bool:
+    if sys.platform != "linux" or any(name in os.environ for name in SETTINGS):
+        return False
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is None:
+        return False
+    return bool(mallopt(M_TRIM_THRESHOLD, LARGEST) and mallopt(M_MMAP_THRESHOLD, nbytes))

@@ -1,0 +1,48 @@
+"""Pass messages and file descriptors between the launcher and a child process over a private socket."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+
+CONNECTED, FINISHED, RAISED = b"connected ", b"finished ", b"raised "
+"""Status reports to the launcher. A process that exits without FINISHED or RAISED has crashed."""
+
+RANK_LOST = b"rank-lost "
+"""Reports that a worker's leader exits because one of its followers was lost. That counts as a crash."""
+
+PREEMPTED = b"preempted "
+"""Reports that the process has received SIGTERM, and stays for the final checkpoint."""
+
+INTERRUPT, SUSPEND, EXIT = b"\3", b"\4", b"\5"
+"""Commands from the launcher: handle Ctrl-C, checkpoint and stop, or exit at once."""
+
+MAX_FILES = 4
+MESSAGE_BYTES = 1 << 20
+"""The size limit of a fork server's requests and replies."""
+
+
+def send(sock: socket.socket, data: bytes, files: Sequence[int] = ()) -> None:
+    """Send a message of any size, and copies of the descriptors `files`. Raises OSError when the other side is gone."""
+    socket.send_fds(sock, [len(data).to_bytes(8, "little")], files)
+    sock.sendall(data)
+
+
+def receive(sock: socket.socket) -> tuple[bytes, list[int]]:
+    """Return a message and its file descriptors. Raises EOFError if the peer has exited."""
+    header, files = receive_raw(sock, 8)
+    size, data = int.from_bytes(header, "little"), bytearray()
+    while part := sock.recv(min(size - len(data), 1 << 20)) if len(data) < size else b"":
+        data += part
+    if len(header) < 8 or len(data) < size:
+        raise EOFError("the other side is gone")
+    return bytes(data), files
+
+
+def receive_raw(sock: socket.socket, size: int) -> tuple[bytes, list[int]]:
+    """Return up to `size` bytes, and the attached file descriptors, made non-inheritable."""
+    data, files, _, _ = socket.recv_fds(sock, size, MAX_FILES)
+    for file in files:
+        os.set_inheritable(file, False)
+    return data, list(files)

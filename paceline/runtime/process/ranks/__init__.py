@@ -1,0 +1,1 @@
+"""Connect the processes of a multi-rank worker, and end them together."""

@@ -1,0 +1,81 @@
+"""A server's lifecycle, in its own process or in a thread of a worker."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.event_log import EventLog
+from paceline.comm import transport
+from paceline.comm.emulation import namespaces
+from paceline.errors import PacelineError
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.runtime.process.setup import warm_up_optimizers
+from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.script.loading import load
+from paceline.runtime.server.server import Server
+
+
+def run_server(spec: ProcessSpec, listener: socket.socket, log: EventLog, interrupts: Interrupts | None = None) -> None:
+    """Serve until the run ends, and raise its error if it failed."""
+
+    warm_up_optimizers()
+    log.write("start", index=spec.index, pid=os.getpid())
+    job, folder, load_script = spec.to_job(), Path(spec.folder), functools.partial(load, spec.script)
+    checkpoint = checkpoint_folder.load(Path(spec.checkpoint)) if spec.checkpoint else None
+    server = Server(
+        spec.index, job, listener, spec.token, log, load_script, folder, spec.admission, spec.addresses, checkpoint
+    )
+    if spec.host:
+        server.interface = namespaces.TrafficCounter()
+    if interrupts is not None:
+
+        def interrupt() -> None:
+            interrupts.is_pending = False  # A server has no script to raise KeyboardInterrupt in.
+            server.interrupt()
+
+        interrupts.on_first, interrupts.on_suspend = interrupt, server.suspend
+        if interrupts.was_received:
+            interrupts.on_first()
+    try:
+        server.run(spec.addresses[0], spec.token)
+    except Exception as error:
+        if not (server.aborted and isinstance(error, PacelineError)):
+            log.write_error(error)
+        raise
+
+
+@contextlib.contextmanager
+def colocated_server(spec: ProcessSpec) -> Iterator[None]:
+    """Run the worker's colocated server, if any, in a thread. The worker's error takes priority over the server's."""
+    if spec.listen_fd < 0:
+        yield
+        return
+
+    log = EventLog(Path(spec.folder) / "events" / f"server-{spec.index}.jsonl")
+    errors: list[Exception] = []
+
+    def body() -> None:
+        try:
+            run_server(spec, transport.listener(spec.listen_fd, spec.identity), log)
+        except Exception as error:
+            errors.append(error)
+        finally:
+            log.close()
+
+    thread = threading.Thread(target=body, name=f"paceline-server-{spec.index}", daemon=True)
+    thread.start()
+    try:
+        yield
+    except BaseException:
+        thread.join(timeout=2 * spec.to_job().lease_s)
+        raise
+    thread.join()  # others may still train
+    if errors:
+        raise errors[0]

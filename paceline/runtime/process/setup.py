@@ -1,0 +1,84 @@
+"""Process-wide settings: thread counts, signal handling and exit."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import NoReturn
+
+from paceline.config.cpu_count import cores
+from paceline.runtime.cluster.cpu_binding import threads_per_worker
+from paceline.runtime.process.allocator import keep_freed_memory
+from paceline.runtime.process.interpreter import THREADS
+
+SWITCH_S = 0.0005
+"""A short GIL switch interval keeps Python computation from delaying the network thread."""
+
+
+def configure_process(threads: int) -> int:
+    """Tune this process for training, and return its thread count. With 0 `threads`, PyTorch's default stays."""
+    import torch
+
+    sys.setswitchinterval(SWITCH_S)
+    keep_freed_memory()
+    if threads:
+        use_threads(threads)
+    return torch.get_num_threads()
+
+
+def share_cores(workers: int, threads: int) -> None:
+    """Divide the cores among this host's `workers`, unless the user has changed PyTorch's default of `threads`."""
+    import torch
+
+    if THREADS[0] not in os.environ and torch.get_num_threads() == threads:
+        use_threads(threads_per_worker(cores(), workers, os.environ))
+
+
+def use_threads(count: int) -> None:
+    """Set the thread count of PyTorch and other libraries, whether or not they are imported yet."""
+    import torch
+
+    os.environ.update(dict.fromkeys(THREADS, str(count)))
+    torch.set_num_threads(count)
+    if count > 1:
+        import threadpoolctl
+
+        threadpoolctl.threadpool_limits(count)
+
+
+def warm_up_optimizers() -> None:
+    """Trigger the slow imports of the first optimizer step before any peer is waiting."""
+    import torch
+
+    parameter = torch.nn.Parameter(torch.zeros(1))
+    parameter.grad = torch.zeros(1)
+    for kind in (torch.optim.SGD, torch.optim.Adam):
+        kind([parameter], lr=0.0).step()
+
+
+def die_with_parent() -> None:
+    """On Linux the kernel also ends this process when its launcher dies, even while it is stopped."""
+    if sys.platform == "linux":
+        pr_set_pdeathsig = 1
+        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
+
+
+def fast_exit(code: int) -> NoReturn:
+    """Run the exit handlers, but skip the slow teardown of the interpreter and PyTorch."""
+    atexit._run_exitfuncs()
+    os._exit(code)
+
+
+@contextlib.contextmanager
+def on_sigterm(handler: Callable[[], object] | None) -> Iterator[None]:
+    """Handle SIGTERM during the block. Does nothing without a handler, or outside the main thread."""
+    with contextlib.ExitStack() as stack:
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: handler()))
+        yield

@@ -1,0 +1,53 @@
+"""The start-up configuration of a worker or server process."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+from paceline import job as jobs
+from paceline.comm.transport import Identity
+from paceline.job import Job
+from paceline.protocol.membership.admission import CLOSED, Admission
+from paceline.runtime.script.loading import Script
+
+
+class ProcessSpec(msgspec.Struct, frozen=True):
+    """A process's role, job and peers. The launcher sends it over the control socket."""
+
+    role: Literal["worker", "server"]
+    index: int
+    incarnation: int
+    job: dict[str, Any]
+    addresses: list[str]
+    token: bytes
+    folder: str
+    threads: int
+    script: Script = Script()
+    argv: list[bytes] = []
+    sys_path: list[str] = []
+    cwd: str = ""
+    host: str = ""
+    """The network namespace of its emulated host, if any."""
+    listen_fd: int = -1
+    admission: Admission = CLOSED
+    """Server 0's rules for workers that join."""
+    checkpoint: str = ""
+    """The checkpoint folder to resume from, if any."""
+    session: str = ""
+    """Identifies the server process that admitted a joined worker."""
+    identity: Identity | None = None
+    """The server's TLS key and certificate."""
+    rank: int = 0
+    """The process's rank within a multi-rank worker. Rank 0 is the leader, and the others are followers."""
+    leader: str = ""
+    """The address at which a launched leader waits for its followers."""
+
+    @property
+    def name(self) -> str:
+        """The name of the process and of its logs."""
+        return f"{self.role}-{self.index}" + (f"-rank-{self.rank}" if self.rank else "")
+
+    def to_job(self) -> Job:
+        return jobs.job(**self.job)

@@ -1,0 +1,48 @@
+"""The parts from which a session builds one rank of a split worker."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.errors import PacelineError
+from paceline.exchange.client.connection import Client
+from paceline.exchange.interfaces import Exchange
+from paceline.exchange.split.worker import SplitExchange
+from paceline.job import Job
+from paceline.parallel.mesh import RankMesh
+from paceline.runtime.process.ranks.root_cause import forward_failures, root_cause
+from paceline.runtime.process.worker_parts import WorkerParts
+from paceline.train.parallel.client import SplitClient
+from paceline.train.parallel.worker import split_kind
+from paceline.train.parallel.worker_state import SplitWorkerState
+from paceline.train.resume.worker_state import WorkerState
+from paceline.train.worker import Worker
+
+
+class SplitWorkerParts(WorkerParts):
+    """Call `client` first, because the other parts share its command loop."""
+
+    def __init__(self, mesh: RankMesh, log: EventLog) -> None:
+        self._mesh, self._log = mesh, log
+
+    def client(self, *args: Any) -> Client:
+        client = SplitClient(self._mesh, *args)
+        self._commands = client.commands
+        if self._mesh.is_leader:
+            forward_failures(self._mesh, client, self._log)
+        return client
+
+    def exchange(self, job: Job, client: Client, meter: Meter) -> Exchange:
+        return SplitExchange(job, client, meter, self._commands)
+
+    def state(self, *args: Any) -> WorkerState:
+        return SplitWorkerState(*args)
+
+    def worker_class(self, kind: type[Worker]) -> type[Worker]:
+        return split_kind(kind)
+
+    def fail_ranks(self, error: PacelineError) -> PacelineError:
+        self._commands.is_abandoned = True  # The other ranks may be in any collective, or gone.
+        return root_cause(self._mesh, error)

@@ -1,0 +1,34 @@
+"""The parts from which a session builds a worker of one process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.errors import PacelineError
+from paceline.exchange.client.connection import Client
+from paceline.exchange.factory import create_exchange
+from paceline.exchange.interfaces import Exchange
+from paceline.job import Job
+from paceline.train.resume.worker_state import WorkerState
+from paceline.train.worker import Worker
+
+
+class WorkerParts:
+    """A factory. `client` and `state` take the arguments of the classes that they return."""
+
+    def client(self, *args: Any) -> Client:
+        return Client(*args)
+
+    def exchange(self, job: Job, client: Client, meter: Meter) -> Exchange:
+        return create_exchange(job, client, meter)
+
+    def state(self, *args: Any) -> WorkerState:
+        return WorkerState(*args)
+
+    def worker_class(self, kind: type[Worker]) -> type[Worker]:
+        return kind
+
+    def fail_ranks(self, error: PacelineError) -> PacelineError | None:
+        """Fail a split worker, and return the first error of any rank. None means that the caller must report it."""
+        return None

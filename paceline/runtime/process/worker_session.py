@@ -1,0 +1,263 @@
+"""A worker's lifecycle, however its process was started: connect, run the script and leave the run."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import socket
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.peak_memory import peak_bytes
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.comm import transport
+from paceline.comm.emulation.namespaces import TrafficCounter
+from paceline.errors import PacelineError, Stopped, TrainError
+from paceline.exchange.client.interrupts import Interrupts, runs_script
+from paceline.exchange.client.reconnection import Reconnector
+from paceline.exchange.client.run_files import RunFolder
+from paceline.exchange.interfaces import JoinResult
+from paceline.protocol import messages as m
+from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
+from paceline.protocol.membership.log_locations import LogLocations
+from paceline.runtime.cluster import launcher_environment
+from paceline.runtime.process.interpreter import LAUNCHED
+from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
+from paceline.runtime.process.ranks.root_cause import follower_output, is_broken_collective
+from paceline.runtime.process.setup import share_cores
+from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.process.worker_parts import WorkerParts
+from paceline.runtime.script import globals_transfer
+from paceline.train import rng_state
+from paceline.train.resume.worker_state import REPLAY_FIX
+from paceline.train.worker import Worker
+
+if TYPE_CHECKING:
+    from paceline.parallel.mesh import RankMesh
+
+logger = logging.getLogger(__name__)
+
+GUEST_DELAY_S = 1.0
+"""A guest reports SIGTERM this late, so that it stays for the final checkpoint if the whole run is preempted."""
+
+
+class Session:
+    """Builds a `worker` and its connections. Call `begin`, then `finish` or `fail`, and finally `close`.
+
+    `link` is the handshake connection of a joining worker. A guest joined on its own, so its Ctrl-C stops only itself.
+    Each rank of a split worker has its own session, and passes the `mesh`.
+    """
+
+    def __init__(
+        self,
+        spec: ProcessSpec,
+        log: EventLog,
+        interrupts: Interrupts,
+        folder: RunFolder,
+        link: socket.socket | None = None,
+        kind: type[Worker] = Worker,
+        is_guest: bool = False,
+        mesh: RankMesh | None = None,
+    ) -> None:
+        job, rank = spec.to_job(), spec.index
+        log.write(
+            "start",
+            rank=rank,
+            world=job.workers,
+            incarnation=spec.incarnation,
+            pid=os.getpid(),
+            seed=job.seed + rank,
+            threads=spec.threads,
+        )
+        self.is_guest = is_guest
+        self.interrupts = interrupts
+        self._job, self._log = job, log
+        self._folder = folder
+        self._threads = 0 if link is None else spec.threads
+        """A joining worker's initial thread count, or 0 if the launcher chose it."""
+        launched = math.inf if link is None else 0
+        self._logs = LogLocations(f"{spec.folder}/log", job.servers.placement == "colocated", launched)
+        self._output = follower_output(spec) if spec.rank else self._logs.of(("worker", rank))
+        self._meter = Meter()
+        self._signals = contextlib.ExitStack()
+        self._parts = parts = WorkerParts()
+        if mesh is not None:
+            from paceline.runtime.process.split_worker_parts import SplitWorkerParts  # DTensor is slow to import.
+
+            self._parts = parts = SplitWorkerParts(mesh, log)
+        self._client = parts.client(
+            rank,
+            spec.incarnation * INCARNATIONS_PER_PROCESS,
+            spec.addresses,
+            spec.token,
+            job.lease_s,
+            self._logs,
+            interrupts,
+            job.lanes,
+            job.pace("worker", rank),
+            link,
+        )
+        self._client.session = spec.session
+        self._client.restarts_with_run = is_guest and job.comes_back
+        self._client.accepts_other_hosts = job.place(0)[0] in transport.WILDCARD_HOSTS
+        if is_guest and job.reconnect_s and job.when_lost != "stop":
+            self._client.reconnector = Reconnector(job, interrupts)
+        if spec.host:
+            self._client.interface = TrafficCounter()
+        folder.attach(self._client)
+        self._exchange = parts.exchange(job, self._client, self._meter)
+        checkpoint = checkpoint_folder.load(Path(spec.checkpoint)) if spec.checkpoint else None
+        self._state = state = parts.state(rank, self._client, log, folder, any(job.saves), checkpoint)
+        self.worker = parts.worker_class(kind)(rank, job, self._client, self._exchange, log, self._meter, state)
+        if LAUNCHED not in os.environ and (place := launcher_environment.find(os.environ)) is not None:
+            self.worker.local_rank = place.local_rank
+        if not self.is_guest:
+            interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._client.suspend
+
+    def begin(self, in_script: bool = False) -> None:
+        """Connect, and seed all workers alike until `prepare`. With `in_script`, an earlier manual seed is kept."""
+        is_seeded = in_script and globals_transfer.is_seeded()
+        self._client.start(self._job.start_s, self._heartbeat)
+        if self.is_guest and not self.worker.process_rank and any(self._job.saves):
+            use_exit_codes()
+            self._signals.enter_context(deferring_sigterm(self._suspend_alone, GUEST_DELAY_S))
+        rng_state.seed(torch.initial_seed() if is_seeded else self._job.seed, with_torch=not is_seeded)
+        self.before_script()
+
+    def before_script(self) -> None:
+        """Arrange for `prepare` to reseed by rank, and to give a joining worker its share of the cores."""
+        reseed = _per_rank_seeder(self.worker.data_rank)
+
+        def prepared(joined: JoinResult) -> None:
+            reseed()
+            if self._threads:
+                share_cores(joined.hosts.get(transport.host(), 1), self._threads)
+
+        self.worker.on_prepared = prepared
+
+    def finish(self, early: bool = False) -> None:
+        """Leave the run; the last worker saves the final weights. After an `early` exit, others train on."""
+        if self.worker.finish(early=early):
+            self.worker.save(self._folder)
+        bytes_in, bytes_out = self._client.traffic()
+        totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
+        self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
+
+    def fail(self, error: BaseException) -> PacelineError:
+        """Report the script's exception to the run, and return it as a PacelineError."""
+        text = ""
+        if isinstance(error, PacelineError):
+            mine = error
+        else:
+            text = "".join(traceback.format_exception(error))
+            rank = self.worker.rank
+            where = f"the traceback is in {self._output}"
+            where = f"{REPLAY_FIX}; {where}" if self._state.is_replaying else where
+            mine = TrainError(f"worker {rank}: {type(error).__name__}: {error}", where)
+            mine.__cause__ = error
+        if (cause := self._parts.fail_ranks(mine)) is not None:
+            return cause
+        if not self._client.aborted:
+            self._log.write_error(mine, text)
+            self._report_failure(mine)
+        return mine
+
+    def close(self) -> None:
+        self.worker.close()
+        self._log.flush()
+        self._folder.close()
+        self._exchange.close()
+        self._client.close()
+        self._signals.close()
+
+    def _suspend_alone(self) -> None:
+        """Ask to leave after a checkpoint. A guest that has lost its connection has nothing to wait for."""
+        if not self._client.is_connected and not self._client.aborted:
+            os._exit(143)
+        if self._client.reconnector is not None:  # The link may have dropped unnoticed.
+            self._client.reconnector.is_terminated = True
+        self._client.tell(m.Suspend(alone=True))
+
+    def _heartbeat(self) -> None:
+        self._log.write("now", doing=self._meter.activity, step=self._meter.step)
+        self._log.flush()
+        self._folder.flush()
+
+    def _report_failure(self, error: PacelineError) -> None:
+        """Notify the coordinator. If that ends the run, save this worker's weights, which are the newest."""
+        try:
+            if self._client.is_connected and self.worker.finish(error):
+                self.worker.save(self._folder)
+        except PacelineError:
+            pass  # The original error is the one to report.
+        except Exception:
+            logger.exception("could not save the weights after the script failed")
+
+
+def _per_rank_seeder(rank: int) -> Callable[[], None]:
+    """Return a callback that reseeds all data ranks but 0. The train function's `torch.manual_seed()` is kept."""
+    before = torch.initial_seed()
+    mine = (before + rank) % 2**63
+
+    def reseed() -> None:
+        if rank:
+            with rng_state.RNG_LOCK:
+                rng_state.seed(mine, with_torch=torch.initial_seed() == before)
+
+    return reseed
+
+
+def run_worker(
+    spec: ProcessSpec,
+    find: Callable[[], Callable[[Any], Any]],
+    log: EventLog,
+    interrupts: Interrupts | None = None,
+    folder: RunFolder | None = None,
+    link: socket.socket | None = None,
+    in_script: bool = False,
+    mesh: RankMesh | None = None,
+) -> None:
+    """Connect, run the train function that `find` returns, and leave the run. `in_script` means that an external
+    launcher already runs the script in this process. An exception of the script is printed and raised as TrainError."""
+
+    folder = folder or RunFolder(Path(spec.folder))
+    session = Session(
+        spec, log, interrupts or Interrupts(), folder, link, is_guest=bool(link) and not in_script, mesh=mesh
+    )
+    try:
+        session.begin(in_script)
+        with session.interrupts.handling():
+            _run(find, session)
+        session.finish(early=session.is_guest and session.interrupts.was_received)
+    except KeyboardInterrupt:
+        raise  # A second Ctrl-C skips the orderly exit.
+    except BaseException as error:
+        if not isinstance(error, PacelineError) and not is_broken_collective(mesh, error):
+            traceback.print_exception(error)  # This is the script's output, not a diagnostic.
+        failed = session.fail(error)
+        raise failed from failed.__cause__
+    finally:
+        session.close()
+
+
+@runs_script
+def _run(find: Callable[[], Callable[[Any], Any]], session: Session) -> None:
+    """Run the train function. Ctrl-C, `sys.exit(0)` and a stopped run all count as a normal return."""
+    train = None
+    try:
+        train = find()
+        session.before_script()
+        train(session.worker)
+    except (Stopped, KeyboardInterrupt):
+        pass
+    except SystemExit as leaving:
+        if train is None or (leaving.code and not session.interrupts.was_received):
+            raise

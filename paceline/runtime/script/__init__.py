@@ -1,0 +1,1 @@
+"""Load the user's script and train function in child processes."""

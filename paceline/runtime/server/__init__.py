@@ -1,0 +1,1 @@
+"""The parameter server, which drives the coordinator and shard state machines over sockets."""

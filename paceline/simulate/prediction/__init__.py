@@ -1,0 +1,1 @@
+"""Predict a real run's step time, traffic and memory from this host's hardware profile."""

@@ -1,0 +1,104 @@
+"""Warn about two data mistakes that would silently change the result: a bypassed loader, and unweighted padding."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.log import notice
+
+IGNORE_INDEX = -100
+"""The target that PyTorch's losses skip by default."""
+
+STEPS_WITHOUT_LOADER = 10
+"""A script may warm up for fewer steps than this before it reads its loader."""
+
+SCANNED_ON_CPU, SCANNED_ON_DEVICE = 1000, 10
+"""How many batches are searched for padding. Reading a tensor on a GPU stalls the host."""
+
+BYPASSED = (
+    "the optimizer steps, but the loop does not iterate over the loader that prepare() returned. Only that "
+    "loader splits the data: with the original, or one rebuilt from its dataset or sampler, every worker trains on all "
+    "examples. Pass the final loader to worker.prepare(), and iterate over the result"
+)
+PADDED = (
+    "targets are padded with -100, but gradients are not weighted by their targets. If the loss is a mean "
+    "over the unpadded targets, the result differs from one process: call worker.weight((labels != -100).sum()) for "
+    "each batch. If it is a mean over examples, worker.weight(len(labels)) turns this warning off"
+)
+
+
+class LoaderCheck:
+    """Warns when a script trains without reading its sharded loader, beyond one look at a sample batch."""
+
+    def __init__(self) -> None:
+        self.is_active = False
+        self._batches = 0
+        self._steps_outside = 0
+
+    def on_batch(self, _: Any) -> None:
+        """Count a batch of the prepared loader."""
+        self._batches += 1
+
+    def on_step(self, is_iterating: bool) -> None:
+        """Count an optimizer step, made inside or outside a loop over the prepared loader."""
+        self.is_active = self.is_active and not is_iterating and self._batches <= 1
+        self._steps_outside += 1
+        if self.is_active and self._steps_outside == STEPS_WITHOUT_LOADER:
+            notice(BYPASSED)
+
+    def on_finish(self) -> None:
+        """Check a run that was too short for `on_step` to warn."""
+        if self.is_active and self._steps_outside and not self._batches:
+            notice(BYPASSED)
+
+
+class PaddingCheck:
+    """Warns at the first step on padded targets. `Worker.weight` clears `is_active`.
+
+    The weight is never inferred, because only the script knows how its loss is normalized.
+    """
+
+    def __init__(self, is_active: bool) -> None:
+        self.is_active = is_active
+        self._batches = 0
+        self._has_padding = False
+
+    def on_batch(self, batch: Any) -> None:
+        """Search a batch, or the arguments of a forward pass, for padding."""
+        if not self.is_active or self._has_padding or self._batches >= SCANNED_ON_CPU:
+            return
+        self._batches += 1
+        tensors = list(tensors_in(batch))
+        if self._batches <= SCANNED_ON_DEVICE or all(tensor.is_cpu for tensor in tensors):
+            self._has_padding = any(map(has_ignored_targets, tensors))
+
+    def on_step(self) -> None:
+        """Warn if a batch had padding: the script has had its chance to give a weight by now."""
+        if self.is_active and self._has_padding:
+            self.is_active = False
+            notice(PADDED)
+
+
+def has_ignored_targets(tensor: Tensor) -> bool:
+    return tensor.dtype in (torch.int64, torch.int32) and tensor.numel() > 0 and int(tensor.min()) == IGNORE_INDEX
+
+
+def tensors_in(data: Any, depth: int = 6) -> Iterator[Tensor]:
+    """Yield the dense tensors in mappings, sequences and dataclasses that are nested up to `depth` levels."""
+    if isinstance(data, Tensor):
+        if data.layout is torch.strided and not data.is_nested:
+            yield data
+        return
+    if isinstance(data, Mapping):
+        data = [data[key] for key in sorted(data, key=str)]
+    elif dataclasses.is_dataclass(data):
+        data = [getattr(data, field.name, None) for field in dataclasses.fields(data)]
+    if depth and isinstance(data, list | tuple):
+        for item in data:
+            if not isinstance(item, int | float | str):
+                yield from tensors_in(item, depth - 1)

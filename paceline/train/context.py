@@ -1,0 +1,58 @@
+"""The objects that a worker's preparation, steps and shutdown share."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+
+from torch import nn
+
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.errors import ModelError
+from paceline.exchange.client.connection import Client
+from paceline.exchange.interfaces import Exchange
+from paceline.job import Job
+from paceline.train.data.in_flight_batches import InFlightBatches
+from paceline.train.data.loader import EpochIterator
+from paceline.train.resume.step_loops import StepLoops
+from paceline.train.resume.worker_state import WorkerState
+
+
+@dataclass(slots=True)
+class WorkerContext:
+    """One worker's connections and state. `prepare` sets `model` and `loader`, and may replace `exchange`."""
+
+    rank: int
+    job: Job
+    client: Client
+    exchange: Exchange
+    log: EventLog
+    meter: Meter
+    state: WorkerState
+    in_flight: InFlightBatches
+    model: nn.Module | None = None
+    loader: EpochIterator | None = None
+    has_batch_size: bool = False
+    """Whether the job's `batch_size` was applied to a loader."""
+    cleanup: ExitStack = field(default_factory=ExitStack)
+    """Removes hooks and patches when the worker leaves."""
+    loops: StepLoops = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.loops = StepLoops(self.state)
+
+    def check_position_known(self) -> None:
+        """Raise DataError if the job saves checkpoints, but its loop has no position to record."""
+        if self.loops.loader is None and self.model is not None and (any(self.job.saves) or self.state.is_replaying):
+            self.loops.check_position_known()
+
+    @property
+    def epoch(self) -> int:
+        return self.loader.epoch if self.loader is not None else 0
+
+    def prepared_model(self, call: str, fix: str = "prepare the model first") -> nn.Module:
+        """Return the model, or raise ModelError because `call` came too early."""
+        if self.model is None:
+            raise ModelError(f"{call}() before prepare()", fix)
+        return self.model

@@ -1,0 +1,453 @@
+"""Track which batches a worker's next contribution was computed from, and their weight.
+
+A grant is the id under which the batch dispatcher assigned a batch. `part` is the index of an optimizer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from paceline.errors import DataError, ModelError
+from paceline.log import notice
+from paceline.model.tensor_bytes import on_gradient
+from paceline.protocol.worker.requests import WorkerProtocol
+
+UNCOUNTED = (
+    "half or more of the batches had no backward pass of their own before the next step, so they do not count "
+    "in its weight. If the loop merges batches or draws them for later steps, call worker.weight(examples) in each step"
+)
+
+UNCOUNTED_STEPS = 3
+"""The number of steps with uncounted batches before the warning."""
+
+
+class SparseArrivals(Protocol):
+    """The gradient status of one optimizer's sparse tables."""
+
+    @property
+    def arrivals(self) -> int:
+        """The number of gradients so far."""
+
+    @property
+    def has_gradients(self) -> bool:
+        """Whether any gradient is waiting for a step."""
+
+
+class ArrivalCounter:
+    """Counts gradients. Parameter hooks reference only this object, so that models are freed after a run."""
+
+    def __init__(self) -> None:
+        self.value = 0
+        self.by_parameter: Counter[int] = Counter()
+
+    def add(self, parameter: Tensor) -> None:
+        self.value += 1
+        self.by_parameter[id(parameter)] += 1
+
+
+class GradientTracker:
+    """Observes the backward passes that reach one optimizer's parameters and sparse tables."""
+
+    def __init__(self, parameters: Iterable[nn.Parameter], tables: SparseArrivals) -> None:
+        self._parameters, self._tables = list(parameters)[::-1], tables
+        self._arrivals, self._seen = ArrivalCounter(), 0
+        self._witness: tuple[Tensor, Tensor] | None = None
+        self._clipped: tuple[int, tuple[Tensor, Tensor] | None] | None = None
+        for parameter in self._parameters:
+            on_gradient(parameter, self._arrivals.add)
+
+    @property
+    def exist(self) -> bool:
+        """Whether there are gradients for the next step."""
+        return self._find() is not None or self._tables.has_gradients
+
+    def new_passes(self) -> int:
+        """Return the number of backward passes that reached them since the last call."""
+        before, self._seen = self._seen, self._arrivals.value + self._tables.arrivals
+        passes = max(self._arrivals.by_parameter.values(), default=self._seen - before)
+        self._arrivals.by_parameter.clear()
+        return passes
+
+    @contextlib.contextmanager
+    def as_one_pass(self) -> Iterator[None]:
+        """Count the backward passes in this block as one, because they compute one batch."""
+        counts = self._arrivals.by_parameter
+        before = counts.copy()
+        yield
+        for key in counts:
+            counts[key] = min(counts[key], before[key] + 1)
+
+    def remember(self) -> None:
+        """Remember one gradient for `were_reset`."""
+        self._witness = self._find()
+
+    def were_reset(self) -> bool:
+        """Return whether the remembered gradient was set to None."""
+        if self._witness is None:
+            return False
+        parameter, gradient = self._witness
+        now = parameter.grad
+        return now is not gradient and (now is None or not now.requires_grad)
+
+    def mark_clipped(self) -> bool:
+        """Record a clipping call, and return whether this step already had one."""
+        before = self.check_clipped()
+        self._clipped = self._arrivals.value, self._find()
+        return before
+
+    def check_clipped(self) -> bool:
+        """Return whether the gradients were clipped. Raises ModelError if a backward pass added to them afterwards."""
+        if self._clipped is None:
+            return False
+        arrivals, witness = self._clipped
+        if witness is None or witness[0].grad is not witness[1]:
+            return False
+        if arrivals != self._arrivals.value:
+            raise ModelError(
+                "a backward pass added to gradients that were clipped for the same step",
+                "clip once, after the last backward pass before optimizer.step()",
+            )
+        return True
+
+    def forget(self) -> None:
+        """Disregard the gradients so far."""
+        self._witness = self._clipped = None
+        self.new_passes()
+
+    def _find(self) -> tuple[Tensor, Tensor] | None:
+        return next(((p, p.grad) for p in self._parameters if p.grad is not None), None)
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class Batch:
+    """A batch that the loop has received. It holds its `grant` until that is contributed or returned.
+
+    The sets hold optimizers: those that its backward pass `reached`, those that have `stepped` since it was drawn, and
+    those whose next step is `lost` because this worker timed out and the batch was reassigned.
+    """
+
+    pass_index: int
+    size: float
+    grant: int | None = None
+    stated_weight: float | None = None
+    reached: set[int] = dataclasses.field(default_factory=set)
+    stepped: set[int] = dataclasses.field(default_factory=set)
+    lost: set[int] = dataclasses.field(default_factory=set)
+    count: int = 1
+    """How many of the loader's batches this stands for: several once merged, and 0 for data from elsewhere."""
+    is_computed: bool = False
+    """Whether it had a backward pass, even if those gradients were discarded."""
+
+
+class InFlightBatches:
+    """Follows batches from the loader into the worker's contributions.
+
+    A batch belongs to an optimizer's step if gradients arrived after it was drawn, and before the next batch or step. A
+    loop may therefore skip a batch, accumulate several, or use one in several steps, of which the first takes the
+    grant. Gradients that were assigned without a backward pass cover all batches since the last step. A step without
+    gradients has weight 0. If a loop draws several batches first, each backward pass accounts for one of them.
+    """
+
+    def __init__(self, contributor: WorkerProtocol | None = None, usual_size: float = 1.0) -> None:
+        self.grants: list[int] = []
+        """Grants of the next contribution."""
+        self.unused: list[int] = []
+        """Grants of skipped batches."""
+        self.is_last = False
+        """Whether no batch follows for now, so that an accumulation window must close."""
+        self.is_evaluating = False
+        """Whether the current batch was drawn with gradients disabled, and is therefore not sharded."""
+        self._contributor = contributor or WorkerProtocol()
+        self._is_open = False
+        self.steps = 0
+        """The number of optimizer steps that used a batch."""
+        self._has_contributed = False
+        self._pass_index = 0
+        self._usual_size = usual_size
+        self._batches = [Batch(self._pass_index, self._usual_size, count=0)]
+        self._passes_per_batch: dict[int, int] = {}
+        self._draws_first = False
+        self._is_weighted = False
+        self._uncounted_steps = self._uncounted_surplus = 0
+        self._parts: Sequence[GradientTracker] = ()
+
+    def watch(self, parts: Sequence[GradientTracker]) -> None:
+        """Set the gradient tracker of each optimizer."""
+        self._parts = parts
+
+    @property
+    def stopped(self) -> bool:
+        """Whether training has ended for this worker: no batch follows."""
+        return self._contributor.stopped
+
+    @stopped.setter
+    def stopped(self, stopped: bool) -> None:
+        self._contributor.stopped = stopped
+
+    # The loader's side ------------------------------------------------------------------------------------------------
+
+    def begin_pass(self) -> None:
+        self._has_contributed = False
+        self._pass_index += 1
+
+    def pop_skipped_grants(self) -> tuple[int, ...]:
+        grants, self.unused = tuple(self.unused), []
+        return grants
+
+    def release_grants(self) -> tuple[int, ...]:
+        """Remove and return all grants that are in no contribution."""
+        grants = [batch.grant for batch in self._batches if batch.grant is not None]
+        for batch in self._batches:
+            batch.grant = None
+        return (*self.pop_skipped_grants(), *grants)
+
+    def pool(self, place: str, extra: Any = None) -> list[Any]:
+        """Let the ranks of a split worker share what they have observed. Return each rank's `extra`."""
+        return [extra]
+
+    def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
+        """Record a batch of the source, and return the batch for the loop."""
+        self.add(size_of(batch, examples), grant)
+        return batch
+
+    def after_batch(self) -> None:
+        """Record that the loop asks for another batch."""
+
+    def add(self, size: float, grant: int | None) -> None:
+        """Record a batch that the loop is about to receive."""
+        self._poll_gradients()
+        if not self._is_open:
+            waiting = self._waiting() if self._draws_first else []
+            self._batches = [batch for batch in self._batches if batch.reached or batch in waiting]
+        self._merge_old()
+        self._batches.append(Batch(self._pass_index, size, grant))
+        self._is_open, self.is_evaluating = True, False
+        self._usual_size = max(self._usual_size, size)
+
+    def leave_pass(self) -> None:
+        """Record that the loop has left the pass. It may still compute the last batch."""
+        self._is_open = False
+
+    def finish_pass(self) -> None:
+        """Record that the loader is exhausted. Later steps use other data, and get the usual batch size as weight."""
+        self._poll_gradients()
+        self._batches.append(Batch(self._pass_index, self._usual_size, count=0))
+        self._is_open = False
+
+    @property
+    def is_used(self) -> bool:
+        """Whether any batch of this pass is in a contribution, or will be in the next one."""
+        self._poll_gradients()
+        return self._has_contributed or any(
+            batch.reached and batch.pass_index == self._pass_index for batch in self._batches
+        )
+
+    @property
+    def has_short_window(self) -> bool:
+        """Whether the loop draws its batches first, and holds some that it will compute once the loader has ended."""
+        return self.is_used and self._draws_first and bool(self._waiting())
+
+    @property
+    def has_unused_gradients(self) -> bool:
+        """Whether this pass computed gradients that no step has used."""
+        self._poll_gradients()
+        return any(batch.reached - batch.stepped for batch in self._batches if batch.pass_index == self._pass_index)
+
+    @property
+    def has_pending_work(self) -> bool:
+        """Whether the loop is at a batch, or has yet to step on earlier ones."""
+        self._poll_gradients()
+        return self._is_open or any(batch.reached - batch.stepped for batch in self._batches[:-1])
+
+    # The worker's side ------------------------------------------------------------------------------------------------
+
+    def add_weight(self, amount: float) -> None:
+        """Add to the stated weight of the current batch."""
+        self._is_weighted = True
+        self._batches[-1].stated_weight = (self._batches[-1].stated_weight or 0.0) + amount
+
+    @property
+    def has_stated_weight(self) -> bool:
+        """Whether the script has given the current batch a weight that no step has used."""
+        return self._batches[-1].stated_weight is not None
+
+    def forget(self, part: int = 0) -> None:
+        """Disregard an optimizer's gradients so far."""
+        self._parts[part].forget()
+        for batch in self._batches:
+            batch.reached.discard(part)
+
+    def take_weight(self, part: int = 0) -> float:
+        """Record an optimizer step, add its batches to `grants`, and return their weight."""
+        self._parts[part].check_clipped()
+        if self.is_evaluating:
+            raise DataError(
+                "optimizer.step() used a batch that was drawn with gradients disabled, and is therefore not sharded",
+                "start the training loop outside torch.no_grad()",
+            )
+        self._poll_gradients()
+        used = [batch for batch in self._batches if part in batch.reached]
+        if not used and self._parts[part].exist:
+            used = [batch for batch in self._batches if part not in batch.stepped] or self._batches[-1:]
+        self._has_contributed = self._has_contributed or any(batch.pass_index == self._pass_index for batch in used)
+        self.steps += bool(used)
+        weight, is_stated = _weight(used), any(batch.stated_weight is not None for batch in used)
+        for batch in used:
+            if is_stated:
+                batch.size, batch.stated_weight = batch.stated_weight or 0.0, None
+            if batch.grant is not None:
+                self.grants.append(batch.grant)
+                batch.grant = None
+        self._check_uncounted(used)
+        self._step_past(part, used)
+        return weight
+
+    def _check_uncounted(self, used: Sequence[Batch]) -> None:
+        """Warn if most batches seem to be skipped: autograd cannot tell skipped batches from concatenated ones."""
+        earlier = [batch for batch in self._batches[:-1] if batch not in used]
+        uncounted = sum(batch.count for batch in earlier if not (batch.reached or batch.stepped))
+        self._uncounted_steps += bool(uncounted)
+        self._uncounted_surplus += uncounted - sum(batch.count for batch in used if not batch.stepped)
+        if self._uncounted_steps >= UNCOUNTED_STEPS and self._uncounted_surplus >= 0 and not self._is_weighted:
+            notice(UNCOUNTED)
+
+    def _step_past(self, part: int, used: Sequence[Batch]) -> None:
+        """Mark unused batches as skipped, and drop those that every optimizer has stepped past."""
+        *earlier, last = self._batches
+        for batch in [*earlier, *used]:
+            batch.reached.discard(part)
+            batch.stepped.add(part)
+        for batch in earlier:
+            if batch.grant is not None and not batch.reached:
+                self.unused.append(batch.grant)
+                batch.grant = None
+        self._batches = [b for b in earlier if b.reached or len(b.stepped) < len(self._parts)] + [last]
+        self._parts[part].forget()
+
+    def _merge_old(self) -> None:
+        """Merge neighbouring batches in the same state, which bounds memory if an optimizer rarely steps."""
+        joined: list[Batch] = []
+        for batch in self._batches:
+            before = joined[-1] if joined else None
+            if before is None or batch.grant is not None or before.grant is not None or _state(before) != _state(batch):
+                joined.append(batch)
+                continue
+            before.size += batch.size
+            before.count += batch.count
+            if batch.stated_weight is not None:
+                before.stated_weight = (before.stated_weight or 0.0) + batch.stated_weight
+        self._batches = joined
+
+    def expected_weight(self, part: int = 0) -> float:
+        """During a backward pass, return the step's weight if no further batch follows."""
+        return _weight([batch for batch in self._batches if part in batch.reached or batch is self._batches[-1]])
+
+    def mark_lost(self) -> None:
+        """Record that this worker timed out, and that its batches were reassigned."""
+        self.release_grants()
+        self.clear()
+        for batch in self._batches:
+            batch.lost = set(range(len(self._parts)))
+
+    def is_lost(self, part: int = 0) -> bool:
+        """Return whether the optimizer's current step uses reassigned batches."""
+        self._poll_gradients()
+        return any(part in b.lost for b in self._batches if part in b.reached or b is self._batches[-1])
+
+    def drop(self, part: int = 0) -> tuple[int, ...]:
+        """Discard the step, and return the grants that this worker still held."""
+        self.forget(part)
+        for batch in self._batches:
+            batch.lost = batch.lost - {part} if self._is_open else set()
+        return self.release_grants()
+
+    def clear(self) -> None:
+        """Forget the grants of a finished contribution."""
+        self.grants = []
+
+    def _poll_gradients(self) -> None:
+        """Attribute new gradients to batches, and detect gradients that were reset."""
+        waiting = self._waiting()
+        for part, gradients in enumerate(self._parts):
+            if gradients.were_reset():
+                for batch in self._batches:
+                    batch.reached.discard(part)
+            if passes := gradients.new_passes():
+                self._attribute(part, passes, waiting)
+            if any(part in batch.reached for batch in self._batches):
+                gradients.remember()
+                if not gradients.exist:
+                    self.forget(part)
+
+    def _waiting(self) -> list[Batch]:
+        """Return the batches drawn since the last backward pass or step, newest first."""
+        fresh = itertools.takewhile(lambda batch: not (batch.is_computed or batch.stepped), reversed(self._batches))
+        return [batch for batch in fresh if batch.count]
+
+    def _attribute(self, part: int, passes: int, waiting: Sequence[Batch]) -> None:
+        """Assign backward passes to all waiting batches if there are enough of them, and otherwise to the newest."""
+        last, drawn = self._batches[-1], sum(batch.count for batch in waiting)
+        if drawn == 1 and last.count:
+            self._passes_per_batch[part] = passes
+        left = max(1, passes // self._passes_per_batch.get(part, 1))
+        reached = []
+        if last.count or left >= drawn:  # otherwise the loader was only read, and the data come from elsewhere
+            for batch in waiting:
+                if left > 0:
+                    batch.size *= min(1, left / batch.count)
+                    reached.append(batch)
+                    left -= batch.count
+        self._draws_first = self._draws_first or len(reached) > 1
+        if reached and not last.count:
+            reached[0].stated_weight, last.stated_weight = (
+                reached[0].stated_weight if last.stated_weight is None else last.stated_weight,
+                None,
+            )
+        for batch in reached or [last]:
+            batch.reached.add(part)
+            batch.is_computed = True
+
+
+def _state(batch: Batch) -> tuple[object, ...]:
+    return batch.pass_index, batch.reached, batch.stepped, batch.lost, batch.is_computed
+
+
+def _weight(batches: Sequence[Batch]) -> float:
+    """Sum the stated weights, or the sizes if no weight was stated."""
+    stated = [batch.stated_weight for batch in batches if batch.stated_weight is not None]
+    return float(sum(stated or [batch.size for batch in batches]))
+
+
+def size_of(batch: Any, examples: int | None = None) -> int:
+    """Return a batch's size: `examples` unless collation dropped some, else its first tensor's length, else 1.
+
+    >>> size_of({"x": torch.zeros(5, 3), "y": torch.zeros(5)})
+    5
+    >>> size_of([torch.zeros(7, 4)], examples=4)  # the second dimension is the batch
+    4
+    """
+    shape = _shape(batch)
+    if not shape:
+        return examples or 1
+    return shape[0] if examples is None else examples if examples in shape else min(examples, shape[0])
+
+
+def _shape(batch: Any) -> tuple[int, ...] | None:
+    """Return the shape of the first non-scalar tensor or array in a nested batch."""
+    if isinstance(batch, torch.Tensor | np.ndarray):
+        return tuple(batch.shape) or None
+    if isinstance(batch, Mapping):
+        batch = batch.values()
+    elif not isinstance(batch, list | tuple):
+        return None
+    parts: Iterable[Any] = batch
+    return next((shape for part in parts if (shape := _shape(part)) is not None), None)

@@ -1,0 +1,69 @@
+"""Keep DataLoader processes alive during preemption, because a worker needs one more batch to save a checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+from multiprocessing import resource_tracker
+from multiprocessing.context import BaseContext, SpawnContext, SpawnProcess
+
+defers_sigterm = threading.Event()
+"""Set while this process answers SIGTERM with a checkpoint."""
+
+
+def protected(context: BaseContext | None) -> BaseContext | None:
+    """Return a replacement for a loader's `multiprocessing_context`. Forked processes need none: a hook covers them."""
+    method = context.get_start_method() if context else multiprocessing.get_start_method(allow_none=True)
+    return _SpawnContext() if defers_sigterm.is_set() and method == "spawn" and sys.platform == "linux" else context
+
+
+class _SpawnProcess(SpawnProcess):
+    def start(self) -> None:
+        """Start with SIGTERM blocked, which covers the slow imports and any threads that they create."""
+        resource_tracker.ensure_running()  # Its first start unblocks the signal.
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        try:
+            super().start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+    def run(self) -> None:
+        forward_sigterm()
+        super().run()
+
+
+class _SpawnContext(SpawnContext):
+    Process = _SpawnProcess
+
+
+def forward_sigterm() -> None:
+    """Pass this process's SIGTERMs on to its parent. A SIGTERM from the parent still ends it.
+
+    The signal is blocked instead of handled, because DataLoader replaces handlers. Only Linux reports the sender.
+    """
+    if sys.platform == "linux":
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        parent = getattr(multiprocessing.parent_process(), "pid", 0)
+
+        def forward() -> None:
+            with contextlib.suppress(ProcessLookupError):
+                while signal.sigwaitinfo([signal.SIGTERM]).si_pid not in (parent, os.getpid()):
+                    if os.getppid() != parent:
+                        break
+                    os.kill(parent, signal.SIGTERM)
+            _terminate()
+
+        threading.Thread(target=forward, name="paceline-sigterm", daemon=True).start()
+
+
+def _terminate() -> None:
+    from torch.utils.data import get_worker_info
+
+    if get_worker_info() is not None:
+        os._exit(0)  # DataLoader reports any other exit as a crash.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    signal.raise_signal(signal.SIGTERM)

@@ -1,0 +1,34 @@
+"""Detect Opacus in an ordinary run, where its ε does not hold."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+
+from torch.optim import Optimizer
+
+from paceline.errors import OptimizerError
+from paceline.log import notice
+from paceline.model.optimizers.introspection import parameters_of
+
+PROBLEM = (
+    "Opacus's ε does not hold in an ordinary run: the job's seed decides the noise, each worker counts only its own "
+    "steps, and gradients and batches can leave a worker without noise"
+)
+FIX = "run the script with `paceline federate`, which keeps the noise secret and counts every step"
+
+
+def reject(optimizers: Iterable[Optimizer]) -> None:
+    """Raise OptimizerError if `make_private` came before `prepare`."""
+    if any(map(_is_private, optimizers)):
+        raise OptimizerError(PROBLEM, FIX)
+
+
+def warn(optimizer: Optimizer) -> None:
+    """Warn if `make_private` came after `prepare`. Such a script trains, but without the guarantee."""
+    if _is_private(optimizer):
+        notice(f"{PROBLEM}; {FIX}")
+
+
+def _is_private(optimizer: Optimizer) -> bool:
+    return "opacus" in sys.modules and any(hasattr(each, "summed_grad") for each in parameters_of(optimizer))

@@ -1,0 +1,148 @@
+"""Clip a split model's gradients by one norm over all ranks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from paceline.errors import ModelError
+from paceline.job import Job
+from paceline.parallel.shards import ParameterShard, to_local
+from paceline.parallel.split_model import SplitModel
+from paceline.train.optim.accumulation import Window
+from paceline.train.optim.deferred_clipping import Clipper, listed
+from paceline.train.optim.joint_clipping import ClipTarget, JointClip
+
+
+class SplitJointClip(JointClip):
+    """Clips by the norm of this worker's gradients over several optimizers, once their accumulation is complete."""
+
+    def __init__(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor], split: SplitModel) -> None:
+        super().__init__(windows, untrained)
+        self._split, self._untrained_names = split, set(untrained)
+
+    def spans(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor]) -> bool:
+        return list(windows) == list(self.windows) and untrained.keys() == self._untrained_names
+
+    @torch.no_grad()
+    def gather(
+        self, first: ClipTarget, accumulated: Mapping[str, Tensor] | None, weight: float, on_bad: Callable[[str], None]
+    ) -> dict[str, Tensor] | None:
+        own = {name: parameter.grad for name, parameter in first.parameters.items() if parameter.grad is not None}
+        gradients = own | self._others(first, weight)
+        counted = [to_local(gradients[s.name]) for s in self._split.shards if s.is_primary and s.name in gradients]
+        norms = self._split.mesh.all_gather("clipping", math.hypot(*(float(each.norm()) for each in counted)))
+        self._own_norm = math.hypot(*norms)
+        self.limits = {t: limit for t, limit in self.limits.items() if t in self.windows or t in self._untrained}
+        _scale(self._split.shards_of(first.parameters.values()), self.limits[first], self._own_norm)
+        return {}
+
+
+class SplitClipper(Clipper):
+    """Records limits for the averaged gradient, like its base class. Each call is a collective of all ranks."""
+
+    def __init__(self, windows: Sequence[Window], job: Job, split: SplitModel) -> None:
+        super().__init__(windows, job.accumulate > 1)
+        self._split = split
+        self._is_averaged = job.places > 1 and not job.steps_alone
+        self._with_gradients: set[int] = set()
+
+    def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
+        return super().by_norm(self._parameters(parameters), max_norm, norm_type)
+
+    def by_value(self, parameters: Any, clip_value: float) -> None:
+        super().by_value(self._parameters(parameters), clip_value)
+
+    def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
+        super().by_given_norm(self._parameters(parameters), max_norm, self._common(total_norm))
+
+    def measure(
+        self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None
+    ) -> Tensor:
+        norm = self._norm(self._shards(parameters), norm_type)
+        if must_be_finite and not norm.isfinite():
+            raise RuntimeError(f"the gradient norm is {float(norm)}, and error_if_nonfinite is set")
+        return norm
+
+    def split_parameters_of(self, gradients: Sequence[Tensor | None]) -> list[Tensor] | None:
+        """Other stages' parameters have the gradient None, so a frozen stage lists nothing."""
+        owners = {id(shard.parameter.grad): shard.parameter for shard in self._split.shards}
+        given = [id(each) for each in gradients if each is not None]
+        return [owners[each] for each in given] if owners.keys() >= set(given) else None
+
+    def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
+        _scale(self._shards(parameters), max_norm, norm)
+
+    def has_gradient(self, parameter: Tensor) -> bool:
+        return id(parameter) in self._with_gradients
+
+    def _make_joint(self, windows: Sequence[Window], untrained: Mapping[str, Tensor]) -> JointClip:
+        if self._is_averaged:
+            span = f"{next(iter(untrained))}, which no optimizer trains" if untrained else f"{len(windows)} optimizers"
+            raise ModelError(
+                f"several split workers cannot clip by a norm that includes {span}",
+                "clip the parameters of each optimizer in a call of its own",
+            )
+        return SplitJointClip(windows, untrained, self._split)
+
+    def _parameters(self, parameters: Any) -> list[Tensor]:
+        return [shard.parameter for shard in self._shards(parameters)]
+
+    def _shards(self, parameters: Any) -> list[ParameterShard]:
+        """Return the shards that any rank has listed. A filter such as `p.grad is not None` differs between stages."""
+        self._split.finish_gradients()
+        shards, given = self._split.shards, listed(parameters)
+        if any(each.grad is not None and not self._split.shards_of([each]) for each in given):
+            what = "clipping a split model together with parameters that prepare() was not given"
+            raise ModelError(what, "pass their module to prepare() too, or clip them in a separate call")
+        chosen = set(self._split.shards_of(given))
+        own = [bytes(shard in chosen for shard in shards), bytes(shard.gradient is not None for shard in shards)]
+        ranks = self._split.mesh.all_gather("clipping", own)
+        self._with_gradients = {id(s.parameter) for i, s in enumerate(shards) if any(has[i] for _, has in ranks)}
+        return [shard for index, shard in enumerate(shards) if any(is_listed[index] for is_listed, _ in ranks)]
+
+    def _norm(self, shards: Sequence[ParameterShard], norm_type: float) -> Tensor:
+        is_double = any(shard.dtype in (torch.float64, torch.complex128) for shard in shards)
+        norm = self._split.gradient_norm(shards, float(norm_type))
+        return torch.tensor(norm, dtype=torch.float64 if is_double else torch.float32, device=self._split.mesh.device)
+
+    def _common(self, norm: Tensor) -> Tensor:
+        """Return a norm that the script has measured. Raises ModelError if it covers only this rank's gradients."""
+        norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
+        norms = self._split.mesh.all_gather("clip_grads_with_norm_()", float(norm))
+        if not (all(map(math.isnan, norms)) or all(math.isclose(each, norms[0], rel_tol=1e-6) for each in norms)):
+            raise ModelError(
+                f"clip_grads_with_norm_() got another total_norm on each rank: {', '.join(f'{n:g}' for n in norms)}",
+                "call clip_grad_norm_(), which measures the whole model; with max_norm=math.inf it only measures",
+            )
+        return norm
+
+
+class ImmediateClipper(SplitClipper):
+    """Serves PyTorch's functions in a run of one worker, which has no average to wait for."""
+
+    def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
+        shards = self._shards(parameters)
+        norm = self._norm(shards, norm_type)
+        _scale(shards, max_norm, norm)
+        return norm
+
+    def by_value(self, parameters: Any, clip_value: float) -> None:
+        for shard in self._shards(parameters):
+            if (gradient := shard.gradient) is not None:
+                gradient.clamp_(-clip_value, clip_value)
+
+    def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
+        self.scale(parameters, max_norm, self._common(total_norm))
+
+
+def _scale(shards: Iterable[ParameterShard], max_norm: float, norm: Tensor | float) -> None:
+    factor = float(float(max_norm) / (norm + 1e-6))
+    for shard in () if factor >= 1 else shards:
+        if (gradient := shard.gradient) is not None:
+            gradient.mul_(factor)

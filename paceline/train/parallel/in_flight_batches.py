@@ -1,0 +1,174 @@
+"""Track a split worker's batches identically on all ranks.
+
+A rank sees only its own examples, weights and gradients. The ranks pool these observations at each batch and each step,
+and the tracking uses only the pooled values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from msgspec import Struct
+from torch import nn
+
+from paceline.artifacts.events.event_log import EventLog
+from paceline.errors import DataError
+from paceline.protocol import messages as m
+from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, SparseArrivals, size_of
+from paceline.train.parallel import same_inputs
+from paceline.train.parallel.batch_weight import BatchWeight
+from paceline.train.parallel.client import SplitClient
+from paceline.train.parallel.metrics import LogCall, write_means
+
+
+class GradientStatus(Struct, array_like=True):
+    """What has happened to an optimizer's gradients."""
+
+    passes: int = 0
+    exist: bool = False
+    were_reset: bool = False
+
+
+class Observations(Struct, array_like=True):
+    """What one rank has seen since the last pooling. `extra` belongs to the caller of `pool`."""
+
+    gradients: list[GradientStatus]
+    stated_weight: float | None
+    logged: list[LogCall]
+    wants_stop: bool
+    extra: Any
+
+
+class PooledTracker(GradientTracker):
+    """Answers for the whole worker as of the last pooling, since a stage may hold none of an optimizer's parameters."""
+
+    def __init__(self, parameters: Iterable[nn.Parameter], tables: SparseArrivals) -> None:
+        super().__init__(parameters, tables)
+        self._pooled = GradientStatus()
+
+    def observe(self, max_passes: int | None) -> GradientStatus:
+        """Return this rank's status."""
+        passes = super().new_passes()
+        status = GradientStatus(min(passes, max_passes or passes), super().exist, super().were_reset())
+        super().remember()
+        return status
+
+    def adopt(self, ranks: Sequence[GradientStatus]) -> None:
+        passes = max(rank.passes for rank in ranks)
+        self._pooled = GradientStatus(passes, any(r.exist for r in ranks), any(r.were_reset for r in ranks))
+
+    @property
+    def exist(self) -> bool:
+        return self._pooled.exist
+
+    def new_passes(self) -> int:
+        passes, self._pooled.passes = self._pooled.passes, 0
+        return passes
+
+    def were_reset(self) -> bool:
+        were_reset, self._pooled.were_reset = self._pooled.were_reset, False
+        return were_reset
+
+    def remember(self) -> None:
+        """`observe` has done this."""
+
+    def forget(self) -> None:
+        super().forget()
+        super().new_passes()
+
+
+class SplitInFlightBatches(InFlightBatches):
+    """Its sizes and weights are those of the whole worker, and `rank_weight` has this rank's share."""
+
+    _parts: Sequence[PooledTracker]
+
+    def __init__(self, client: SplitClient, log: EventLog) -> None:
+        self._client, self._mesh, self._log = client, client.mesh, log
+        super().__init__(client.protocol, usual_size=self._mesh.parallel.fsdp)
+        self.rank_weight = BatchWeight(self._mesh.index("fsdp"))
+        self.model_calls = same_inputs.ModelCalls(self._mesh)
+        self.wants_stop = False
+        self._readers = same_inputs.first_readers(self._mesh)
+        self._stated: float | None = None
+        self._logged: list[LogCall] = []
+        self._steps_at_batch = 0
+
+    def add_weight(self, amount: float) -> None:
+        self._stated = (self._stated or 0.0) + self.rank_weight.add(amount)
+
+    @property
+    def has_stated_weight(self) -> bool:
+        return self._stated is not None
+
+    def log(self, call: LogCall) -> None:
+        """Queue a call for the next pooling, so that one rank alone may log."""
+        call.weight = self.rank_weight.current if self.rank_weight.is_used else None
+        self._logged.append(call)
+
+    def write_own_logs(self) -> None:
+        """Write the queued calls without the other ranks, one of which has failed."""
+        write_means(self._log, [self._logged])
+        self._logged = []
+
+    def pool(self, place: str, extra: Any = None) -> list[Any]:
+        """Share the observations, and return each rank's `extra`. Raises ScriptError if a rank is at another place."""
+        for call in self._logged:
+            call.weight = self.rank_weight.current if call.weight is None else call.weight
+        is_pipeline = self._mesh.parallel.pipeline > 1  # its parameters get a gradient from each micro-batch
+        gradients = [
+            part.observe(max(1, len(self.model_calls.passes)) if is_pipeline else None) for part in self._parts
+        ]
+        self.rank_weight.warn_if_ahead(self.model_calls.rows)
+        self.rank_weight.check(max((status.passes for status in gradients), default=0))
+        own = Observations(gradients, self._stated, self._logged, self.wants_stop, extra)
+        ranks: list[Observations] = self._mesh.all_gather(place, own, Observations)
+        self._stated, self._logged, self.wants_stop = None, [], False
+        self.model_calls.passes.clear()
+
+        self._add_stated([rank.stated_weight for rank in ranks])
+        for index, part in enumerate(self._parts):
+            part.adopt([rank.gradients[index] for rank in ranks])
+        self._poll_gradients()
+        if self._mesh.is_leader:
+            write_means(self._log, [rank.logged for rank in ranks])
+        if any(rank.wants_stop for rank in ranks):
+            self._client.tell(m.Stop())
+        return [rank.extra for rank in ranks]
+
+    def _add_stated(self, weights: list[float | None]) -> None:
+        if all(weight is None for weight in weights):
+            return
+        if None in weights:
+            what = f"rank {weights.index(None)} of a worker did not call worker.weight(), but another rank did"
+            raise DataError(what, "call it on every rank, with 0 if the batch has nothing to count")
+        super().add_weight(sum(weights[rank] or 0.0 for rank in self._readers))
+
+    def after_batch(self) -> None:
+        if self.steps == self._steps_at_batch:  # otherwise the step has pooled
+            self.pool("the next batch, without an optimizer step")
+
+    def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
+        mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
+        hashes = [same_inputs.checksum(each) if is_shared else 0 for each in (batch, torch.get_rng_state())]
+        own = [0 if examples == 0 else size_of(batch, examples), order_digest, *hashes]
+        sizes, orders, batches, rngs = zip(*self.pool("the next batch", own), strict=True)
+        if len({orders[rank] for rank in self._readers}) > 1:
+            raise DataError(
+                "the fsdp ranks of a worker share a loader, but its data or order differs between them",
+                "seed it alike on all ranks, with worker.job.seed. If each fsdp rank has its own data, call "
+                "prepare(..., shard=False, per_rank=True)",
+            )
+        if same_inputs.mismatch(mesh, rngs):
+            same_inputs.align_rng(mesh)
+        if same_inputs.mismatch(mesh, batches):
+            batch = same_inputs.align_batch(mesh, batch)
+        self.rank_weight.on_batch([sizes[rank] for rank in self._readers])
+        self.add(sum(sizes[rank] for rank in self._readers), grant)
+        self._steps_at_batch = self.steps
+        return batch
+
+    def finish_pass(self) -> None:
+        super().finish_pass()
+        self.rank_weight.on_loader_end()

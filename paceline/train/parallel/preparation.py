@@ -1,0 +1,89 @@
+"""The work of `prepare` on a split worker: split the model, and shard the loader among the fsdp ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from paceline.exchange.split.worker import SplitExchange
+from paceline.log import notice
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.split_model import SplitModel
+from paceline.train.context import WorkerContext
+from paceline.train.data.batch_sources import BatchSource, FsdpSlice
+from paceline.train.optim.accumulation import Window
+from paceline.train.optim.loss_scaling import LossScaler
+from paceline.train.optim.sparse_gradients import SparseGradients
+from paceline.train.optim.wrappers import PreparedOptimizer
+from paceline.train.parallel.batch_sources import PerRankSource
+from paceline.train.parallel.clipping import ImmediateClipper, SplitClipper
+from paceline.train.parallel.in_flight_batches import PooledTracker, SplitInFlightBatches
+from paceline.train.parallel.step import SplitStepper
+from paceline.train.patches import clipping, forward_hooks, loss_scaling
+from paceline.train.preparation import Preparation
+
+UNPATCHED = (
+    "patch_torch = false, so PyTorch's clipping functions see only one rank's gradients: call worker.clip_grad_norm_()"
+)
+
+
+class SplitPreparation(Preparation):
+    """All ranks prepare together. With `per_rank`, each fsdp rank's loader has its own data."""
+
+    _stepper: SplitStepper
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        stepper: SplitStepper,
+        objects: Sequence[Any],
+        shard: bool,
+        per_rank: bool,
+        mesh: RankMesh,
+    ) -> None:
+        mesh.barrier("worker.prepare()")
+        self._mesh, self._per_rank = mesh, per_rank and mesh.parallel.fsdp > 1
+        if not self._per_rank:
+            self._slice = FsdpSlice(mesh.index("fsdp"), mesh.parallel.fsdp)
+        super().__init__(context, stepper, objects, shard)
+        if self._per_rank:
+            self._data_owner += f", fsdp rank {mesh.index('fsdp')} of {mesh.parallel.fsdp}"
+
+    def _make_source(self) -> BatchSource:
+        source = super()._make_source()
+        return PerRankSource(source.loader, self._mesh) if self._per_rank else source
+
+    def _transform_model(self) -> None:
+        context, stepper, job = self._context, self._stepper, self._context.job
+        in_flight, exchange, cleanup = context.in_flight, context.exchange, context.cleanup
+        assert isinstance(in_flight, SplitInFlightBatches)
+        assert isinstance(exchange, SplitExchange)
+        originals = list(self._model.parameters())  # the script may have kept such a list for clipping
+        split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
+        exchange.attach(split)
+        stepper.clipper = SplitClipper(stepper.windows, job, split)
+        stock = stepper.clipper if job.places > 1 else ImmediateClipper((), job, split)
+        cleanup.enter_context(clipping.watching([*originals, *self._model.parameters()], stock))
+        calls = in_flight.model_calls
+        cleanup.enter_context(forward_hooks.surround(self._models, calls.before, calls.after))
+        if not job.patch_torch:
+            notice(UNPATCHED)
+        if stepper.scaler is not None:
+            stepper.scaler = LossScaler(stepper.windows, self._on_any_rank)
+        parameters: list[Tensor] = [shard.parameter for shard in split.shards]
+        cleanup.enter_context(loss_scaling.deciding_together(parameters, split.finish_gradients, self._on_any_rank))
+
+    def _on_any_rank(self, has_overflowed: bool) -> bool:
+        return any(self._mesh.all_gather("the check for overflowed gradients", has_overflowed))
+
+    def _wrap_optimizer(self, part: int, optimizer: Optimizer) -> PreparedOptimizer:
+        prepared = super()._wrap_optimizer(part, optimizer)
+        if not self._context.job.patch_torch:
+            prepared.register_step_pre_hook(loss_scaling.reject_grad_scaler)
+        return prepared
+
+    def _make_window(self, parameters: Mapping[str, nn.Parameter], tables: SparseGradients) -> Window:
+        return Window(parameters, tables, PooledTracker)

@@ -1,0 +1,118 @@
+"""Keep the batches and random numbers of pipeline and tensor ranks identical, and check what the model receives."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.errors import DataError
+from paceline.log import notice
+from paceline.model.serialization import state_dicts
+from paceline.model.serialization.state_dicts import EncodedState
+from paceline.model.tensor_bytes import as_bytes
+from paceline.parallel.mesh import RankMesh
+from paceline.train import rng_state
+from paceline.train.checks.data_usage import tensors_in
+from paceline.train.data.in_flight_batches import size_of
+
+FIRST_STEPS, EVERY_STEPS = 10, 100
+"""Model inputs are compared in the first steps and then now and again, because reading a GPU tensor stalls the host."""
+
+DUPLICATE_STEPS = 3
+
+SEED_FIX = "seed all generators with worker.seed, and select data by worker.data_rank, not worker.process_rank"
+
+
+def checksum(data: Any) -> int:
+    """Hash the tensors in nested data. The result is 0 if there are none."""
+    result = 0
+    for tensor in tensors_in(data):
+        result = zlib.crc32(as_bytes(tensor), zlib.crc32(str(tensor.shape).encode(), result))
+    return result
+
+
+def first_readers(mesh: RankMesh) -> list[int]:
+    """Return the lowest rank of each fsdp index."""
+    indices = [mesh.index("fsdp", rank) for rank in range(mesh.size)]
+    return [indices.index(index) for index in range(mesh.parallel.fsdp)]
+
+
+def mismatch(mesh: RankMesh, values: Sequence[Any]) -> tuple[int, int] | None:
+    """Return two ranks that share a batch and have different values, if there are any."""
+    firsts = first_readers(mesh)
+    pairs = ((firsts[mesh.index("fsdp", rank)], rank) for rank in range(mesh.size))
+    return next(((first, rank) for first, rank in pairs if values[first] != values[rank]), None)
+
+
+def align_rng(mesh: RankMesh) -> None:
+    """Take the CPU's random states from the first rank that shares this one's batch. All ranks call this."""
+    states = {name: state for name, state in rng_state.states().items() if name != "devices"}
+    rng_state.restore(_from_first_reader(mesh, states))
+
+
+def align_batch(mesh: RankMesh, batch: Any) -> Any:
+    """Return a copy of `batch` with the tensors of the first rank that shares it. All ranks call this."""
+    notice(f"pipeline or tensor ranks loaded different batches, so the first rank's is sent to all. Faster: {SEED_FIX}")
+    own = list(tensors_in(batch))
+    shared = _from_first_reader(mesh, own)
+    if len(own) != len(shared):
+        raise DataError(f"ranks that share a batch loaded {len(shared)} and {len(own)} tensors", SEED_FIX)
+    return copy.deepcopy(batch, {id(old): new.to(old.device) for old, new in zip(own, shared, strict=True)})
+
+
+def _from_first_reader(mesh: RankMesh, value: Any) -> Any:
+    first = first_readers(mesh)[mesh.index("fsdp")]
+    encoded = EncodedState(value, "batch").to_bytes() if mesh.rank == first else b""
+    return state_dicts.from_bytes(mesh.all_gather("sharing a batch", encoded)[first])
+
+
+class ModelCalls:
+    """The forward hooks of a split model. They hash each step's first input, and count the script's backward passes."""
+
+    def __init__(self, mesh: RankMesh) -> None:
+        self.inputs = self.rows = 0
+        self.passes: set[object] = set()
+        """The ids of the backward passes that reached a model's output."""
+        self._mesh = mesh
+        self._steps = self._duplicates = 0
+
+    def before(self, _model: object, args: Any, kwargs: Any) -> None:
+        self.rows = size_of((args, kwargs))
+        is_compared = self._steps < FIRST_STEPS or self._steps % EVERY_STEPS == 0
+        if is_compared and not self.inputs and torch.is_grad_enabled():
+            self.inputs = checksum((args, kwargs))
+
+    def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
+        for tensor in tensors_in(output):
+            if tensor.grad_fn is not None:
+                tensor.register_hook(self._on_gradient)
+
+    @contextlib.contextmanager
+    def as_one_pass(self, batch: Any) -> Iterator[None]:
+        """Record one call on `batch` for this block, in which each stage calls the model in its own way."""
+        self.before(None, batch, {})
+        inputs, passes = self.inputs, set(self.passes)
+        yield
+        self.inputs, self.passes = inputs, passes | {object()}
+
+    def _on_gradient(self, _: Tensor) -> None:
+        self.passes.add(torch._C._current_graph_task_id())
+
+    def on_step(self, inputs: Sequence[int]) -> None:
+        """Compare all ranks' hashes. Raises DataError if ranks that share a batch computed on different data."""
+        self.inputs, self._steps = 0, self._steps + 1
+        if (ranks := mismatch(self._mesh, inputs)) is not None:
+            what = f"ranks {ranks[0]} and {ranks[1]} of a worker share one batch, but gave the model different inputs"
+            raise DataError(what, SEED_FIX)
+        self._duplicates += bool(inputs[0]) and self._mesh.parallel.fsdp > 1 and len(set(inputs)) == 1
+        if self._duplicates == self._steps == DUPLICATE_STEPS:
+            notice(
+                "all fsdp ranks of a worker train on identical data. Pass the loader to prepare(), or select data by "
+                "worker.data_rank and worker.data_world"
+            )

@@ -1,0 +1,37 @@
+"""One optimizer step of a split worker."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from paceline.exchange.interfaces import Contribution
+from paceline.parallel.split_model import SplitModel
+from paceline.train.parallel.in_flight_batches import SplitInFlightBatches
+from paceline.train.parallel.timeline import record_timeline
+from paceline.train.step import Stepper
+
+
+class SplitStepper(Stepper):
+    """Checks that the ranks make the same step. `prepare` sets `split`."""
+
+    split: SplitModel
+    _in_flight: SplitInFlightBatches
+
+    def step(self, part: int, skipped: bool = False) -> None:
+        calls = self._in_flight.model_calls
+        place = f"step() of optimizer {part}" if part else "optimizer.step()"
+        inputs, skips = zip(*self._in_flight.pool(place, [calls.inputs, skipped]), strict=True)
+        calls.on_step(inputs)
+        self.split.finish_gradients()
+        if self.split.pipeline is not None:
+            record_timeline(self.split.pipeline.take_spans(), self.split.mesh, self._context.log, self.count)
+        super().step(part, any(skips))
+
+    def _build_contribution(self, part: int, weight: float) -> Contribution | None:
+        """Leave accumulated gradients in `.grad`, where the exchange reads them. A joint clip applies its own limit."""
+        if (contribution := super()._build_contribution(part, weight)) is None:
+            return None
+        window = self.windows[part]
+        for name, gradient in (contribution.gradients or {}).items():
+            window.parameters[name].grad = gradient.to(window.parameters[name].dtype)
+        return dataclasses.replace(contribution, gradients=None, max_norm=None if window.joint else window.max_norm)

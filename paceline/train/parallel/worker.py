@@ -1,0 +1,122 @@
+"""The `Worker` that each rank of a split worker receives."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.errors import PacelineError, ScriptError
+from paceline.exchange.client.all_gather import all_gather, check_plain
+from paceline.exchange.split.worker import SplitExchange
+from paceline.job import Job
+from paceline.parallel.pipeline import trees
+from paceline.train.micro_batches import BatchLoss
+from paceline.train.parallel.client import SplitClient
+from paceline.train.parallel.divergence import DivergenceWatchdog
+from paceline.train.parallel.in_flight_batches import SplitInFlightBatches
+from paceline.train.parallel.metrics import LogCall
+from paceline.train.parallel.preparation import SplitPreparation
+from paceline.train.parallel.same_inputs import first_readers
+from paceline.train.parallel.step import SplitStepper
+from paceline.train.preparation import Preparation
+from paceline.train.resume import object_registry
+from paceline.train.resume.worker_state import WorkerState
+from paceline.train.worker import Worker
+
+
+class SplitWorker(Worker):
+    """Overrides the calls that involve the other ranks. `Worker` documents them."""
+
+    _stepper_class = SplitStepper
+    _stepper: SplitStepper
+
+    def __init__(
+        self,
+        rank: int,
+        job: Job,
+        client: SplitClient,
+        exchange: SplitExchange,
+        log: EventLog,
+        meter: Meter,
+        state: WorkerState,
+    ) -> None:
+        self._mesh, self._commands, self._exchange = client.mesh, client.commands, exchange
+        self._in_flight = SplitInFlightBatches(client, log)
+        super().__init__(rank, job, client, exchange, log, meter, state, self._in_flight)
+        self.process_rank, self.device = self._mesh.rank, self._mesh.device
+        self.data_rank = rank + self._mesh.index("fsdp") * job.places
+        self.seed = job.seed + self.data_rank
+        client.on_rejoined = self._stepper.drop_reassigned
+        self._context.cleanup.callback(DivergenceWatchdog(self._mesh).close)
+        if self._mesh.is_leader:
+            self._context.cleanup.callback(self._in_flight.write_own_logs)
+
+    def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
+        return SplitPreparation(self._context, self._stepper, things, shard, per_rank, self._mesh)
+
+    def _backward(self, loss: BatchLoss) -> Tensor:
+        if self._context.model is not None and (pipeline := self._stepper.split.pipeline) is not None:
+            with self._in_flight.model_calls.as_one_pass(loss.batch):
+                run = functools.partial(pipeline.backward, loss.loss_fn, loss.batch, loss.count)
+                loss.scale(torch.zeros((), device=self._mesh.device))  # starts a GradScaler on stages without a loss
+                if self._stepper.scaler is None or object_registry.has_active_scaler():
+                    return run(loss.scale)
+                with self._stepper.scaler.scaled_pass(trees.differentiable(loss.batch)) as scale:
+                    return run(lambda value: value * scale)
+        rows = self._mesh.all_gather("worker.backward()", loss.rows)
+        return loss.accumulate(max(1, min(self.job.parallel.micro_batches, *rows)))
+
+    def without_gradient(self) -> list[str]:
+        self._context.prepared_model("without_gradient")
+        split = self._stepper.split
+        split.finish_gradients()
+        own = [shard.name for shard in split.shards if shard.gradient is not None]
+        found = {name for names in self._mesh.all_gather("worker.without_gradient()", own) for name in names}
+        return [shard.name for shard in split.shards if shard.parameter.requires_grad and shard.name not in found]
+
+    def _gather(self, name: str, value: Any, timeout_s: float, per_rank: bool) -> dict[int, Any]:
+        check_plain(name, value)
+        place = f"worker.all_gather({name!r})"
+        of_ranks = self._mesh.all_gather(place, value)
+        values = [of_ranks[rank] for rank in first_readers(self._mesh)]
+        if not per_rank and any(each != values[0] and repr(each) != repr(values[0]) for each in values):  # NaN != NaN
+            what = f"the fsdp ranks of worker {self.rank} gave different values to {place}"
+            raise ScriptError(what, "pass per_rank=True to get a value for each worker.data_rank")
+        gather = functools.partial(all_gather, self._context.client, name, values if per_rank else value, timeout_s)
+        return self._commands.lead(gather, dict[int, Any], place)
+
+    @contextlib.contextmanager
+    def evaluate(self) -> Iterator[None]:
+        self._mesh.barrier("worker.evaluate()")
+        with super().evaluate():
+            yield
+
+    def _write_log(self, step: int, epoch: int, values: dict[str, float]) -> None:
+        self._in_flight.log(LogCall(step, epoch, values))
+
+    def stop(self) -> None:
+        super().stop()
+        self._in_flight.wants_stop = not self._mesh.is_leader  # only the leader's message was sent
+
+    def save(self, path: Any = None, *, folder: Any = None) -> None:
+        self._mesh.barrier("worker.save()")
+        self._commands.lead(functools.partial(super().save, path, folder=folder), None, "worker.save()")
+
+    def _write_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
+        self._exchange.save_weights(path, archived, upload)
+
+    def finish(self, failed: PacelineError | None = None, early: bool = False) -> bool:
+        return super().finish(failed, self._in_flight.pool("the end of the script", early)[0])
+
+
+def split_kind(kind: type[Worker]) -> type[Worker]:
+    """Return the split version of `Worker`, or of a subclass that keeps its constructor."""
+    return SplitWorker if kind is Worker else type(kind.__name__, (kind, SplitWorker), {})

@@ -1,0 +1,82 @@
+"""Snapshot and restore the worker state on all ranks at the same batch. Only the leader writes a file."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.events.event_log import EventLog
+from paceline.exchange.client.run_files import RunFolder
+from paceline.model.serialization import state_dicts
+from paceline.model.serialization.state_dicts import EncodedState
+from paceline.model.tensor_bytes import from_bytes
+from paceline.train.parallel.client import SplitClient
+from paceline.train.resume import rank_states
+from paceline.train.resume.worker_state import WorkerState
+
+
+class SplitWorkerState(WorkerState):
+    """The leader alone hears that a checkpoint is due, so it decides for all ranks."""
+
+    def __init__(
+        self,
+        rank: int,
+        client: SplitClient,
+        log: EventLog,
+        folder: RunFolder,
+        saves: bool,
+        checkpoint: Checkpoint | None,
+    ) -> None:
+        mesh = self._mesh = client.mesh
+        self._lead = client.commands.lead
+        self._may_be_due = False
+        """Whether a checkpoint was due at the leader's last request. Other batches need no collective."""
+        self.layout = rank_states.RankLayout(
+            mesh.rank, mesh.parallel.pipeline, mesh.parallel.fsdp, mesh.parallel.tensor
+        )
+        super().__init__(rank, client, log, folder, saves, checkpoint)
+        client.commands.share("checkpoint", lambda: self._set_due(self._due is not None), self._set_due)
+
+    def _set_due(self, is_due: bool) -> bool:
+        self._may_be_due = is_due
+        return is_due
+
+    @property
+    def is_due(self) -> bool:
+        return self._may_be_due and bool(self._mesh.broadcast(super().is_due, name="a checkpoint"))
+
+    @property
+    def can_report(self) -> bool:
+        return self.sends_reports and bool(self._mesh.broadcast(super().can_report, name="a progress report"))
+
+    def flush_if_final(self) -> None:
+        if self._may_be_due:
+            self._lead(super().flush_if_final, None, "a checkpoint")
+
+    def submit(self, state: EncodedState) -> None:
+        self._lead(lambda: WorkerState.submit(self, state), None, "a checkpoint")
+
+    def _state_dict(self, position: Any) -> dict[str, Any]:
+        """Add the followers' states to the leader's."""
+        mesh, state = self._mesh, super()._state_dict(position)
+        data = b"" if mesh.is_leader else EncodedState(state, "state").to_bytes()
+        sizes = mesh.all_gather("a snapshot of the worker state", len(data))
+        if not mesh.is_leader:
+            dist.send(from_bytes(data, torch.uint8, [len(data)]), 0, mesh.control_group)
+            return {}
+        followers = [torch.empty(size, dtype=torch.uint8, device="cpu") for size in sizes[1:]]
+        for rank, buffer in enumerate(followers, 1):
+            dist.recv(buffer, rank, mesh.control_group)
+        return rank_states.combine(state, followers, self.layout)
+
+    def _large_components(self) -> dict[str, bytes]:
+        return self._lead(super()._large_components, dict[str, bytes], "entering the run")
+
+    def _last_saved(self, names: set[str]) -> dict[str, Any]:
+        def read() -> bytes:  # a follower may have no access to the run folder
+            return EncodedState(WorkerState._last_saved(self, names), "state").to_bytes()
+
+        return dict(state_dicts.from_bytes(self._lead(read, bytes, "entering the run"), self._device))

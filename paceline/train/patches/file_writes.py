@@ -1,0 +1,222 @@
+"""Keep existing files while a script replays completed epochs, by sending its writes to a scratch folder.
+
+Redirecting is safer than restoring backups: it survives a kill, and never undoes another process's write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import pkgutil
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from paceline.log import notice
+
+MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".npy", ".npz", ".pkl", ".h5", ".onnx", ".tar")
+MAX_SCANNED = 5000
+
+Function = Callable[..., Any]
+
+_guards: dict[int, FileGuard] = {}
+"""The open guard of each thread. Workers can be threads."""
+_lock = threading.RLock()
+_undo = contextlib.ExitStack()
+
+
+class FileGuard:
+    """Protects the files that exist now from the calling thread, until `close`.
+
+    `applies(path, is_text)` selects the files, and `when` ends the sentence of a warning.
+    """
+
+    def __init__(self, applies: Callable[[str, bool], bool], when: str) -> None:
+        self._applies, self._when, self._thread = applies, when, threading.get_ident()
+        self.created: set[str] = set()
+        self.redirected: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._has_warned = self._is_closed = False
+        self._scratch = tempfile.TemporaryDirectory(prefix="paceline-replay-")
+        self._opened_ns = os.stat(self._scratch.name).st_mtime_ns  # File times lag behind time.time_ns().
+        self.kept_folders: set[str] = set()
+        """Folders that the script believes it has deleted."""
+        self._paths: list[str] = []
+        self._modified = {path: _modified_ns(path) for path in _model_files()}
+        with _lock:
+            if not _guards:
+                _patch()
+            _guards.setdefault(self._thread, self)  # The guard of `paceline check` outlasts a replay.
+
+    def protects(self, file: Any, is_text: bool = False) -> bool:
+        """Return whether a write to `file` must be dropped."""
+        if not isinstance(file, str | bytes | os.PathLike):
+            return False
+        path = _real(file)
+        with contextlib.suppress(OSError):
+            if path not in self.created and os.path.getsize(path) and os.path.isfile(path):
+                if not self._applies(path, is_text):
+                    return False
+                if not self._has_warned:
+                    self._has_warned = True
+                    notice(f"{os.path.basename(path)} and other existing files are not overwritten {self._when}")
+                return True
+        self.created.add(path)
+        return False
+
+    def keeps(self, path: Any) -> bool:
+        """Return whether `path` must stay in place, because it is or contains a file from before the guard."""
+        if os.path.islink(path):
+            return False
+        root = Path(_real(path))
+        files = root.rglob("*") if root.is_dir() else [root]
+        return any((_modified_ns(str(file)) or 0) <= self._opened_ns and self.protects(file) for file in files)
+
+    def scratch_path(self, file: Any) -> str:
+        """Return a path to write in place of `file`, and free the space of earlier ones."""
+        in_use = {stream.name for stream in self.redirected if not stream.closed}
+        for path in set(self._paths[-2:]) - in_use:
+            Path(path).unlink(missing_ok=True)
+        self._paths.append(_real(f"{self._scratch.name}/{len(self._paths)}{Path(_real(file)).suffix}"))
+        self.created.add(self._paths[-1])
+        return self._paths[-1]
+
+    def close(self, continues: bool = False) -> None:
+        """Stop protecting. If the script `continues`, files that it still has open, such as logs, become real."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        with _lock:
+            if _guards.get(self._thread) is self:
+                del _guards[self._thread]
+            if not _guards:
+                _undo.close()
+        if changed := [path for path, before in self._modified.items() if _modified_ns(path) not in (before, None)]:
+            notice(
+                f"{changed[0]} was rewritten {self._when}, by a writer that paceline cannot intercept. If this script "
+                "wrote it, skip completed epochs with worker.epochs(n)"
+            )
+        for stream, path in list(self.redirected.items()):
+            if continues and not stream.closed and not path.endswith(MODEL_SUFFIXES):
+                stream.flush()
+                with open(path, "w+b") as real:
+                    real.write(Path(stream.name).read_bytes())
+                    os.dup2(real.fileno(), stream.fileno(), inheritable=False)
+        self._scratch.cleanup()
+
+
+def _real(file: Any) -> str:
+    return os.path.realpath(os.fsdecode(file))
+
+
+def _modified_ns(path: str) -> int | None:
+    with contextlib.suppress(OSError):
+        return os.stat(path).st_mtime_ns
+    return None
+
+
+def _model_files() -> list[str]:
+    """List the model files near the working directory, outside run folders."""
+
+    def breadth_first() -> Iterator[str]:
+        folders = ["."]
+        for folder in folders:
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                for entry in itertools.islice(entries, MAX_SCANNED // 10):
+                    is_searched = entry.is_dir(follow_symlinks=False) and not entry.name.startswith(".")
+                    if is_searched and not os.path.isdir(f"{entry.path}/events"):
+                        folders.append(entry.path)
+                    yield entry.path
+
+    return [_real(path) for path in itertools.islice(breadth_first(), MAX_SCANNED) if path.endswith(MODEL_SUFFIXES)]
+
+
+def _open(guard: FileGuard, plain: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    if "w" not in mode or not guard.protects(file, "b" not in mode):
+        return plain(file, mode, *args, **kwargs)
+    stream = plain(guard.scratch_path(file), mode, *args, **kwargs)
+    guard.redirected[stream] = _real(file)
+    return stream
+
+
+def _rename(guard: FileGuard, plain: Function, /, src: Any, dst: Any, **kwargs: Any) -> None:
+    if kwargs:
+        plain(src, dst, **kwargs)
+    elif _real(dst) in guard.kept_folders:
+        shutil.rmtree(src)
+    elif guard.protects(dst):
+        if _real(src) in guard.created:
+            os.unlink(src)
+    elif os.path.isfile(src) and guard.keeps(src):
+        shutil.copy(src, dst)
+    else:
+        plain(src, dst)
+
+
+def _remove_tree(guard: FileGuard, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
+    if kwargs.get("dir_fd") is None and os.path.isdir(path) and guard.keeps(path):
+        guard.kept_folders.update(folder for folder, _, _ in os.walk(_real(path)))
+    else:
+        plain(path, *args, **kwargs)
+
+
+def _make_folder(guard: FileGuard, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
+    if _real(path) not in guard.kept_folders or not os.path.isdir(path):
+        plain(path, *args, **kwargs)
+
+
+def _remove(guard: FileGuard, plain: Function, /, path: Any, **kwargs: Any) -> None:
+    if kwargs or os.path.islink(path) or not (_real(path).endswith(MODEL_SUFFIXES) and guard.protects(path)):
+        plain(path, **kwargs)
+
+
+def _native(position: int) -> Function:
+    """Redirect a writer that opens the path in this argument without Python's `open`."""
+
+    def write(guard: FileGuard, plain: Function, /, *args: Any, **kwargs: Any) -> Any:
+        if len(args) > position and guard.protects(args[position]):
+            args = (*args[:position], guard.scratch_path(args[position]), *args[position + 1 :])
+        return plain(*args, **kwargs)
+
+    return write
+
+
+WRITERS: dict[str, Function] = {
+    "builtins.open": _open,
+    "io.open": _open,
+    "tarfile.bltn_open": _open,
+    "os.rename": _rename,
+    "os.replace": _rename,
+    "os.remove": _remove,
+    "os.unlink": _remove,
+    "os.mkdir": _make_folder,
+    "shutil.rmtree": _remove_tree,
+    "safetensors.torch.serialize_file": _native(1),
+    "safetensors.numpy.serialize_file": _native(1),
+    "torch._C.ScriptModule.save": _native(1),
+    "torch.serialization._open_zipfile_writer": _native(0),
+}
+
+
+def _patch() -> None:
+    owners = {path: pkgutil.resolve_name(path.rpartition(".")[0]) for path in WRITERS}  # Import before patching.
+    for path, owner in owners.items():
+        name = path.rpartition(".")[2]
+        if (plain := vars(owner).get(name)) is not None:
+            setattr(owner, name, _guarded(plain, WRITERS[path]))
+            _undo.callback(setattr, owner, name, plain)
+
+
+def _guarded(plain: Function, redirect: Function) -> Function:
+    @functools.wraps(plain)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        guard = _guards.get(threading.get_ident())
+        return plain(*args, **kwargs) if guard is None else redirect(guard, plain, *args, **kwargs)
+
+    # A built-in function that a class stores, as in `_unlink = os.unlink`, must not become a method.
+    return call if hasattr(plain, "__get__") else functools.update_wrapper(functools.partial(call), plain)

@@ -1,0 +1,113 @@
+"""Declare every patch of PyTorch, apply them for a process's first worker, and undo them when its last one leaves."""
+
+from __future__ import annotations
+
+import pkgutil
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any
+
+from paceline.exchange.common.gradient_changes import forget_watched
+from paceline.model import dirty_tracking
+from paceline.train.patches import (
+    clipping,
+    guards,
+    imported_names,
+    loss_scaling,
+    sharded_inputs,
+    stateful_objects,
+    tensor_access,
+    torch_save,
+)
+
+Patch = Callable[[Any, str], AbstractContextManager[object]]
+"""Takes a module or class and the name of an attribute. The patch is active within the returned context."""
+
+
+def _wrap(decorator: Callable[[Any], Any]) -> Patch:
+    @contextmanager
+    def patch(owner: Any, name: str) -> Iterator[None]:
+        original, replacement = vars(owner).get(name), decorator(getattr(owner, name))
+        setattr(owner, name, replacement)
+        yield
+        if vars(owner).get(name) is not replacement:
+            return  # the script has patched it too
+        if original is None:  # it was inherited
+            delattr(owner, name)
+        else:
+            setattr(owner, name, original)
+
+    return patch
+
+
+def _replace(replacement: Any) -> Patch:
+    return _wrap(lambda _: replacement)
+
+
+def _hook(hook: Callable[..., None]) -> Patch:
+    return lambda owner, name: getattr(owner, name)(hook)
+
+
+def _on_demand(*_: object) -> AbstractContextManager[None]:
+    """`forward_hooks.observe` adds these hooks for a few steps only."""
+    return nullcontext()
+
+
+PATCHES: dict[str, Patch] = {
+    "torch.save": _replace(torch_save.save),
+    "torch.nn.utils.clip_grad_norm_": _replace(clipping.clip_grad_norm_),
+    "torch.nn.utils.clip_grad_value_": _replace(clipping.clip_grad_value_),
+    "torch.nn.utils.clip_grads_with_norm_": _replace(clipping.clip_grads_with_norm_),
+    "torch.nn.utils.get_total_norm": _replace(clipping.get_total_norm),
+    "torch.nn.utils.clip_grad.clip_grad_norm_": _replace(clipping.clip_grad_norm_),
+    "torch.nn.utils.clip_grad.clip_grad_value_": _replace(clipping.clip_grad_value_),
+    "torch.Tensor.data": _replace(tensor_access.data),
+    "torch.Tensor.numpy": _wrap(tensor_access.exposing),
+    "torch.optim.lr_scheduler.LRScheduler.step": _wrap(stateful_objects.paced),
+    "torch.optim.lr_scheduler.SequentialLR.step": _wrap(stateful_objects.paced),
+    "torch.optim.lr_scheduler.ChainedScheduler.step": _wrap(stateful_objects.paced),
+    "torch.optim.lr_scheduler.CosineAnnealingWarmRestarts.step": _wrap(stateful_objects.paced),
+    "torch.optim.lr_scheduler.LRScheduler.__setattr__": _replace(stateful_objects.set_scheduler_attribute),
+    "torch.optim.swa_utils.AveragedModel.__init__": _wrap(stateful_objects.registering),
+    "torch.amp.GradScaler.__init__": _wrap(stateful_objects.registering),
+    "torch.amp.GradScaler._unscale_grads_": _wrap(loss_scaling.unscaling_shards),
+    "torch.autograd.backward": _wrap(lambda plain: sharded_inputs.rejecting(loss_scaling.scaled_backward(plain))),
+    "torch.nn.parallel.DistributedDataParallel.forward": _wrap(guards.rejecting_prepared),
+    "torch.optim.optimizer.register_optimizer_step_pre_hook": _hook(guards.check_step),
+    "torch.nn.modules.module.register_module_forward_pre_hook": _on_demand,
+    "torch.nn.modules.module.register_module_forward_hook": _on_demand,
+}
+
+_lock = threading.RLock()
+_undo = ExitStack()
+_workers: Counter[bool] = Counter()
+"""The number of workers in this process, by their `patch_torch` setting. Workers can be threads."""
+
+
+@contextmanager
+def applied(enabled: bool = True) -> Iterator[None]:
+    """Keep PyTorch patched, if `enabled`, during one worker's life."""
+    try:
+        _count(enabled, +1)
+        yield
+    finally:
+        _count(enabled, -1)
+
+
+def _count(enabled: bool, change: int) -> None:
+    with _lock:
+        was_patched = _workers[True] > 0
+        _workers[enabled] += change
+        # A worker without patches must not rely on those of another run, which may end at any time.
+        dirty_tracking.is_access_reported = _workers[True] > 0 and not _workers[False]
+        if not _workers[True]:
+            _undo.close()
+        elif not was_patched:
+            for path, patch in PATCHES.items():
+                owner, _, name = path.rpartition(".")
+                _undo.enter_context(patch(pkgutil.resolve_name(owner), name))
+            _undo.enter_context(imported_names.rebound())
+            _undo.callback(forget_watched)
+            _undo.callback(dirty_tracking.aliases.clear)  # unreported assignments would make them stale

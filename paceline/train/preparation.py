@@ -1,0 +1,216 @@
+"""The work of `Worker.prepare`: validate the script's objects, join training, and wrap them for the loop."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from paceline.errors import DataError, ModelError, OptimizerError
+from paceline.exchange.interfaces import JoinResult
+from paceline.exchange.weight_sync import ExchangeWeightSync
+from paceline.model.optimizers.introspection import is_optimizer
+from paceline.model.serialization.huggingface import describe_pretrained
+from paceline.model.serialization.weights_file import spec_names
+from paceline.model.sparse.embedding import find_embeddings
+from paceline.model.spec import FROZEN
+from paceline.model.tensor_bytes import remove_gradient_hooks
+from paceline.parallel.forward_wrapper import remove_wrappers
+from paceline.parallel.precision import apply_autocast, widen
+from paceline.parallel.recompute import apply_recompute
+from paceline.protocol import messages as m
+from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.train.checks.schedule_length import ScheduleLengthCheck
+from paceline.train.checks.unpatched_torch import UnpatchedChecks
+from paceline.train.context import WorkerContext
+from paceline.train.data.batch_size import batch_size_of, resized
+from paceline.train.data.batch_sources import (
+    WHOLE,
+    BatchSource,
+    DispatchedSource,
+    EndlessSource,
+    StridedSource,
+    make_source,
+)
+from paceline.train.data.loader import EpochIterator, PreparedLoader, wrap_loader
+from paceline.train.optim import opacus_usage
+from paceline.train.optim.accumulation import Window
+from paceline.train.optim.custom_methods import following_weights
+from paceline.train.optim.running_stats_guard import RunningStatsGuard
+from paceline.train.optim.sparse_gradients import SparseGradients
+from paceline.train.optim.wrappers import PreparedOptimizer, PreparedScheduler
+from paceline.train.patches import clipping, guards, loss_scaling
+from paceline.train.resume import object_registry
+from paceline.train.resume.variable_capture import register_missed_schedulers
+from paceline.train.resume_guards import guard_resume
+from paceline.train.step import Stepper
+
+
+def apply_batch_size(context: WorkerContext, loader: Any) -> Any:
+    """Return the loader with the job's `batch_size`, and log the size in use."""
+    loader, context.has_batch_size = resized(loader, context.job.batch_size), True
+    context.log.write("loader", batch_size=batch_size_of(loader))
+    return loader
+
+
+class Preparation:
+    """One call of `prepare`. The constructor validates the arguments; then call `join` and `wrap`."""
+
+    _slice = WHOLE
+
+    def __init__(self, context: WorkerContext, stepper: Stepper, objects: Sequence[Any], shard: bool) -> None:
+        if context.model is not None:
+            fix = "prepare the model, optimizer and loader in one call; for another model, start another run"
+            raise ModelError("prepare() was called twice", fix)
+        self._context, self._stepper, self._objects, self._shard = context, stepper, objects, shard
+        self._models = [each for each in objects if isinstance(each, nn.Module)]
+        self._optimizers = [each for each in objects if is_optimizer(each)]
+        loaders = [each for each in objects if not (isinstance(each, nn.Module | LRScheduler) or is_optimizer(each))]
+        if not self._models:
+            raise ModelError("prepare() got no model", "pass the model and its optimizer in one call")
+        if not self._optimizers:
+            raise OptimizerError("prepare() got no optimizer", "pass the model and its optimizer in one call")
+        opacus_usage.reject(self._optimizers)
+        if len(loaders) > 1:
+            raise DataError(f"prepare() got {len(loaders)} loaders", "prepare the training loader only")
+        if not loaders and not context.has_batch_size:
+            resized(None, context.job.batch_size)  # raises if there is a batch size to apply
+        self._loader: Any = loaders[0] if loaders else None
+        self._source = self._make_source() if loaders else None
+        self._model = self._models[0] if len(self._models) == 1 else nn.ModuleList(self._models)
+        guards.check_unwrapped(self._model)
+        self._data_owner = "" if shard else f"{context.rank} of {context.job.workers}"
+        # These read the state dict, which a split model would have to gather.
+        context.state.names = spec_names(self._model)
+        self._pretrained = describe_pretrained(self._model) if context.rank == 0 else None
+        remove_wrappers(self._model)
+        self._transform_model()
+
+    def _transform_model(self) -> None:
+        job = self._context.job
+        widen(self._model, self._optimizers, job.precision)
+        apply_recompute(self._model, job.recompute, job.parallel.blocks)
+        apply_autocast(self._model, job.precision)
+
+    def _make_window(self, parameters: Mapping[str, nn.Parameter], tables: SparseGradients) -> Window:
+        return Window(parameters, tables)
+
+    def _make_source(self) -> BatchSource:
+        context, job = self._context, self._context.job
+        loader = apply_batch_size(context, self._loader)
+        source = make_source(loader, self._shard, context.rank, job.workers, job.seed, context.client, self._slice)
+        if self._shard and isinstance(source, StridedSource | EndlessSource) and job.places > job.workers:
+            raise DataError(
+                f"a {type(self._loader).__name__} without a length cannot be sharded among a varying number of workers",
+                "set a fixed number of workers, use a dataset with a length, or pass shard=False if each worker has "
+                "its own data",
+            )
+        return source
+
+    def join(self) -> JoinResult:
+        """Wait for the other workers, load the common weights, and set up the stepper."""
+        context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
+        data = self._source.spec if self._source is not None else m.DataSpec()
+        exchange = context.exchange = context.exchange.for_optimizers(model, optimizers)
+        is_independent = exchange.optimizer_home == "independent"
+        context.client.protocol.weights = ExchangeWeightSync(exchange, stepper.rejoin)
+        context.state.attach(exchange, model, optimizers, self._loader, stepper, context.job)
+        context.cleanup.callback(remove_gradient_hooks, list(model.parameters()))
+        with following_weights(optimizers if is_independent else ()):
+            result = exchange.join(model, optimizers, data, context.in_flight.expected_weight)
+        context.model, context.in_flight.stopped = model, result.stop
+        if isinstance(self._source, DispatchedSource):
+            self._source.rounds = result.rounds
+        if not context.state.is_replaying:
+            self._enter(result)
+
+        spec, named, embeddings = exchange.spec, dict(model.named_parameters()), find_embeddings(model)
+        for part in range(len(optimizers)):
+            trained = {t.name: named[t.name] for t in spec.tensors if t.part == part and t.group != FROZEN}
+            tables = [embeddings[table.name] for table in spec.tables if table.part == part]
+            stepper.windows.append(self._make_window(trained, SparseGradients(tables)))
+        context.in_flight.watch([window.gradients for window in stepper.windows])
+        stepper.clipper.watch(model, is_independent)
+        if context.job.on_nan == "skip":
+            stepper.stats_guard = RunningStatsGuard(model, [buffer.name for buffer in spec.buffers])
+
+        if context.rank == 0:
+            context.log.write("model", spec=spec, data=data)
+            if self._pretrained is not None:
+                context.log.write("pretrained", model=self._pretrained)
+        context.meter.ready()
+        return result
+
+    def _enter(self, result: JoinResult) -> None:
+        """Start replaying if this worker was restarted or has joined late."""
+        context = self._context
+        if self._source is not None and result.in_progress:
+            context.state.aim_at(context.state.reports.fetch())
+        elif self._source is None and (
+            result.in_progress or (context.exchange.version > 0 and not context.state.is_replaying)
+        ):
+            context.exchange.finish_replay()
+            context.loops.is_late = True
+
+    def wrap(self) -> tuple[Any, ...]:
+        """Return the objects for the loop, in the order of the arguments."""
+        stepper = self._stepper
+        optimizers = [self._wrap_optimizer(part, each) for part, each in enumerate(self._optimizers)]
+        wrapped: dict[int, Any] = dict(zip(map(id, self._optimizers), optimizers, strict=True))
+        for scheduler in (each for each in self._objects if isinstance(each, LRScheduler)):
+            wrapped[id(scheduler)] = PreparedScheduler(scheduler, lambda: stepper.is_due)
+            object_registry.register(scheduler)
+        register_missed_schedulers(self._optimizers)
+        if self._source is not None:
+            wrapped[id(self._loader)] = self._wrap_loader(self._source)
+        self._add_hooks(optimizers)
+        guard_resume(self._context, self._loader, self._data_owner)
+        return tuple(wrapped.get(id(each), each) for each in self._objects)
+
+    def _wrap_optimizer(self, part: int, optimizer: Optimizer) -> PreparedOptimizer:
+        return PreparedOptimizer(
+            optimizer,
+            functools.partial(self._stepper.step, part),
+            functools.partial(self._context.exchange.optimizer_state, part),
+            self._stepper.windows[part].tables,
+            functools.partial(self._context.in_flight.forget, part),
+            self._context.exchange.optimizer_home,
+        )
+
+    def _wrap_loader(self, source: BatchSource) -> PreparedLoader:
+        context, stepper, job, state = self._context, self._stepper, self._context.job, self._context.state
+        context.loader = EpochIterator(
+            source, context.client, context.in_flight, context.meter, job.accumulate > 1, stepper.end_epoch, state
+        )
+        context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
+        context.loader.observers += [stepper.loader_check.on_batch, stepper.padding_check.on_batch]
+        stepper.loader_check.is_active = self._shard and job.places * job.parallel.fsdp > 1 and not state.is_replaying
+        wrapped = wrap_loader(context.loader)
+        with contextlib.suppress(TypeError):  # no len()
+            whole = len(self._loader) if job.batch_size else source.unsharded_len()
+            stepper.steps_per_epoch = -(-len(source) // job.accumulate)
+            if not state.is_replaying:
+                stepper.schedule_checks = [ScheduleLengthCheck(each, whole, len(source)) for each in self._optimizers]
+        return wrapped
+
+    def _add_hooks(self, prepared: Sequence[Optimizer]) -> None:
+        """Connect the model to the patches and checks until the worker leaves."""
+        stepper, job, cleanup = self._stepper, self._context.job, self._context.cleanup
+        cleanup.enter_context(guards.watching(self._model))
+        if stepper.scaler is not None:
+            cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
+        if job.places > 1:
+            cleanup.enter_context(clipping.watching(list(self._model.parameters()), stepper.clipper))
+            if self._source is None or not self._source.spec.examples:
+                stepper.fingerprint = InputFingerprint(self._models, stepper.padding_check.on_batch, job.patch_torch)
+                cleanup.callback(stepper.fingerprint.close)
+        if not job.patch_torch:
+            UnpatchedChecks(self._context, stepper.clipper, prepared)
+            for optimizer in self._optimizers:
+                if "_optimizer_step_pre_hooks" in vars(optimizer):  # some wrappers never call Optimizer.__init__
+                    cleanup.enter_context(optimizer.register_step_pre_hook(guards.check_step))

@@ -1,0 +1,1 @@
+"""Save a worker's own state in checkpoints, and restore it on resume."""

@@ -1,0 +1,98 @@
+"""Send worker state to the coordinator after each step, and fetch it to enter a run in progress."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from paceline.errors import SaveError
+from paceline.exchange.client.connection import Client
+from paceline.model.serialization.state_dicts import EncodedState
+from paceline.protocol import messages as m
+
+MAX_REPORTED_BYTES = 32_000
+"""A larger component, such as a moving average of the weights, is sent only when a worker joins."""
+
+FRESH_REPORT_S = 2.0
+"""How long to wait for the report that follows a step. Its worker may be blocked in a second step on the same batch."""
+
+FIRST_POLL_S, LAST_POLL_S = 0.005, 0.25
+
+POSITION = "place"
+
+
+class ProgressReports:
+    """The worker's side of `protocol/coordinator/progress.py`. `components` returns the objects to report, by name."""
+
+    def __init__(self, client: Client, components: Callable[[], Mapping[str, Any]], timeout_s: float) -> None:
+        self._client, self._components, self._timeout_s = client, components, timeout_s
+        self._sent: dict[str, bytes] = {}
+        self._omitted: set[str] = set()
+        self._received = bytearray()
+        self._large: dict[str, bytes] = {}
+        client.request_handlers[m.SendLargeState] = self._send_large
+        client.route(m.LargeState, self._on_large, self._sent.clear)
+
+    def send(self, position: Mapping[str, Any]) -> None:
+        """Report the components that have changed, without waiting for a reply."""
+        while (request := self._client.heard(m.SendLargeState)) is not None:
+            self._send_large(request)
+        encoded = {POSITION: EncodedState(position, POSITION).to_bytes()}
+        for name, thing in self._components().items():
+            if name not in self._omitted and 0 < len(data := _encode(name, thing)) <= MAX_REPORTED_BYTES:
+                encoded[name] = data
+            else:
+                self._omitted.add(name)
+        changed = {name: b"" if data == self._sent.get(name) else data for name, data in encoded.items()}
+        self._sent.clear()
+        self._sent.update(encoded)
+        self._client.tell(m.Progress(position["epoch"], position["read"], changed, tuple(sorted(self._omitted))))
+
+    def fetch(self, epoch: int | None = None) -> m.RunProgress:
+        """Return the run's progress. While others train, wait for an up-to-date report from `epoch` or later."""
+        waited_s, pause_s = 0.0, FIRST_POLL_S
+        while True:
+            run = self._client.retry(self._ask)
+            if epoch is None or run.is_own or not run.has_peers:
+                return run
+            limit_s = self._timeout_s
+            if run.report is not None and run.report.epoch >= epoch:
+                limit_s = FRESH_REPORT_S if run.report.behind else 0.0
+            if waited_s >= limit_s:
+                return run
+            self._client.raise_if_interrupted()
+            time.sleep(pause_s)
+            waited_s, pause_s = waited_s + pause_s, min(2 * pause_s, LAST_POLL_S)
+
+    def pop_large(self) -> dict[str, bytes]:
+        """Return the components that a peer sent before this worker was admitted."""
+        large, self._large = self._large, {}
+        return large
+
+    def _ask(self) -> m.RunProgress:
+        self._sent.clear()  # the coordinator may drop an entering worker's report
+        self._client.tell(m.FetchProgress())
+        run: m.RunProgress = self._client.wait_for(m.RunProgress)
+        return run
+
+    def _send_large(self, request: m.SendLargeState) -> None:
+        omitted = {name: _encode(name, thing) for name, thing in self._components().items() if name in self._omitted}
+        data = msgspec.msgpack.encode({name: each for name, each in omitted.items() if each})
+        for start in range(0, len(data), m.CHUNK_BYTES):
+            self._client.tell(m.LargeState(request.to, start, len(data), data[start : start + m.CHUNK_BYTES]))
+
+    def _on_large(self, _: int, chunk: m.LargeState, __: memoryview) -> None:
+        self._received[chunk.start :] = chunk.data
+        if len(self._received) == chunk.size:
+            self._large, self._received = msgspec.msgpack.decode(self._received, type=dict[str, bytes]), bytearray()
+
+
+def _encode(name: str, thing: Any) -> bytes:
+    """Return empty bytes for state that cannot be serialized. The worker that misses it warns."""
+    with contextlib.suppress(SaveError):
+        return EncodedState(thing.state_dict(), name).to_bytes()
+    return b""

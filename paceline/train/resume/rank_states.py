@@ -1,0 +1,74 @@
+"""Store the states of a split worker's ranks in one file, and choose a rank's state under any split."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from paceline.errors import ModelError
+from paceline.log import notice
+from paceline.model.serialization import state_dicts
+from paceline.model.serialization.state_dicts import EncodedState
+from paceline.model.tensor_bytes import as_bytes
+
+State = dict[str, Any]
+
+
+class RankLayout(NamedTuple):
+    """A process rank, and the sizes of its worker's mesh. The default is an unsplit worker."""
+
+    rank: int = 0
+    pipeline: int = 1
+    fsdp: int = 1
+    tensor: int = 1
+
+
+def combine(leader: State, followers: Sequence[Tensor], layout: RankLayout) -> State:
+    """Return the leader's state, extended by the encoded states of the other ranks."""
+    return leader | {"split": list(layout[1:]), "followers": list(followers)}
+
+
+def select(state: State, layout: RankLayout, device: torch.device | None) -> tuple[State, bool]:
+    """Return the state from which a rank resumes, and whether its random states are this rank's own.
+
+    Under another split, a rank takes the state of the first saved rank with its fsdp index, or else the leader's.
+
+    Raises:
+        ModelError: The split has changed, and a kept object holds other tensors on each stage or tensor rank.
+    """
+    saved = RankLayout(0, *state.get("split", ()))
+
+    def of_rank(rank: int) -> State:
+        if not rank:
+            return state
+        own: State = state_dicts.from_bytes(bytes(as_bytes(state["followers"][rank - 1])), device)
+        parts = {name: part for name, part in own["parts"].items() if part is not None}  # the leader has the exchange's
+        return own | {"parts": state["parts"] | parts}
+
+    if saved[1:] == layout[1:]:
+        return of_rank(layout.rank), True
+    for rank in range(1, saved.pipeline * saved.fsdp * saved.tensor):
+        shares_batch = rank // saved.tensor % saved.fsdp == 0
+        if shares_batch or saved.fsdp != layout.fsdp:
+            _check_kept(state["parts"], of_rank(rank)["parts"], shares_batch, saved)
+    index = layout.rank // layout.tensor % layout.fsdp
+    chosen = of_rank(index * saved.tensor if index < saved.fsdp else 0)
+    chosen["parts"]["random"].pop("devices", None)  # the ranks are on other devices now
+    chosen["place"]["began"].pop("devices", None)
+    (chosen["place"]["ahead"] or {}).pop("devices", None)
+    return chosen, index < saved.fsdp
+
+
+def _check_kept(leader: State, follower: State, shares_batch: bool, saved: RankLayout) -> None:
+    for name in (name for name in leader if name.startswith(("kept ", "AveragedModel "))):
+        one, other = EncodedState(leader[name], name), EncodedState(follower[name], name)
+        if one.to_bytes() == other.to_bytes():
+            continue
+        what = f"the state of '{name}' differed between the ranks of a worker, and the split has changed"
+        if shares_batch and one.tensors:
+            split = f"pipeline={saved.pipeline},fsdp={saved.fsdp},tensor={saved.tensor}"
+            raise ModelError(what, f"resume with parallel = {split}")
+        notice(f"{what}. Each rank continues from one saved rank's state")

@@ -1,0 +1,85 @@
+"""Tell the script's code from libraries, and read its stack frames."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import importlib.metadata
+import inspect
+import sys
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+LIBRARIES = {"paceline", "torch", "numpy", *sys.stdlib_module_names}
+LIBRARIES |= {"accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "keras", "tqdm"}
+"""Packages that are never part of the script, wherever they are installed."""
+
+Values = dict[str, Any]
+
+
+def frames() -> Iterator[FrameType]:
+    """Yield this thread's frames, innermost first."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def package_of(module: str) -> str:
+    """Return a module's top-level package, also if it runs with `python -m`."""
+    return (getattr(sys.modules.get(module), "__package__", None) or module).partition(".")[0]
+
+
+class ScriptCode:
+    """The script's modules: all that are not installed, and the installed projects that now use the worker."""
+
+    def __init__(self) -> None:
+        callers = [frame for frame in frames() if package_of(module_of(frame)) not in LIBRARIES]
+        modules = {module_of(frame) for frame in [*callers[:1], *filter(_holds_worker, callers)]}
+        self._installed = {name for module in modules if _is_installed(module) for name in _project(package_of(module))}
+        self._known: dict[str, bool] = {}
+
+    def __contains__(self, module: str) -> bool:
+        if module not in self._known:
+            package = package_of(str(module))
+            self._known[module] = package not in LIBRARIES and (package in self._installed or not _is_installed(module))
+        return self._known[module]
+
+    def scopes(self) -> dict[str, Values]:
+        """Return the locals and globals of the script's running functions. After changes, call `write_back`."""
+        found: dict[str, Values] = {}
+        for frame in frames():
+            if (module := module_of(frame)) in self:
+                if frame.f_code.co_flags & inspect.CO_NEWLOCALS:
+                    found.setdefault(f"{module}.{frame.f_code.co_qualname}", frame.f_locals)
+                found.setdefault(module, frame.f_globals)
+        return found
+
+    def write_back(self) -> None:
+        """Apply changes to the result of `scopes`. Since Python 3.13, they apply at once."""
+        if sys.version_info < (3, 13):
+            for frame in frames():
+                if module_of(frame) in self and frame.f_code.co_flags & inspect.CO_NEWLOCALS:
+                    ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def _holds_worker(frame: FrameType) -> bool:
+    kinds = {base for value in list(frame.f_locals.values()) for base in inspect.getmro(type(value))}
+    return any(kind.__name__ == "Worker" and package_of(kind.__module__) == "paceline" for kind in kinds)
+
+
+def _is_installed(module: str) -> bool:
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    return "site-packages" in file or "dist-packages" in file
+
+
+@functools.cache
+def _project(package: str) -> set[str]:
+    """Return the top-level packages that were installed together with `package`."""
+    projects = importlib.metadata.packages_distributions()
+    return {package, *(name for name, owners in projects.items() if owners == projects.get(package))}

@@ -1,0 +1,138 @@
+"""`worker.steps`: loops that count steps, and continue at the saved step on resume."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+from paceline.errors import DataError, ScriptError
+from paceline.log import notice
+from paceline.train.resume import script_loops
+from paceline.train.resume.worker_state import WorkerState
+
+NO_LOADER: dict[str, Any] = {"epoch": 0, "read": 0, "source": None, "began": {}, "ahead": None}
+"""The position of a loop that has no loader from `prepare`."""
+
+LATE = (
+    "this worker enters a run in progress without a prepared loader, so its loop and schedule start at step 0. "
+    "Loop with `for step in worker.steps(1000)`"
+)
+
+
+class Epochs(Protocol):
+    """A training loader that takes snapshots and restores the worker state."""
+
+    @property
+    def epoch(self) -> int: ...
+
+    def skip_completed_epoch(self) -> bool: ...
+
+
+class StepLoops:
+    """Tracks the script's loops. Without a `loader`, snapshots are taken between the iterations of `worker.steps`."""
+
+    def __init__(self, state: WorkerState) -> None:
+        self.loader: Epochs | None = None
+        self.is_late = False
+        """Whether a worker without a loader has yet to fetch the position of a run in progress."""
+        self._state = state
+        self._outer = self._calls = self._iterations = 0
+        self._current: tuple[str, int] | None = None
+        """The running loop's key and its index."""
+        self._ended: dict[str, int] = {}
+        """The loader's epoch at the end of each finished loop."""
+        self._has_stepped = self._was_used = False
+
+    def on_epoch(self) -> None:
+        """Record an iteration of `worker.epochs`, so that a loop's key is the same if earlier epochs are skipped."""
+        self._outer, self._calls, self._ended = self._outer + 1, 0, {}
+
+    def on_step(self) -> None:
+        self._has_stepped = True
+        if self.is_late:
+            self.is_late = False
+            notice(LATE)
+
+    def check_position_known(self) -> None:
+        """Raise DataError if nothing would take the snapshots that checkpoints need."""
+        if self.loader is None and not self._was_used:
+            raise DataError(
+                "save_every without a loader: a checkpoint could not record the position of the loop",
+                "pass the loader to prepare(), or loop with `for step in worker.steps(1000)`",
+            )
+
+    def position(self, is_mid_step: bool = False) -> dict[str, Any]:
+        """Return this object's part of the loop position. Within a step, the innermost loop counts micro-batches."""
+        loops = list(script_loops.counters().items())
+        steps = {"current": self._current, "ended": dict(self._ended), "stepped": self._has_stepped}
+        return {"steps": steps, "loops": dict(loops[:-1] if is_mid_step else loops)}
+
+    def run(self, steps: range, is_stopped: Callable[[], bool]) -> Iterator[int]:
+        """See `Worker.steps`."""
+        if self._current is not None:
+            raise ScriptError("two worker.steps() loops are open at once", "use range() for the inner one")
+        self._calls, self._was_used = self._calls + 1, True
+        key, state = f"{self._outer}.{self._calls}", self._state
+        try:
+            if self.loader is None:
+                state.begin_pass()
+                state.check_serializable()
+            if self.is_late:
+                self.is_late = False
+                state.aim_at(state.reports.fetch(0))
+            index = self._first_index(key, steps)
+            while index < len(steps) and not is_stopped():
+                self._current, self._has_stepped = (key, index), False
+                if self.loader is None:
+                    self._save_or_restore()
+                was_joining = state.is_joining
+                yield steps[index]
+                if was_joining:  # the run moved on until this worker drew its first batch
+                    index = max(index, self._saved_index(key) or 0)
+                index += 1
+        finally:
+            self._current = None
+            self._ended[key] = 0 if self.loader is None else self.loader.epoch
+
+    def _save_or_restore(self) -> None:
+        if self._state.is_replaying:
+            self._state.restore()
+            self._iterations = self._state.position["read"]
+        if self._state.is_due:
+            self._state.submit(self._state.snapshot(NO_LOADER | self.position()))
+        if self._state.can_report:
+            self._state.reports.send(NO_LOADER | self.position() | {"read": self._iterations})
+        self._iterations += 1
+
+    def _saved_index(self, key: str) -> int | None:
+        """Return a loop's index at the position where this worker enters the run, if that loop was running."""
+        position = self._state.position or {}
+        saved_key, index = position.get("steps", {}).get("current") or (None, 0)
+        return int(index + position.get("behind", 0)) if saved_key == key else None
+
+    def _first_index(self, key: str, steps: range) -> int:
+        """Return where a loop starts, and skip the epochs that it completed before the checkpoint."""
+        position, is_replaying = self._state.position or {}, self._state.is_replaying
+        saved = position.get("steps", {"current": None, "ended": {}})
+        if (index := self._saved_index(key)) is not None:
+            self._skip_through(math.inf)
+            # If the script drew a batch before this loop, it is the one that the saved iteration drew ahead.
+            return (self._saved_index(key) or index) + int(saved["stepped"] and not is_replaying)
+        if not is_replaying:
+            return 0
+        if saved["current"] is not None or key in saved["ended"]:
+            self._skip_through(saved["ended"].get(key, -1))
+            return len(steps)
+        if self._state.is_joining:  # no worker has reported a step of this loop
+            self._skip_through(math.inf)
+            return self._saved_index(key) or 0
+        counter = next(reversed(position.get("loops", {}).values()), None)  # the first run may have used range()
+        if counter is None or counter not in steps:
+            raise ScriptError("the checkpoint was not saved in a loop over these steps", "resume with the same loop")
+        self._skip_through(position["epoch"])
+        return steps.index(counter)
+
+    def _skip_through(self, epoch: float) -> None:
+        while self.loader is not None and self.loader.epoch < epoch and self.loader.skip_completed_epoch():
+            pass

@@ -1,0 +1,312 @@
+"""Save and restore a script's own variables, such as counters and best scores, by inspecting its stack frames."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import operator
+import random
+import zlib
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import NoneType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Sampler
+
+from paceline.log import notice
+from paceline.model.serialization.state_dicts import is_storable
+from paceline.model.tensor_bytes import as_bytes, flat
+from paceline.train.resume import object_registry
+from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
+from paceline.train.resume.script_frames import LIBRARIES, ScriptCode, Values, package_of
+
+SIMPLE = {NoneType, bool, int, float, complex, str}
+LISTS = {list, tuple, set, deque}
+DICTS = {dict, OrderedDict, Counter}
+
+MAX_ELEMENTS = 100_000
+"""A larger variable is considered data, and is not saved. A kilobyte of a tensor counts as one element."""
+
+INFINITE = float("inf")
+HASHED_ELEMENTS = 10_000
+
+NUMBERS = {bool, int, float}
+ITERATORS = {type(iter([])), type(iter(())), type(iter(range(0)))}
+LOGGERS = {"wandb", "tensorboardX", "mlflow", "comet_ml", "rich"}
+
+KEEP = "If training depends on it, register its state with worker.keep() before the loop"
+
+GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
+    torch.Generator: (torch.Generator.get_state, torch.Generator.set_state),
+    random.Random: (random.Random.getstate, random.Random.setstate),
+    np.random.RandomState: (lambda state: state.get_state(legacy=False), np.random.RandomState.set_state),
+    np.random.Generator: (lambda g: g.bit_generator.state, lambda g, state: setattr(g.bit_generator, "state", state)),
+}
+"""The state getter and setter of each type of random generator."""
+
+State = dict[str, dict[str, Values]]
+
+
+class ScriptVariables:
+    """The locals and globals of the script's running functions, and the attributes of its own objects in them.
+
+    Only variables that the loop changes are saved, so a resumed script may change a setting such as its number of
+    epochs. Call all methods while the loop waits for a batch.
+    """
+
+    def __init__(self, model: nn.Module, loader: Any) -> None:
+        self.kept: list[Any] = []
+        """Objects that are saved in another way, and need no warning."""
+        self.roots: dict[str, Values] = {}
+        """Further scopes, for the script's objects that only a training library holds."""
+        self._code = ScriptCode()
+        self._nested = NestedScopes(self._code, lambda thing: _size(_unwrap(thing)) < INFINITE)
+        self._trained = {id(parameter) for parameter in model.parameters()}
+        self._of_loader = {id(generator) for generator in _generators(loader)}
+        self._initial: dict[str, Values] = {}
+        """Each variable's fingerprint at the start of the loop, by scope and name."""
+        self._objects: dict[str, Values] = {}
+        """The nested scopes that `numbers` reads."""
+        self._restored_counters: dict[tuple[str, str], int] = {}
+
+    def _scopes(self, wanted: Iterable[str] = ()) -> dict[str, Values]:
+        return self._nested.find(self._code.scopes() | self.roots, set(wanted))
+
+    def forget_initial(self) -> None:
+        """Discard the values recorded at a peek, because the code up to the real loop is still setup."""
+        self._initial.clear()
+
+    def begin_pass(self) -> None:
+        """Record the initial values in scopes that are new."""
+        self._objects = {}
+        for scope, values in self._scopes().items():
+            if scope not in self._initial:
+                _register_objects(values)
+                self._initial[scope] = {name: _fingerprint(state) for _, name, state in self._states(values)}
+            if ": " in scope and "/" not in scope and not isinstance(values, Items):
+                self._objects[scope] = values
+
+    def state_dict(self) -> State:
+        """Return values ("plain"), modules and optimizers ("held") and generators ("drawn"), by scope and name."""
+        found: State = {"plain": {}, "held": {}, "drawn": {}}
+        for scope, values in self._scopes().items():
+            first = self._initial.get(scope, {})
+            for kind, name, state in self._states(values):
+                if kind != "drawn" and name in first and first[name] == _fingerprint(state):
+                    continue
+                if kind != "unsaved":
+                    found[kind].setdefault(scope, {})[name] = state
+                elif name in first and not self._is_kept(values, name):
+                    what = f"{_label(scope, name)} ({type(values[name]).__name__})"
+                    notice(f"{what} changes during training, but is not saved automatically. {KEEP}")
+        return found
+
+    def _is_kept(self, values: Values, name: str) -> bool:
+        return any(each is values[name] or getattr(each, "__dict__", each) is values for each in self.kept)
+
+    def load_state_dict(self, saved: Mapping[str, Mapping[str, Values]]) -> None:
+        wanted = sorted({scope for by_scope in saved.values() for scope in by_scope})
+        scopes = self._scopes(wanted)
+        for scope, values in scopes.items():  # undo the changes of replayed epochs
+            for name, (kind, value, *_) in self._initial.get(scope, {}).items():
+                if kind in SIMPLE and name in values and _size(values[name]) < INFINITE:
+                    values[name] = value
+        for scope in wanted:
+            if scope in scopes:
+                self._load(scope, scopes[scope], {kind: by_scope.get(scope, {}) for kind, by_scope in saved.items()})
+        self._code.write_back()
+        if missing := [scope for scope in wanted if scope not in scopes]:
+            notice(f"the state of {', '.join(missing[:3])} cannot be restored because it does not exist now. {KEEP}")
+
+    def _load(self, scope: str, values: Values, saved: Mapping[str, Values]) -> None:
+        for name, value in saved["plain"].items():
+            values[name] = _in_place(values.get(name), value)
+            if type(value) is int:
+                self._restored_counters[scope, name] = value
+        for name, state in {**saved["held"], **saved["drawn"]}.items():
+            if not _restore(values.get(name), state):
+                notice(f"{_label(scope, name)} cannot be restored because it does not exist yet. {KEEP}")
+        for name in [*saved["plain"], *saved["held"]]:
+            self._initial.setdefault(scope, {}).pop(name, None)
+
+    def numbers(self) -> dict[str, Values]:
+        """Return the numbers that the loop has changed, by scope and name. This is cheap enough for every step."""
+        found: dict[str, Values] = {}
+        for scope, values in (self._objects | self._code.scopes()).items():
+            first = self._initial.get(scope, {})
+            for name, value in list(values.items()):
+                if type(value) in NUMBERS and first.get(name) != (type(value), value):
+                    found.setdefault(scope, {})[name] = value
+        return found
+
+    def load_numbers(self, saved: Mapping[str, Values]) -> None:
+        """Restore the result of `numbers`."""
+        for scope, values in self._scopes(saved).items():
+            self._load(scope, values, {"plain": saved.get(scope, {}), "held": {}, "drawn": {}})
+        self._code.write_back()
+
+    def warn_reset_counters(self) -> None:
+        """After the first resumed batch, warn about restored integers that a loop has restarted."""
+        now = self._scopes() if self._restored_counters else {}
+        for (scope, name), before in self._restored_counters.items():
+            if before > 1 and type(number := now.get(scope, {}).get(name)) is int and number in (0, 1):
+                notice(
+                    f"{name} is {number} after resuming, but was {before} in the restored state. If training "
+                    "depends on it, use worker.steps() or a counter that is not a loop variable"
+                )
+        self._restored_counters = {}
+
+    def _states(self, values: Values) -> Iterator[tuple[str, str, Any]]:
+        """Yield each variable's kind, name and state. The state of an "unsaved" one only serves to detect changes."""
+        for name, thing in variables(values):
+            if id(thing) in self._of_loader or issubclass(type(thing), object_registry.KINDS):
+                continue
+            if type(thing) in GENERATORS:
+                yield "drawn", name, GENERATORS[type(thing)][0](thing)
+            elif isinstance(thing, nn.Module | Optimizer):
+                if not self._is_prepared(thing) and _size(state := thing.state_dict()) < INFINITE:
+                    yield "held", name, state
+            elif _is_trainable(thing):
+                if id(thing) not in self._trained:
+                    yield "held", name, thing
+            elif _size(plain := _unwrap(thing)) <= MAX_ELEMENTS:
+                yield "unsaved" if isinstance(values, Items) else "plain", name, plain
+            elif not self._nested.is_own(thing) and (summary := _summary(thing)) is not None:
+                yield "unsaved", name, [summary]
+
+    def _is_prepared(self, thing: nn.Module | Optimizer) -> bool:
+        groups = [{"params": thing.parameters()}] if isinstance(thing, nn.Module) else thing.param_groups
+        return any(id(parameter) in self._trained for group in groups for parameter in group["params"])
+
+
+def register_missed_schedulers(optimizers: Iterable[Optimizer]) -> None:
+    """Search the script's variables if an optimizer got a scheduler while PyTorch was not patched."""
+    if any("initial_lr" in each.param_groups[0] and not object_registry.schedulers(each) for each in optimizers):
+        code = ScriptCode()
+        for values in NestedScopes(code, lambda _: True).find(code.scopes()).values():
+            _register_objects(values)
+
+
+def _register_objects(values: Values) -> None:
+    for value in list(values.values()):
+        for each in _elements(value) if type(value) in (list, tuple, dict) and len(value) <= MAX_ELEMENTS else [value]:
+            if issubclass(type(each), object_registry.KINDS):
+                object_registry.register(each)
+
+
+def _label(scope: str, name: str) -> str:
+    """Return a variable's name as the script writes it."""
+    return f"{scope.partition(': ')[2]}.{name}".lstrip(".").replace("layers/", "")
+
+
+def _generators(loader: Any) -> Iterator[torch.Generator]:
+    """Yield a loader's generators. They need no saving, because a resumed run repeats the shuffles."""
+    for thing in vars(loader).values() if isinstance(loader, DataLoader | Sampler) else ():
+        if isinstance(thing, torch.Generator):
+            yield thing
+        yield from _generators(thing)
+
+
+# One value ------------------------------------------------------------------------------------------------------------
+
+
+def _is_trainable(thing: Any) -> bool:
+    return isinstance(thing, Tensor) and thing.requires_grad and thing.is_leaf
+
+
+def _unwrap(thing: Any) -> Any:
+    return dict(thing) if type(thing) is defaultdict else thing
+
+
+def _summary(thing: Any) -> Any:
+    """Return plain data that usually changes with a value that cannot be saved, or None if it needs no warning."""
+    kind = type(thing)
+    if kind in LISTS | DICTS:
+        return len(thing), [item._version for item in itertools.islice(_items(thing), 100) if _is_buffer(item)]
+    if issubclass(kind, Tensor):
+        return thing._version if _is_buffer(thing) else None
+    if kind is np.ndarray:
+        return zlib.crc32(thing.flat[:: thing.size // HASHED_ELEMENTS + 1].tobytes())
+    if kind is itertools.count:
+        return repr(thing)
+    if kind in ITERATORS:
+        return operator.length_hint(thing)
+    package = package_of(str(kind.__module__))
+    if package in LIBRARIES or package in LOGGERS or issubclass(kind, Sampler | DataLoader | type):
+        return None
+    with contextlib.suppress(Exception):  # attribute access runs another library's code
+        slots = [getattr(thing, name, None) for name in getattr(kind, "__slots__", ())]
+        return [value for value in [*slots, *getattr(thing, "__dict__", {}).values()] if type(value) in NUMBERS]
+    return None
+
+
+def _items(container: Any) -> Any:
+    return container.values() if type(container) in DICTS else container
+
+
+def _is_buffer(thing: Any) -> bool:
+    is_tensor = type(thing) is Tensor or type(thing).__name__ == "DTensor"
+    return is_tensor and not thing.requires_grad and not thing.is_inference()
+
+
+def _elements(thing: Any) -> Any:
+    return [*thing.keys(), *thing.values()] if type(thing) in DICTS else thing
+
+
+def _size(thing: Any) -> float:
+    """Count elements until MAX_ELEMENTS is exceeded. Return infinity for anything but plain data."""
+    size, rest = 0.0, [thing]
+    while rest and size <= MAX_ELEMENTS:
+        part = rest.pop()
+        if type(part) in LISTS | DICTS:
+            size += len(part)
+            if size <= MAX_ELEMENTS:
+                rest.extend(inner for inner in _elements(part) if type(inner) not in SIMPLE)
+        elif isinstance(part, Tensor | np.ndarray | np.generic) and is_storable(part) and not _is_trainable(part):
+            size += part.nbytes / 1000
+        elif type(part) not in SIMPLE:
+            return INFINITE
+    return size
+
+
+def _fingerprint(thing: Any) -> tuple[Any, ...]:
+    """Return a value that changes when the content does."""
+    kind = type(thing)
+    if kind in LISTS | DICTS:
+        return kind, tuple(part if type(part) in SIMPLE else _fingerprint(part) for part in _elements(thing))
+    if isinstance(thing, Tensor):  # the checksum catches writes through `.data`
+        version = 0 if thing.is_inference() else thing._version
+        return kind, version, zlib.crc32(as_bytes(flat(thing)[:HASHED_ELEMENTS])), thing.shape, thing.dtype
+    if isinstance(thing, np.ndarray):
+        return kind, zlib.crc32(np.ascontiguousarray(thing).data), thing.shape
+    return kind, thing
+
+
+def _in_place(now: Any, value: Any) -> Any:
+    """Return the restored value. Lists and dicts are updated in place, because they may have other references."""
+    if isinstance(now, dict) and isinstance(value, dict):
+        now.clear()
+        now.update(value)
+        return now
+    if isinstance(now, list) and isinstance(value, list):
+        now[:] = value
+        return now
+    return value.to(now.device) if isinstance(now, Tensor) and isinstance(value, Tensor) else value
+
+
+def _restore(thing: Any, state: Any) -> bool:
+    """Load `state` into an object, and return whether its type allows that."""
+    if type(thing) in GENERATORS:
+        GENERATORS[type(thing)][1](thing, state)
+    elif isinstance(thing, nn.Module | Optimizer):
+        thing.load_state_dict(state)
+    elif _is_trainable(thing):
+        thing.data.copy_(state)
+    else:
+        return False
+    return True

@@ -1,0 +1,219 @@
+"""One optimizer step: weigh its batches, accumulate or contribute its gradient, and record the result."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from paceline.errors import ModelError, Stopped
+from paceline.exchange.interfaces import Contribution, StepResult, check_finite
+from paceline.nn import Embedding
+from paceline.protocol import messages as m
+from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
+from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.train.checks.schedule_length import ScheduleLengthCheck
+from paceline.train.context import WorkerContext
+from paceline.train.optim.accumulation import Window
+from paceline.train.optim.deferred_clipping import Clipper
+from paceline.train.optim.loss_scaling import LossScaler
+from paceline.train.optim.running_stats_guard import RunningStatsGuard
+
+
+class Stepper:
+    """Makes the steps of a worker's optimizers. `part` is an optimizer's index, and each has one of the `windows`."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self._context, self._job, self._in_flight = context, context.job, context.in_flight
+        self.count = 0
+        self.steps_per_epoch = self.expected_epochs = self.expected_steps = 0  # 0 means unknown
+        self.is_due = True
+        """False during a micro-batch that only accumulates."""
+        self.windows: list[Window] = []
+        self.clipper = Clipper(self.windows, self._job.accumulate > 1)
+        self.scaler = LossScaler(self.windows) if self._job.precision == "fp16" else None
+        self.stats_guard: RunningStatsGuard | None = None
+        self.fingerprint: InputFingerprint | None = None
+        self.loader_check = LoaderCheck()
+        self.padding_check = PaddingCheck(
+            is_active=self._job.places * self._job.accumulate * self._job.parallel.fsdp > 1
+        )
+        self.schedule_checks: list[ScheduleLengthCheck] = []
+        self.observers: list[Callable[[int, float, bool], None]] = []
+        """Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`."""
+        self._micro_batches = 0
+        self._is_accumulating = False
+        self._final_steps: set[int] = set()
+        """The optimizers that may step once more after training stopped at another optimizer's step."""
+
+    def step(self, part: int, skipped: bool = False) -> None:
+        """Step an optimizer, or discard the step if this worker timed out during it.
+
+        A step that a loss scaler has `skipped` contributes weight 0, so that the other workers can continue.
+        """
+        client, exchange = self._context.client, self._context.exchange
+        self._context.check_position_known()
+        self._context.loops.on_step()
+        if self.scaler is not None:
+            skipped |= self.scaler.must_skip(self.windows[part])
+        exchange.wait()
+        contribute = functools.partial(self._contribute, part, skipped)
+        if client.try_or_rejoin(contribute, is_stale=self._in_flight.is_lost(part)):
+            if self._context.loader is None:  # a loader raises it between batches instead
+                client.raise_if_interrupted()
+            return
+        if grants := self._in_flight.drop(part):
+            client.tell(m.ReturnBatches(grants))
+        self.windows[part].tables.clear()
+        exchange.discard(part)
+        result = StepResult(stop=self._in_flight.stopped, discarded=True)
+        self._record(part, 0.0, exchange.version, result)
+
+    def _contribute(self, part: int, skipped: bool) -> None:
+        context, window = self._context, self.windows[part]
+        if self._in_flight.stopped and not self._in_flight.has_pending_work and part not in self._final_steps:
+            raise Stopped
+        self._final_steps.discard(part)
+        context.meter.computed(self._job.slow.get(context.rank, 1.0))
+        weight = self._in_flight.take_weight(part)
+        weight = 0.0 if skipped else weight
+        for observe in self.observers:
+            observe(part, weight, skipped)
+        if (contribution := self._build_contribution(part, weight)) is None:
+            context.meter.ready()
+            return
+        if (joint := window.joint) is not None and contribution.weight > 0:
+            on_bad = functools.partial(check_finite, self._job, context.rank, self.count)
+            others = joint.gather(window, contribution.gradients, weight, on_bad)
+            counted = 0.0 if others is None else contribution.weight
+            contribution = dataclasses.replace(contribution, weight=counted, co_clipped=others or {})
+        context.meter.set_activity("sending", self.count)
+        read_version, was_stopped = context.exchange.version, self._in_flight.stopped
+        if self.stats_guard is not None:
+            self.stats_guard.restore_non_finite()
+        result = context.exchange.contribute(contribution)
+        if joint is not None:
+            joint.finish(window, result.norm)
+        if self.stats_guard is not None:
+            self.stats_guard.snapshot()
+        if result.stop and not was_stopped:
+            self._final_steps = set(range(len(self.windows))) - {part}
+        self._record(part, contribution.weight, read_version, result)
+
+    def _build_contribution(self, part: int, weight: float) -> Contribution | None:
+        """Return None if the gradients only go into the accumulation window."""
+        window, gradients = self.windows[part], None
+        if self._is_accumulating and (not self.is_due or window.weight):
+            window.accumulate(weight)
+            if not self.is_due:
+                return None
+            gradients, weight = window.close()
+        rows = window.tables.take() if weight > 0 else ()
+        inputs = self.fingerprint.take() if self.fingerprint is not None else ""
+        grants, limits = tuple(self._in_flight.grants), (window.max_norm, window.max_value)
+        done = max(self._context.exchange.steps[part], self._context.epoch * self.steps_per_epoch)
+        total = self.expected_steps or self.expected_epochs * self.steps_per_epoch
+        return Contribution(part, weight, grants, gradients, rows, *limits, inputs, done, total)
+
+    def _record(self, part: int, weight: float, read_version: int, result: StepResult) -> None:
+        context = self._context
+        self.windows[part].clear(result.norm)
+        if self.schedule_checks:
+            self.schedule_checks[part].on_step(max(self._job.accumulate, len(self._in_flight.grants)))
+        self._in_flight.clear()
+        self._in_flight.stopped |= result.stop
+        context.meter.stepped(
+            context.log,
+            step=self.count,
+            epoch=context.epoch,
+            weight=weight,
+            version=read_version,
+            staleness=result.staleness,
+            discarded=result.discarded,
+            sent_s=context.client.sent_s,
+            traffic=context.client.traffic(),
+            cpu_s=context.client.cpu_s(),
+            part=part,
+        )
+        self.padding_check.on_step()
+        if weight and context.loader is not None:
+            self.loader_check.on_step(context.loader.is_iterating)
+        self.count += 1
+        context.exchange.steps[part] += 1
+
+    @contextlib.contextmanager
+    def micro_batch(self) -> Iterator[None]:
+        """See `Worker.accumulate`."""
+        self._micro_batches += 1
+        self.is_due = self._micro_batches >= self._job.accumulate or self._in_flight.is_last
+        self._is_accumulating = True
+        try:
+            yield
+            if self.is_due:
+                self._close_windows()  # in case the script skipped the last micro-batch
+        finally:
+            if self.is_due:
+                self._micro_batches = 0
+            self._is_accumulating, self.is_due = False, True
+
+    def _close_windows(self) -> None:
+        self._is_accumulating = self.is_due = True
+        for part, window in enumerate(self.windows):
+            if window.weight:
+                self.step(part)
+        self._is_accumulating, self._micro_batches = False, 0
+
+    def add_weight(self, amount: float) -> None:
+        self.padding_check.is_active = False
+        self._in_flight.add_weight(amount)
+
+    def prefetch(self, embedding: Embedding, ids: Callable[[Any], Any]) -> None:
+        """See `Worker.prefetch`."""
+        if self._context.loader is None:
+            raise ModelError("prefetch() before prepare(), or without a loader", "prepare model and loader first")
+        tables = next((window.tables for window in self.windows if embedding in window.tables), None)
+        if tables is None:
+            raise ModelError("prefetch of an embedding that is not in the prepared model", "pass one of its modules")
+        self._context.loader.prefetchers.append(
+            lambda batch: tables.prefetch(embedding, ids(batch), int(self._micro_batches + 1 >= self._job.accumulate))
+        )
+
+    def end_epoch(self) -> None:
+        """Send everything that the other workers would wait for."""
+        self._close_windows()
+        self.flush()
+
+    def flush(self) -> None:
+        """Send pending local updates."""
+        client = self._context.client
+
+        def send() -> None:
+            self._in_flight.stopped = self._context.exchange.flush() or self._in_flight.stopped
+
+        client.try_or_rejoin(send)
+
+    def drop_reassigned(self) -> None:
+        """Drop the work on batches that were reassigned while this worker was timed out."""
+        if self._context.model is not None:
+            for window in self.windows:
+                window.clear()
+            self._micro_batches = 0
+            self._in_flight.mark_lost()
+
+    def rejoin(self) -> None:
+        """Rejoin after a timeout."""
+        self.drop_reassigned()
+        if (result := self._context.exchange.rejoin()) is not None:
+            self._in_flight.stopped = result.stop
+
+    def state_dict(self) -> dict[str, Any]:
+        scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}
+        return {"steps": self.count, "by_part": list(self._context.exchange.steps), **scale}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.count = state["steps"]
+        self._context.exchange.skip_to(state["by_part"])
+        if self.scaler is not None and "loss_scale" in state:
+            self.scaler.load_state_dict(state["loss_scale"])

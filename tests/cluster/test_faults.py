@@ -1,0 +1,16 @@
+"""One seed of the fault campaign for each backend. Together they include every kind of fault."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from benchmarks.faults.trial import BACKENDS, TARGETS, Plan
+
+SEEDS = range(len(BACKENDS))
+
+
+def test_runs_survive_seeded_faults() -> None:
+    assert {kind for seed in SEEDS for kind, _ in Plan.of(seed).faults} == TARGETS.keys()
+    command = [sys.executable, "-m", "benchmarks.faults", *map(str, SEEDS)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=600)
+    assert (done.returncode, done.stderr.count(" passed in ")) == (0, len(SEEDS)), done.stderr

@@ -1,0 +1,136 @@
+"""Record a release's public surface and small runs: `python tests/compat/record.py COMMIT`, from a clone's root.
+
+The result, `releases/COMMIT/`, never changes afterwards. The code in this file must run on every release.
+"""
+
+import ast
+import contextlib
+import dataclasses
+import importlib
+import inspect
+import json
+import os
+import platform
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+
+import paceline
+
+RELEASES = Path(__file__).resolve().parent / "releases"
+DOCUMENTED = {
+    "cli": "policies_markdown main",
+    "codecs.core": "Codec Form register",
+    "engines.compare": "compare compare_methods",
+    "engines.threads": "launch_threads",
+    "exchange.core": "Contribution Exchange",
+    "plan.pace": "Pace Quality",
+    "policies.core": "Action Policy State merge register release",
+    "presets": "PRESETS flags",
+    "ray": "launch",
+    "train.batch": "scale_lr warmup",
+    "via": "KINDS Via",
+}
+RESUMED = {"servers": {"servers": 2}, "allreduce": {"via": "allreduce"}, "local": {"every": 2, "outer": "sgd:1.0"}}
+
+
+def parameters(thing):
+    """Return the parameter names of a function or class, in order; keyword-only ones start with a star."""
+    if not (inspect.isfunction(thing) or (inspect.isclass(thing) and inspect.isfunction(thing.__init__))):
+        return []
+    found = inspect.signature(thing).parameters.values()
+    return ["*" * (p.kind is p.KEYWORD_ONLY) + p.name for p in found if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)]
+
+
+def surface():
+    """Yield `module:name parameter...` for everything in an `__all__`, the docs, `errors` and `costs`."""
+    root = Path(paceline.__file__).parent
+    for file in sorted(root.rglob("*.py")):
+        short = ".".join(file.relative_to(root).with_suffix("").parts).removesuffix("__init__").rstrip(".")
+        names, source = DOCUMENTED.get(short, "").split(), file.read_text()
+        if short.startswith(("errors", "costs.")):
+            names += [node.name for node in ast.parse(source).body if getattr(node, "name", "_")[0] != "_"]
+        if names or "\n__all__" in source:
+            module = importlib.import_module(f"paceline.{short}".rstrip("."))
+            for name in sorted({*names, *getattr(module, "__all__", ())}):
+                if (thing := getattr(module, name, None)) is None:
+                    continue
+                members = vars(thing).items() if inspect.isclass(thing) else ()
+                for path, item in [(name, thing), *((f"{name}.{key}", v) for key, v in members if key[0] != "_")]:
+                    yield " ".join([f"{module.__name__}:{path}", *parameters(item)])
+
+
+def flags(app, prefix=()):
+    """Yield `command... --flag` for every option of the command line."""
+    for name in app:
+        if not name.startswith("-"):
+            yield from flags(app[name], (*prefix, name))
+    if prefix and app.default_command:
+        for argument in app.assemble_argument_collection():
+            yield from (" ".join([*prefix, flag]) for flag in argument.names if flag.startswith("--"))
+
+
+def train(worker):
+    torch.manual_seed(0)
+    ids = torch.arange(32) % 7
+    first = paceline.nn.Embedding(7, 3, name="rows") if worker.args.get("table") else torch.nn.Embedding(7, 3)
+    model = torch.nn.Sequential(first, torch.nn.Linear(3, 1))
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(ids, ids.float().sin()), batch_size=4)
+    model, optimizer, loader = worker.prepare(model, torch.optim.Adam(model.parameters(), lr=0.01), loader)
+    for epoch in range(8):
+        if epoch == 6 and os.path.exists("crash"):
+            raise RuntimeError("interrupted on purpose")
+        for x, y in loader:
+            (model(x)[:, 0] - y).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def store_runs():
+    run = paceline.launch(train, name="finished", servers=2, args={"table": True})
+    ids, rows = run.table("rows")
+    save_file({**run.weights(), "ids": torch.from_numpy(ids), "rows": rows}, "runs/finished.safetensors")
+    Path("runs/metrics.json").write_text(json.dumps(run.metrics))
+    shutil.copy(Path(paceline.__file__).parent / "costs/profiles/cpu-host.toml", "runs/profile.toml")
+    if any(field.name == "save_every" for field in dataclasses.fields(paceline.Job)):
+        for name, settings in RESUMED.items():
+            save_file(paceline.launch(train, runs="whole", **settings).weights(), f"runs/{name}.safetensors")
+            Path("crash").touch()
+            with contextlib.suppress(paceline.PacelineError):
+                paceline.launch(train, name=name, save_every=3, keep=1, **settings)
+            Path("crash").unlink()
+
+
+def record(out):
+    from paceline.cli import app
+
+    out.mkdir(parents=True)
+    (out / "surface.txt").write_text("\n".join(surface()) + "\n")
+    (out / "flags.txt").write_text("\n".join(sorted(flags(app))) + "\n")
+    store_runs()
+    private = [os.getcwd(), str(RELEASES.parent), sys.prefix, sys.base_prefix, platform.platform()]
+    pattern = "|".join([*map(re.escape, private), f'(?<="){re.escape(socket.gethostname())}(?=")'])
+    with tarfile.open(out / "runs.tar.xz", "w:xz") as archive:
+        for file in sorted(Path("runs").rglob("*.*")):
+            if file.suffix in (".json", ".jsonl", ".toml", ".log"):
+                file.write_text(re.sub(pattern, "recorded", file.read_text()))
+            archive.add(file)
+
+
+if __name__ == "__main__":
+    if Path(paceline.__file__).parent.parent == Path.cwd() and not Path(".git").exists():
+        record(RELEASES / sys.argv[1])
+    else:
+        with tempfile.TemporaryDirectory() as folder:
+            source = subprocess.check_output(["git", "archive", sys.argv[1], "paceline"])
+            subprocess.run(["tar", "-x"], input=source, cwd=folder, check=True)
+            command = [sys.executable, Path(__file__).resolve(), sys.argv[1]]
+            subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": folder}, check=True, timeout=600)

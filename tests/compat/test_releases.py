@@ -1,0 +1,103 @@
+"""Both compatibility promises, against what `record.py` recorded of each release."""
+
+import importlib
+import json
+import pkgutil
+import tarfile
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import paceline
+from paceline import cli
+from paceline._aliases import ALIASES
+from paceline.errors import JobError
+from paceline.runtime.launch.threads import launch_threads
+from tests.compat import record
+
+each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec"])
+CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
+TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
+
+
+def stored_runs(release, folder):
+    with tarfile.open(record.RELEASES / release / "runs.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder / "runs"
+
+
+@each_release
+def test_names_and_parameters_remain(release):
+    broken = []
+    for line in (record.RELEASES / release / "surface.txt").read_text().splitlines():
+        path, *old = line.split()
+        try:
+            new = record.parameters(pkgutil.resolve_name(path))
+        except (AttributeError, ImportError):
+            broken.append(path)
+            continue
+        positional = [name for name in old if name[0] != "*" and path not in TWO_POSITIONAL_ORDERS]
+        missing = {name.lstrip("*") for name in old} - {name.lstrip("*") for name in new}
+        if not line.startswith(CALLED_BY_PACELINE) and (missing or new[: len(positional)] != positional):
+            broken.append(f"{line} is now {' '.join(new)}")
+    assert not broken, "\n".join(broken)
+
+
+@each_release
+def test_flags_remain(release):
+    assert set((record.RELEASES / release / "flags.txt").read_text().splitlines()) - set(record.flags(cli.app)) == set()
+
+
+def test_job_accepts_the_positional_order_of_both_releases():
+    expected = paceline.Job(script="a.py:f", when="asp", workers=3)
+    assert paceline.Job("a.py:f", paceline.ASP(), 3) == paceline.Job("a.py:f", [], paceline.ASP(), 3) == expected
+
+
+def test_every_alias_leads_to_the_same_object():
+    for old, new in ALIASES.items():
+        if ":" in old:
+            assert pkgutil.resolve_name(f"paceline.{old}") is pkgutil.resolve_name(f"paceline.{new}")
+        else:
+            module = importlib.import_module(f"paceline.{old}")
+            assert all(hasattr(module, name) for name in module.__all__)
+
+
+@each_release
+def test_a_finished_run_opens_whole(release, tmp_path):
+    runs = stored_runs(release, tmp_path)
+    run = paceline.Run(runs / "finished")
+    ids, rows = run.table("rows")
+    found = {**run.weights(), "ids": torch.from_numpy(ids), "rows": rows}
+    torch.testing.assert_close(found, load_file(runs / "finished.safetensors"), rtol=0, atol=0)
+    assert (run.job.shards, run.job.args) == (2, {"table": True})
+    assert cli.run(["export", str(run.folder), str(tmp_path / "out.safetensors")]) == 0
+    assert torch.equal(load_file(tmp_path / "out.safetensors")["1.weight"], found["1.weight"])
+    assert cli.run(["show", str(run.folder)]) == cli.run(["hardware", str(runs / "profile.toml")]) == 0
+    recorded = json.loads((runs / "metrics.json").read_text())
+    for metrics in (run.metrics, paceline.launch(record.train, runs=tmp_path).metrics):
+        assert key_paths(recorded) - key_paths(metrics) == set()
+        assert metrics["updates"] == recorded["updates"]
+
+
+def key_paths(value, prefix=""):
+    if isinstance(value, dict):
+        return {
+            path for key, item in value.items() for path in {f"{prefix}.{key}", *key_paths(item, f"{prefix}.{key}")}
+        }
+    return key_paths(value[0], prefix) if isinstance(value, list) and value else set()
+
+
+@pytest.mark.parametrize("name", record.RESUMED)
+def test_a_checkpoint_resumes(name, tmp_path):
+    runs = stored_runs("79ad4ec", tmp_path)
+    run = paceline.launch(record.train, resume=runs / name)
+    torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
+
+
+def test_a_newer_checkpoint_of_another_shape_names_both_versions(tmp_path):
+    folder = stored_runs("79ad4ec", tmp_path) / "servers"
+    for manifest in folder.glob("cuts/*/manifest.json"):
+        manifest.write_text('{"format": 99}')
+    with pytest.raises(JobError, match=r"format 99, and this release reads up to \d"):
+        launch_threads(record.train, resume=folder)

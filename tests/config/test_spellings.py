@@ -1,0 +1,111 @@
+"""Settings as people type them, input limits, and warnings about overridden settings."""
+
+import dataclasses
+
+import pytest
+
+from paceline import Job, cli
+from paceline.config.local_sgd import Outer
+from paceline.config.presets import PRESETS
+from paceline.errors import JobError, SettingWarning
+from paceline.job import job, load, to_table, to_toml, with_sets
+from paceline.user_input import MAX_FILE_BYTES
+
+SAME = [
+    ("when", "Sync", "bsp"), ("when", "ASYNC: Inverse", "asp:inverse"), ("when", "quorum:1,100ms", "quorum:1,0.1"),
+    ("when", "SSP:Slack=2", "ssp:2"), ("via", "All_Reduce", "allreduce"), ("via", "Gossip:RING", "gossip:ring"),
+    ("via", "parameter server", "servers"), ("codec", "Top-K:1%", "topk:1%"), ("codec", "BF16", "half:bf16"),
+    ("codec", "None", "none"), ("codec_down", "INT8", "int8"), ("preset", "Local_SGD", "local-sgd"),
+    ("lease_s", "2 min", 120), ("piece_bytes", "4MB", 4_000_000), ("link_bits_per_s", "20mbit", 2e7),
+    ("workers", "2-8", "2:8"), ("servers", "Co-located", "colocated"), ("tls", "true", "on"), ("every", "AUTO", "auto"),
+    ("save_every", "500 steps", 500), ("patch_torch", "off", False), ("network", "10mbit, 20ms", "10mbit 20ms"),
+    ("on_failure", "Restart", "restart"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("key", "typed", "clean"), SAME)
+def test_spellings_mean_the_same_as_keyword_and_flag(key, typed, clean):
+    flag = f"{key.upper().replace('_', '-')}={typed}"
+    assert job(**{key: typed}) == job(**with_sets({}, (flag,))) == job(**{key: clean})
+
+
+def test_outer_class_names_keep_pytorch_defaults():
+    assert Outer.parse("Adam:lr=0.1").settings == {"lr": 0.1}
+    assert Outer.parse("Adam:0.1") == Outer.parse("adam:0.1")
+    assert Outer.parse("adamw:lr=0.1").name == "AdamW"
+
+
+def test_spellings_of_one_interface_only():
+    assert job(codec=None, slow={1: "2x"}) == job(slow={1: 2})
+    assert cli.settings_as_sets(["train", "--no-patch-torch", "a.py"]) == [
+        "train",
+        "--set",
+        "patch_torch=false",
+        "a.py",
+    ]
+    with pytest.raises(JobError, match="save_every: 'epoch'"):
+        job(save_every="epoch")
+
+
+def test_a_minus_sign_is_not_a_hyphen():
+    with pytest.raises(JobError, match="replicas"):
+        job(replicas="-1")
+
+
+def test_on_failure_and_on_loss_are_one_setting(tmp_path):
+    first = Job(on_failure="continue")
+    assert first == job(on_loss="continue")
+    assert dataclasses.replace(first, on_loss="stop").on_failure == job(first, on_failure="stop").on_loss == "stop"
+    (tmp_path / "job.toml").write_text(to_toml(first))
+    assert load(tmp_path / "job.toml", ("on_failure=restart",)).on_failure == "restart"
+    with pytest.raises(JobError, match="give it once"):
+        job(on_loss="stop", on_failure="restart")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_job_files_as_editors_save_them(tmp_path, encoding):
+    (tmp_path / "JOB.TOML").write_bytes('Save-Every = "10m"\r\nname = "Größe"\r\n[args]\r\nLR = 1'.encode(encoding))
+    found = cli._job(str(tmp_path / "JOB.TOML"), None)
+    assert (found.saves[1], found.name, found.args) == (600, "Größe", {"LR": 1})
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "via"),
+    [
+        ("when", "bsp", "shared"),
+        ("when", "asp:inverse", "shared"),
+        ("servers", 2, "allreduce"),
+        ("servers", "colocated", "gossip"),
+    ],
+)
+def test_an_overridden_setting_warns_once(key, value, via):
+    with pytest.warns(SettingWarning, match=f"{key} = {value} has no effect") as caught:
+        job(**to_table(job(via=via, **{key: value})))
+    assert len(caught) == 1
+
+
+def test_defaults_and_presets_do_not_warn(recwarn):
+    for settings in [{"via": "shared"}, {"via": "allreduce", "servers": 1}, *({"preset": name} for name in PRESETS)]:
+        job(**settings)
+    assert not [warning for warning in recwarn if warning.category is SettingWarning]
+
+
+def test_input_beyond_a_limit_gets_an_error(tmp_path, capsys):
+    deep = "[" * 5000 + "]" * 5000
+    (tmp_path / "deep.toml").write_text(f"a = {deep}")
+    (tmp_path / "large.toml").write_text(" " * (MAX_FILE_BYTES + 1))
+    for argv, limit in [
+        (["train", str(tmp_path / "deep.toml")], "32 levels"),
+        (["train", str(tmp_path / "large.toml")], "16 MB"),
+        (["train", "a.py:f", "--args.x", deep], "32 levels"),
+        (["train", "a.py:f", "--name", "x" * 300], "255 bytes"),
+        (["train", "a.py:f", "--workers", "100000000"], "1,000,000"),
+        (["simulate", "--examples", str(10**15)], "10,000,000"),
+    ]:
+        assert cli.run(argv) == 2
+        assert limit in capsys.readouterr().err
+
+
+def test_errors_print_the_users_text_literally(capsys):
+    assert cli.run(["show", "[/bold]:smile:"]) == 2
+    assert "[/bold]:smile:" in capsys.readouterr().err

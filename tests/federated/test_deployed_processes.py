@@ -1,0 +1,181 @@
+"""A server and three sites as real processes, started and stopped as their operators would."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import multiprocessing
+import os
+import re
+import shlex
+import signal
+from collections.abc import Iterator
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from paceline import cli
+from paceline.artifacts.events import event_log
+from tests.scripts import deployed_site
+from tests.support.deployment import WAIT_S, wait_for
+
+SITES = ("north", "east", "south")
+SCRIPT = "tests.scripts.deployed_site:train"
+
+
+class Hosts:
+    """Runs each host's commands in its own folder."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.run = root, root / "server/runs/study"
+        self.processes: dict[str, BaseProcess] = {}
+        for name in ("server", "laptop", *SITES):
+            (root / name).mkdir()
+
+    def start(self, host: str, command: str) -> None:
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload([deployed_site.__name__])
+        process = context.Process(target=deployed_site.main, args=(self.root / host, shlex.split(command)))
+        process.start()
+        self.processes[host] = process
+
+    def deliver_key(self, site: str) -> None:
+        wait_for((self.run / f"keys/{site}.key").exists)
+        (self.run / f"keys/{site}.key").rename(self.root / site / f"{site}.key")
+
+    def join(self, site: str) -> None:
+        self.start(site, f"join {SCRIPT} --key {site}.key --data . --seed 7")
+
+    def launch(self, flags: str) -> None:
+        self.start("server", f"serve --name study --sites {','.join(SITES)} {flags}")
+        for site in reversed(SITES):
+            self.deliver_key(site)
+            self.join(site)
+
+    def expect_exit(self, host: str, code: int = 0, after: int = 0) -> str:
+        process = self.processes[host]
+        if after:
+            os.kill(process.pid, after)
+        process.join(WAIT_S)
+        output = (self.root / host / "output").read_text()
+        assert process.exitcode == code, output
+        return output
+
+    def events(self, kind: str) -> list[dict]:
+        return list(event_log.stream(self.run / "events/server.jsonl", kind))
+
+    def assert_same_weights(self, simulated: Path) -> None:
+        for host in self.processes:
+            self.expect_exit(host)
+        expected = load_file(simulated / "model.safetensors")
+        for folder in (self.run, *(self.root / site / f"{site}.site" for site in SITES)):
+            torch.testing.assert_close(load_file(folder / "model.safetensors"), expected, rtol=0, atol=0)
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    yield (hosts := Hosts(tmp_path))
+    for process in hosts.processes.values():
+        process.kill()
+        process.join(WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("flags", "stop", "code"),
+    [
+        ("--algorithm scaffold --codec int8", signal.SIGKILL, -signal.SIGKILL),
+        ("--algorithm fedadam --secure-aggregation", signal.SIGINT, 130),
+    ],
+)
+def test_three_sites_give_the_simulations_weights_across_restarts(
+    hosts: Hosts, flags: str, stop: int, code: int
+) -> None:
+    flags += " --rounds 4 --seed 7"
+    hosts.start("laptop", f"simulate {SCRIPT} --clients 3 --name trial {flags}")
+    (hold := hosts.root / "east/hold-3").touch()
+    hosts.launch(flags)
+    wait_for((hosts.root / "east/reached-3").exists)
+    hosts.expect_exit("server", code, after=stop)
+    hosts.expect_exit("east", code, after=stop)
+    hold.unlink()
+    hosts.join("east")
+    hosts.start("server", "serve --resume runs/study")
+
+    hosts.assert_same_weights(hosts.root / "laptop/runs/trial")
+    assert [event["updates"] for event in hosts.events("round")] == [3] * 4
+
+
+def test_marked_records_stay_at_their_site(hosts: Hosts) -> None:
+    (hosts.root / "north/fail-2").touch()
+    (hold := hosts.root / "east/hold-3").touch()
+    hosts.launch("--rounds 4")
+    wait_for((hosts.root / "east/reached-3").exists)
+    assert "federate serve --resume" in hosts.expect_exit("server", 75, after=signal.SIGTERM)
+    hosts.expect_exit("east", 143, after=signal.SIGTERM)
+    (hosts.run / "earlier-checkpoint").write_bytes((hosts.run / "checkpoint.safetensors").read_bytes())
+    hold.unlink()
+    hosts.start("server", "serve --resume runs/study")
+    hosts.join("east")
+    outputs = {host: hosts.expect_exit(host) for host in hosts.processes}
+
+    assert [event["updates"] for event in hosts.events("round")] == [3, 2, 3, 3]
+    assert [(event["client"], event["reason"]) for event in hosts.events("dropout")] == [("north", "ValueError")]
+    assert deployed_site.marks(0)[0] in outputs["north"]
+    frames = (hosts.root / "server/frames").read_bytes()
+    assert b"ValueError" in frames
+    assert b"declared_loss" in frames
+    files = {path.relative_to(hosts.root): path.read_bytes() for path in hosts.root.rglob("*") if path.is_file()}
+    for index, site in enumerate(SITES):
+        text, features = deployed_site.marks(index)
+        secret = json.loads(files[Path(site, f"{site}.key")])["secret"]
+        for mark in (text.encode(), features.numpy().tobytes(), secret.encode()):
+            assert {path.parts[0] for path, content in files.items() if mark in content} == {site}
+
+
+def test_one_file_configures_both_modes_and_sites_keep_their_own_arguments(hosts: Hosts) -> None:
+    (hosts.root / "fit.py").write_text(
+        "import sys, torch\n"
+        "def train(worker):\n"
+        "    model = torch.nn.Linear(1, 1)\n"
+        "    _, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters()))\n"
+        "    worker.report(total=worker.args['step_size'] + int(sys.argv[2]))\n"
+        "    worker.weight(1)\n"
+        "    optimizer.step()\n"
+    )
+    (hosts.root / "study.toml").write_text(
+        'script = "fit.py"\nclients = 1\nRounds = 9\nprocesses = 1\nargv = ["--n", "7"]\nargs.step_size = 7'
+    )
+    hosts.start("laptop", "simulate ../study.toml --rounds 1 --json --args.step-size 0.5 -- --n 1")
+    hosts.start("server", "serve ../study.toml --rounds 1 --name study --sites east")
+    hosts.deliver_key("east")
+    hosts.start("east", join := "join ../fit.py --key east.key --args.step-size 0.25 -- --n 2")
+    outputs = {host: hosts.expect_exit(host) for host in hosts.processes}
+    assert re.search(r'"total": ?1.5', outputs["laptop"])
+    assert [event["metrics"] for event in hosts.events("evaluation")] == [{"total": 2.25}]
+
+    (model := hosts.root / "east/east.site/model.safetensors").unlink()
+    hosts.start("server", "serve --resume runs/study")
+    hosts.start("east", join)
+    hosts.expect_exit("east")
+    assert model.exists(), "a finished run delivers its model again"
+
+
+def test_the_guide_runs(hosts: Hosts) -> None:
+    text = (Path(cli.__file__).parents[1] / "docs/guides/federated.md").read_text("utf-8")
+    script, make_data = re.findall(r"```python\n(.*?)```", text, re.DOTALL)[:2]
+    simulate, serve, join = re.findall(r"^paceline federate (.*)", text, re.MULTILINE)[:3]
+    for host in ("laptop", *SITES):
+        (hosts.root / host / "train.py").write_text(script)
+        with contextlib.chdir(hosts.root / host):
+            exec(make_data, {})
+    hosts.start("laptop", simulate)
+    hosts.start("server", re.sub(r"--(listen|address) \S+", "", serve))
+    for site in SITES:
+        hosts.deliver_key(site)
+        hosts.start(site, join.replace("north", site) + " --seed 0")
+
+    hosts.assert_same_weights(hosts.root / "laptop/runs/trial")
+    assert hosts.events("evaluation")[-1]["metrics"]["accuracy"] > 0.9

@@ -1,0 +1,27 @@
+"""`paceline check` accepts correct Trainer, accelerate and Lightning scripts, and keeps their checkpoints."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paceline.job import job
+from paceline.runtime.check.runner import check
+
+SCRIPT = f"{Path(__file__).with_name('scripts.py')}:train"
+
+
+@pytest.mark.parametrize(
+    ("script", "options"), [("trainer", {"save_total_limit": 1}), ("accelerate", {}), ("lightning", {}), ("manual", {})]
+)
+def test_a_correct_script_agrees(script: str, options: dict[str, Any], tmp_path: Path) -> None:
+    trained = tmp_path / "out-0" / "checkpoint-500" / "model.safetensors"
+    trained.parent.mkdir(parents=True)
+    trained.write_text("trained")
+    report = check(job(script=SCRIPT, args={"script": script, "folder": str(tmp_path), "examples": 43, **options}))
+    statuses = {name: finding.status for name, finding in report.findings.items()}
+    assert statuses == {"one process": "agrees", "global batch": "not checked", "resume": "agrees"}, str(report)
+    assert report.findings["one process"].detail == "8 steps"
+    assert trained.read_text() == "trained"

@@ -1,0 +1,96 @@
+"""Scripts and settings that the integrations cannot train correctly raise an error."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+from torch.utils.data import DataLoader
+from transformers import Trainer, TrainingArguments
+
+import paceline
+from paceline.errors import DataError, JobError, ModelError, ScriptError
+from paceline.integrations.huggingface import Accelerator, distributed
+from paceline.integrations.lightning import PacelineStrategy
+from paceline.integrations.lockstep import Lockstep
+from paceline.integrations.sharding import ShardedLoader
+from paceline.runtime.launch.threads import launch_threads
+from tests.integrations.scripts import LanguageModel, gpt, rows
+
+
+@pytest.mark.parametrize("setting", [{"when": "asp"}, {"accumulate": 2}, {"precision": "bf16"}])
+def test_job_settings(setting: dict[str, Any], tmp_path: Path) -> None:
+    with pytest.raises(JobError, match=f"do not support {next(iter(setting))}"):
+        launch_threads(lambda worker: Accelerator(worker), workers=1, runs=str(tmp_path), **setting)
+
+
+def test_a_split_model(tmp_path: Path) -> None:
+    with pytest.raises(JobError, match="do not support parallel = fsdp=2"):
+        paceline.launch(lambda worker: Lockstep(worker), workers=1, parallel={"fsdp": 2}, runs=str(tmp_path))
+
+
+def test_workers_with_different_data(tmp_path: Path) -> None:
+    def train(worker: Any) -> None:
+        list(ShardedLoader(DataLoader(range(8 + worker.rank)), Lockstep(worker)))
+
+    with pytest.raises(DataError, match="differs between workers"):
+        launch_threads(train, workers=2, runs=str(tmp_path))
+
+
+def test_trainer(tmp_path: Path) -> None:
+    def train(worker: Any) -> None:
+        def make(**settings: Any) -> Trainer:
+            args = TrainingArguments(str(tmp_path), max_steps=1, use_cpu=True, **settings)
+            return distributed(Trainer, worker)(gpt(), args, train_dataset=rows(4))
+
+        with pytest.raises(ScriptError, match="auto_find_batch_size"):
+            make(auto_find_batch_size=True)
+        trainer = make()
+        with pytest.raises(ScriptError, match="needs a Trainer class"):
+            distributed(trainer, worker)
+        with pytest.raises(ScriptError, match="cannot resume"):
+            trainer.train(resume_from_checkpoint=True)
+        trainer.train()
+        trainer.train()
+
+    with pytest.raises(ModelError, match="started twice"):
+        launch_threads(train, workers=1, runs=str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    "mistake", ["reads in full", "without accelerator.backward", "after the backward", "no backward"]
+)
+def test_accelerate(mistake: str, tmp_path: Path) -> None:
+    def train(worker: Any) -> None:
+        accelerator, model = Accelerator(worker, cpu=True), gpt()
+        first, second = accelerator.prepare(DataLoader(rows(4)), DataLoader(rows(4)))
+        model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+        backward = torch.autograd.backward if mistake.startswith("without") else accelerator.backward
+        for index, batch in enumerate(second if mistake == "reads in full" else first):
+            if mistake == "no backward" and index == 0:
+                continue
+            backward(model(**batch).loss)
+            if mistake == "after the backward":
+                worker.weight(3)
+            optimizer.step()
+
+    with pytest.raises((DataError, ScriptError), match=mistake):
+        launch_threads(train, workers=1, runs=str(tmp_path))
+
+
+@pytest.mark.parametrize("mistake", ["cannot resume", "several training loaders"])
+def test_lightning(mistake: str, tmp_path: Path) -> None:
+    loader, settings = DataLoader(rows(4)), {"max_steps": 1, "default_root_dir": tmp_path}
+    alone = lightning.Trainer(**settings)
+    alone.fit(LanguageModel(), loader)
+
+    def train(worker: Any) -> None:
+        trainer = lightning.Trainer(strategy=PacelineStrategy(worker), **settings)
+        path = alone.checkpoint_callback.best_model_path if mistake == "cannot resume" else None
+        trainer.fit(LanguageModel(), [loader, loader], ckpt_path=path)
+
+    with pytest.raises((DataError, ScriptError), match=mistake):
+        launch_threads(train, workers=1, runs=str(tmp_path))

@@ -1,0 +1,77 @@
+"""Hugging Face models under FSDP and its pairs: training, generation, `save_pretrained` and the example."""
+
+from __future__ import annotations
+
+import copy
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from peft import LoraConfig, PeftModel, get_peft_model
+from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
+
+from examples import large_model
+from paceline.parallel import state_dicts
+from tests.parallel.split_cases import WORDS, Trial, batch, mean_loss
+from tests.support.ranks import run_ranks
+
+
+def gpt2():
+    no_dropout = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
+    return GPT2LMHeadModel(GPT2Config(vocab_size=WORDS, n_positions=16, n_embd=8, n_layer=2, n_head=2, **no_dropout))
+
+
+def llama(words=WORDS + 1):
+    sizes = {"hidden_size": 8, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
+    return LlamaForCausalLM(LlamaConfig(vocab_size=words, tie_word_embeddings=True, **sizes))
+
+
+def checkpointed():
+    model = gpt2()
+    model.gradient_checkpointing_enable()
+    return model
+
+
+def lora():
+    return get_peft_model(gpt2(), LoraConfig(task_type="CAUSAL_LM", r=3, fan_in_fan_out=True))
+
+
+@pytest.mark.parametrize(
+    ("build", "parallel"),
+    [
+        (checkpointed, "fsdp=2"),
+        (lora, "fsdp=2"),
+        (gpt2, "fsdp=2,tensor=2"),
+        (llama, "fsdp=2,tensor=2"),
+        (gpt2, "pipeline=2,tensor=2"),
+        (lora, "fsdp=2,pipeline=2"),
+    ],
+)
+def test_trains_generates_and_saves(build, parallel, tmp_path):
+    def rank(mesh):
+        state_dicts.MIN_FILE_BYTES = 512
+        tolerance = 1e-7 if build is llama else 1e-10  # its norms compute in float32
+        trial = Trial(mesh, build, lambda model, ids: mean_loss(lambda x: model(x).logits, ids), tolerance=tolerance)
+        trial.train()
+        options = {"max_new_tokens": 2, "use_cache": "pipeline" not in parallel}
+        assert torch.equal(*(model.eval().generate(batch(1), **options) for model in (trial.model, trial.whole)))
+        trial.model.save_pretrained(tmp_path)
+        if build is lora:
+            loaded = PeftModel.from_pretrained(copy.deepcopy(trial.whole).unload(), tmp_path)
+        else:
+            loaded = type(trial.whole).from_pretrained(tmp_path)
+        torch.testing.assert_close(loaded.state_dict(), trial.whole.state_dict(), atol=tolerance, rtol=0)
+
+    run_ranks(parallel, rank)
+
+
+def test_the_example_reaches_the_loss_of_one_process(tmp_path: Path) -> None:
+    with mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", False):  # Fill the cache for the offline ranks.
+        words = len(AutoTokenizer.from_pretrained(large_model.MODEL))
+    llama(words).save_pretrained(tmp_path / "tiny")
+    args = large_model.DEFAULTS | {"model": str(tmp_path / "tiny"), "lr": 0.01}
+    whole = large_model.fine_tune(args)
+    ranks = large_model.run_split("fsdp=2", args, runs=str(tmp_path))
+    assert whole["after"] < whole["before"] - 1e-3
+    assert [each["after"] for each in ranks] == pytest.approx([whole["after"]] * 2, abs=1e-4)

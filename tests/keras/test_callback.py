@@ -1,0 +1,188 @@
+"""The callback against plain Keras, with threads as workers. `make keras` runs this file on each backend."""
+
+from types import SimpleNamespace
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import paceline
+from paceline.errors import DataError, JobError, ModelError, PacelineError
+from paceline.federated.simulation import simulate
+from paceline.integrations.keras import PacelineCallback, load_weights, shard
+from paceline.runtime.launch.threads import launch_threads
+from tests.keras.models import X, Y, build
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+DATA = X[:33], Y[:33]  # In batches of 8, worker 0 has one more step than worker 1.
+QUIET = {"shuffle": False, "verbose": 0}
+
+
+@pytest.fixture
+def launch(tmp_path):
+    return lambda train, **settings: launch_threads(train, workers=2, runs=str(tmp_path), **settings)
+
+
+def assert_weights(run, expected, atol=1e-5):
+    found = run.weights()
+    assert len(found) == len(expected)
+    for index, each in enumerate(expected):
+        np.testing.assert_allclose(found[f"weight_{index}"], each, atol=atol, rtol=0)
+
+
+def average(models, weights):
+    return [np.average(each, 0, weights) for each in zip(*(model.get_weights() for model in models), strict=True)]
+
+
+def stream(data):
+    return tf.data.Dataset.from_tensor_slices(data).filter(lambda *_: True)  # of unknown length
+
+
+@pytest.mark.parametrize("via", ["servers", "allreduce"])
+def test_uneven_data_with_momentum_and_a_schedule_equals_one_process(launch, via):
+    def fit(data, callbacks):
+        schedule = keras.optimizers.schedules.ExponentialDecay(0.05, 1, 0.9)
+        model = build(keras.optimizers.SGD(schedule, momentum=0.9, nesterov=via == "servers"))
+        losses.append(model.fit(data, epochs=3, validation_data=DATA, callbacks=callbacks, **QUIET).history["val_loss"])
+        return model
+
+    losses = []
+    run = launch(lambda worker: fit(shard(worker, stream(DATA)).batch(8), [PacelineCallback(worker)]), via=via)
+    assert_weights(run, fit(stream(DATA).batch(16), []).get_weights())
+    np.testing.assert_allclose(losses[:2], [losses[2]] * 2, atol=1e-5)
+    assert run.metrics["examples"] == 99
+
+
+def test_local_steps_and_steps_per_execution_average_the_models(launch):
+    def train(worker):
+        model = build("adam", **worker.args)
+        model.fit(*shard(worker, DATA), 8, callbacks=[PacelineCallback(worker)], **QUIET)
+
+    models = [build("adam"), build("adam")]
+    for rank, model in enumerate(models):
+        model.fit(X[rank:33:2], Y[rank:33:2], 8, **QUIET)
+    assert_weights(launch(train, every=4), average(models, [17, 16]))
+    if keras.backend.backend() != "torch":
+        assert_weights(launch(train, args={"steps_per_execution": 4}), average(models, [17, 16]))
+
+
+@pytest.mark.parametrize("settings", [{"when": "ssp:1", "codec": "int8"}, {"when": "asp"}, {"via": "gossip"}], ids=str)
+def test_other_settings_learn_from_every_example(launch, settings):
+    def train(worker):
+        build("sgd").fit(*shard(worker, (X, Y)), 10, epochs=3, callbacks=[PacelineCallback(worker)], verbose=0)
+
+    run, model = launch(train, **settings), build()
+    before = model.test_on_batch(X, Y)
+    load_weights(model, run)
+    assert model.evaluate(X, Y, 200, verbose=0) < 0.9 * before
+    assert run.metrics["examples"] == 600
+
+
+def test_moving_statistics_are_averaged_and_frozen_layers_stay(launch):
+    def fit(data, batch, callbacks):
+        model = build(middle=[keras.layers.BatchNormalization(momentum=0.5)])
+        model.layers[0].trainable = False
+        model.fit(*data, batch, epochs=2, callbacks=callbacks, **QUIET)
+        return model.get_weights()
+
+    found = launch(lambda worker: fit(shard(worker, (X, Y)), 25, [PacelineCallback(worker)])).weights()
+    expected = fit((X, Y), 50, [])
+    np.testing.assert_array_equal(found["weight_0"], expected[0])
+    np.testing.assert_allclose(found["weight_4"], expected[4], atol=1e-6)
+
+
+def test_early_stopping_restores_the_best_weights(launch):
+    def fit(data, batch, callbacks):
+        model, early = build(), keras.callbacks.EarlyStopping(min_delta=9, patience=2, restore_best_weights=True)
+        model.fit(*data, batch, epochs=50, validation_data=DATA, callbacks=[*callbacks, early], **QUIET)
+        return model.get_weights()
+
+    run = launch(lambda worker: fit(shard(worker, DATA), 8, [PacelineCallback(worker)]))
+    assert_weights(run, fit(DATA, 16, []))
+    assert run.metrics["updates"] == 9
+
+
+def test_one_worker_stops_all(launch):
+    def train(worker):
+        early = [keras.callbacks.EarlyStopping("loss", min_delta=9, patience=1)] * worker.rank
+        build().fit(*shard(worker, DATA), 8, epochs=50, callbacks=[PacelineCallback(worker), *early], **QUIET)
+
+    assert 6 <= launch(train).metrics["updates"] <= 8
+
+
+@pytest.mark.parametrize("every", [1, 2])
+def test_a_resumed_run_is_bitwise_identical(launch, every):
+    def train(worker):
+        model = build("adam", [keras.layers.BatchNormalization(), keras.layers.Dropout(0.3, seed=1)])
+        plateau = keras.callbacks.ReduceLROnPlateau("loss", min_delta=9, patience=2)
+        callbacks = [PacelineCallback(worker, keep=[plateau]), plateau]
+        history = model.fit(*shard(worker, (X, Y)), 10, initial_epoch=2, epochs=6, callbacks=callbacks, **QUIET)
+        first_epochs.append(history.epoch[0])
+
+    first_epochs, settings = [], {"every": every, "save_every": 24 // every}
+    whole = launch(train, **settings)
+    expected = [whole.weights()[f"weight_{index}"].clone() for index in range(8)]
+    assert_weights(launch(train, resume=whole.folder, **settings), expected, atol=0)
+    assert first_epochs[:2] == [2, 2]
+    assert min(first_epochs[2:]) >= 4
+
+
+def test_federated_rounds_weight_clients_by_examples(tmp_path):
+    def train(worker):
+        model = build()
+        model.fit(stream(shard(worker, worker.data)).batch(8), epochs=9, callbacks=[PacelineCallback(worker)], **QUIET)
+        if worker.evaluating:
+            evaluated.append(model.get_weights())
+
+    evaluated, clients, models = [], [DATA, (X[50:60], Y[50:60])], [build(), build()]
+    for model, data in zip(models, clients, strict=True):
+        model.fit(*data, 8, epochs=2, **QUIET)
+    run = simulate(train, clients, rounds=1, local_epochs=2, runs=str(tmp_path), progress=False)
+    assert_weights(run, average(models, [33, 10]))
+    assert_weights(run, evaluated[-1])
+    with pytest.raises(JobError, match="cannot fork"):
+        simulate(train, clients, rounds=1, processes=2, runs=str(tmp_path), progress=False)
+
+
+def test_fedprox_with_local_steps_follows_its_formula(tmp_path):
+    def train(worker):
+        build(keras.optimizers.SGD(0.1)).fit(*DATA, 8, callbacks=[PacelineCallback(worker)], **QUIET)
+
+    model = build(keras.optimizers.SGD(0.1))
+    for _ in range(2):
+        anchor = model.get_weights()
+        for rows in (slice(8), slice(8, 16)):
+            pull = [0.1 * 0.5 * (now - start) for now, start in zip(model.get_weights(), anchor, strict=True)]
+            model.train_on_batch(X[rows], Y[rows])
+            model.set_weights([now - each for now, each in zip(model.get_weights(), pull, strict=True)])
+    run = simulate(train, [0], rounds=2, local_steps=2, algorithm="fedprox:0.5", runs=str(tmp_path), progress=False)
+    assert_weights(run, model.get_weights())
+    with pytest.raises(ModelError, match="weight_2 is"):
+        load_weights(build(middle=[keras.layers.Dense(3)]), run)
+
+
+def test_a_client_sends_the_weights_that_a_later_callback_restores(tmp_path):
+    def fit(*callbacks):
+        model, early = build(), keras.callbacks.EarlyStopping("loss", 9, patience=1, restore_best_weights=True)
+        model.fit(*DATA, 11, epochs=9, callbacks=[*callbacks, early], **QUIET)
+        return model.get_weights()
+
+    run = simulate(lambda worker: fit(PacelineCallback(worker)), [0], rounds=1, runs=str(tmp_path), progress=False)
+    assert_weights(run, fit())
+
+
+def test_mistakes_raise(launch):
+    def twice(worker):
+        for _ in range(2):
+            build().fit(*DATA, callbacks=[PacelineCallback(worker)], **QUIET)
+
+    with pytest.raises(PacelineError, match="already called fit"):
+        launch(twice)
+    worker = SimpleNamespace(rank=1, world=2, job=paceline.Job(accumulate=2))
+    with pytest.raises(JobError, match="gradient_accumulation_steps"):
+        PacelineCallback(worker)
+    for data, message in [((X, Y[:3]), "lengths"), (X[:1], "1 elements"), (iter(X), "cannot shard")]:
+        with pytest.raises(DataError, match=message):
+            shard(worker, data)

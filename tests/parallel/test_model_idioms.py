@@ -1,0 +1,83 @@
+"""Habits of public training scripts: `torch.nn`'s transformer, direct calls of `forward`, and custom exporters."""
+
+import copy
+import io
+
+import pytest
+import torch
+from torch import nn
+
+from paceline import Job
+from paceline.errors import ModelError
+from paceline.parallel.precision import apply_autocast
+from paceline.parallel.split_model import SplitModel
+from tests.support.ranks import run_ranks
+from tests.support.tensor_parallel import compare_training, split
+
+pytestmark = pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+PADDING = torch.arange(5) >= torch.tensor([[4], [2], [3]])
+
+
+def encoder():
+    torch.manual_seed(0)
+    return nn.TransformerEncoder(nn.TransformerEncoderLayer(8, 2, 32, dropout=0.0, batch_first=True), 2)
+
+
+@torch.no_grad()
+def evaluate(model):
+    x = torch.arange(120.0).sin().view(3, 5, 8)
+    return [model.eval()(x, src_key_padding_mask=mask) for mask in (PADDING, None)]
+
+
+def direct_loss(model):
+    return model.forward(torch.randn(3, 5, 8, dtype=torch.float64)).sin().mean()
+
+
+class Attention(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.n_local_heads = 2
+        self.wq, self.wk, self.wv, self.wo = (nn.Linear(8, 8) for _ in range(4))
+
+    def forward(self, x):
+        qkv = (each(x).unflatten(-1, (self.n_local_heads, 4)).transpose(1, 2) for each in (self.wq, self.wk, self.wv))
+        return self.wo(nn.functional.scaled_dot_product_attention(*qkv).transpose(1, 2).flatten(2))
+
+
+def test_an_encoder_evaluates_in_mixed_precision():
+    model = encoder()
+    apply_autocast(model, "bf16")
+    torch.testing.assert_close(evaluate(model), evaluate(encoder()), atol=0.05, rtol=0)
+    assert torch.backends.mha.get_fastpath_enabled()
+
+
+def test_tensor_parallelism_with_an_encoder_and_direct_calls():
+    def check(mesh):
+        model = encoder()
+        assert "layers.1.linear2.weight" in split(model, mesh)
+        torch.testing.assert_close(evaluate(model), evaluate(encoder()))
+        for model in (encoder(), Attention()):
+            assert compare_training(mesh, model, direct_loss)[0] < 1e-12
+        with pytest.raises(ModelError, match="changes Sequential"):
+            compare_training(mesh, nn.Sequential(nn.Linear(8, 16), nn.Softmax(-1), nn.Linear(16, 8)), direct_loss)
+
+    run_ranks({"tensor": 2}, check)
+
+
+def test_exporting_another_stage_is_not_silent(monkeypatch):
+    def check(mesh):
+        model, warnings = encoder(), []
+        monkeypatch.setattr("paceline.log.notice", warnings.append)
+        SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, Job(parallel={"pipeline": 2}), lambda: 1.0)
+        own, foreign = (model.layers[index].linear1.weight for index in (mesh.rank, 1 - mesh.rank))
+        assert all(value.numpy().size for value in (own.detach(), *model.state_dict().values()))
+        assert type(foreign.detach().clone()) is type(copy.deepcopy(foreign.detach())) is torch.Tensor
+        assert not warnings
+        foreign.detach().cpu().view(-1).to(torch.float16).numpy()
+        assert "state_dict()" in warnings.pop()
+        torch.save(foreign.detach(), io.BytesIO())
+        assert warnings
+        with pytest.raises(ModelError, match="another pipeline stage"):
+            torch.save(dict(model.named_parameters()), io.BytesIO())
+
+    run_ranks({"pipeline": 2}, check)

@@ -1,0 +1,168 @@
+"""Ctrl-C interrupts each worker's script as it would in one process, and the weights are saved."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paceline import cli
+from paceline.artifacts.events.event_log import read
+from paceline.artifacts.run import Run
+from tests.support.models import HANGS_S, wait_for
+
+LAUNCHER = """
+import signal, sys
+from paceline.cli import main
+from paceline.runtime.launch import launcher
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore SIGINT.
+    launcher.IDLE_S = 4.0
+    main(sys.argv[1:])
+"""
+
+
+def doing(folder: Path, worker: int) -> str:
+    """Return a worker's last reported activity."""
+    path = folder / "events" / f"worker-{worker}.jsonl"
+    return next((e["doing"] for e in reversed(read(path)) if e["kind"] == "now"), "") if path.exists() else ""
+
+
+def press_ctrl_c(launcher: subprocess.Popen[str]) -> None:
+    """Signal the whole process group, as a terminal does."""
+    os.killpg(launcher.pid, signal.SIGINT)
+
+
+def assert_all_exit(tmp_path: Path) -> None:
+    logs = (tmp_path / "run").rglob("launcher.jsonl")
+    spawned = [event["pid"] for log in logs for event in read(log) if event["kind"] == "spawn"]
+    assert spawned
+    wait_for(lambda: not any(Path(f"/proc/{pid}").exists() for pid in spawned))
+
+
+def run_until(ready: Callable[[], bool], number: signal.Signals, tmp_path: Path, *words: str) -> int:
+    """Run a command in this process, whose fork server is warm, and signal it once `ready`. Return the exit code."""
+    done = threading.Event()
+
+    def interrupt() -> None:
+        wait_for(lambda: done.is_set() or ready())
+        if not done.is_set():
+            os.kill(os.getpid(), number)
+
+    threading.Thread(target=interrupt, daemon=True).start()
+    try:
+        code = cli.run([*words, "--runs", str(tmp_path), "--name", "run", "--args.marks", str(tmp_path)])
+    finally:
+        done.set()
+    assert_all_exit(tmp_path)
+    return code
+
+
+@contextmanager
+def training(tmp_path: Path, *settings: str, target: str = "tests.scripts.liveness:endless") -> Iterator[Any]:
+    """Run `paceline train` in a subprocess."""
+    (tmp_path / "launcher.py").write_text(LAUNCHER)
+    command = [sys.executable, str(tmp_path / "launcher.py"), "train", target, "--runs", str(tmp_path), "--name", "run"]
+    command += ["--args.marks", str(tmp_path), "--workers", "2", *settings]
+    environment = os.environ | {"PYTHONPATH": os.getcwd()}
+    launcher = subprocess.Popen(
+        command,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    )
+    try:
+        yield launcher
+        assert_all_exit(tmp_path)
+    finally:
+        launcher.kill()
+        launcher.wait()
+
+
+@pytest.mark.parametrize(
+    ("when", "place", "then", "number", "code"),
+    [
+        ("bsp", "waiting", "return", signal.SIGINT, 130),
+        ("bsp", "waiting", "go on", signal.SIGINT, 130),
+        ("bsp", "waiting", "raise", signal.SIGTERM, 143),
+        ("asp", "data", "go on", signal.SIGTERM, 143),
+        ("asp", "data", "exit", signal.SIGINT, 130),
+    ],
+)
+def test_an_interrupted_run_saves_its_weights(
+    tmp_path: Path,
+    when: str,
+    place: str,
+    then: str,
+    number: signal.Signals,
+    code: int,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    folder = tmp_path / "run"
+    words = ["train", "tests.scripts.liveness:endless", "--workers", "2", "--when", when, "--args.then", then]
+    assert (
+        run_until(lambda: (tmp_path / "held").exists() and doing(folder, 1) == place, number, tmp_path, *words) == code
+    )
+    assert str(folder / "model.safetensors") in capsys.readouterr().err
+    updates = [event for event in read(folder / "events" / "server-0.jsonl") if event["kind"] == "update"]
+    assert Run(folder).weights()["weight"].item() == -len(updates) <= -2, "whole steps, and all of them"
+    for worker in (0, 1):
+        assert (tmp_path / f"{worker} heard").exists()
+        assert ("own handler" in (folder / "log" / f"worker-{worker}.log").read_text()) == (then != "raise")
+
+
+def test_a_worker_that_hangs_after_ctrl_c_is_killed(tmp_path: Path) -> None:
+    with training(tmp_path, "--args.then", "hang") as launcher:
+        wait_for(lambda: (tmp_path / "held").exists())
+        press_ctrl_c(launcher)
+        output = launcher.communicate(timeout=HANGS_S)[0]
+    assert launcher.returncode == 130, output
+    assert Run(tmp_path / "run").weights()["weight"].item() <= -2.0
+
+
+def test_a_second_ctrl_c_ends_at_once(tmp_path: Path) -> None:
+    with training(tmp_path, "--args.then", "hang") as launcher:
+        wait_for(lambda: (tmp_path / "held").exists())
+        press_ctrl_c(launcher)
+        wait_for(lambda: (tmp_path / "1 heard").exists())
+        press_ctrl_c(launcher)
+        output = launcher.communicate(timeout=HANGS_S)[0]
+    assert launcher.returncode == 130, output
+
+
+def test_ctrl_c_while_the_script_is_loaded(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(
+        "import pathlib, time\n"
+        f"pathlib.Path({str(tmp_path / 'loading')!r}).touch()\n"
+        "if __name__ != '__main__': time.sleep(1000)\n"
+        "def train(worker): pass\n"
+    )
+    with training(tmp_path, target=f"{script}:train") as launcher:
+        wait_for(lambda: (tmp_path / "loading").exists())
+        press_ctrl_c(launcher)
+        output = launcher.communicate(timeout=HANGS_S)[0]
+    assert launcher.returncode == 130, output
+    assert "Traceback" not in output
+
+
+def test_ctrl_c_ends_a_comparison_and_shows_what_was_compared(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    policies = [word for when in ("bsp", "asp", "ssp:1") for word in ("--when", when)]
+    target = "tests.scripts.liveness:endless_under_asp"
+    words = ["compare", target, *policies, "--workers", "2", "--args.then", "return"]
+    assert run_until((tmp_path / "held").exists, signal.SIGINT, tmp_path, *words) == 130
+    assert "asp was interrupted" in capsys.readouterr().err
+    assert (tmp_path / "run" / "compare.json").exists()
+    assert not (tmp_path / "run" / "ssp-1").exists()

@@ -1,0 +1,114 @@
+"""A failed worker's own rows are trained by its replacement, or the run says that they were not."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import paceline
+from paceline.errors import WorkerLost
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.runtime.launch.joined_worker import acquire_slot
+from paceline.runtime.process.worker_session import run_worker
+
+ROWS = ([0, 1, 2, 3, 4], [5, 6, 7, 8])
+EPOCHS = 3
+
+
+def train(worker: Any) -> None:
+    folder = Path(worker.job.runs)
+
+    def die_at(point: str) -> None:
+        if worker.rank == 1 and point in worker.args["deaths"] and not (folder / point).exists():
+            (folder / point).touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    model = torch.nn.Linear(9, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    model, optimizer, rows = worker.prepare(
+        model, torch.optim.SGD(model.parameters(), lr=1.0), list(torch.eye(9)[ROWS[worker.rank]].split(1)), shard=False
+    )
+    for epoch in (range if worker.args.get("range") else worker.epochs)(EPOCHS):
+        die_at(f"top {epoch}")
+        for x in rows:
+            die_at(point := f"{epoch} {x.argmax()}")
+            optimizer.zero_grad()
+            (-model(x).sum()).backward()
+            optimizer.step()
+            with (folder / "trained").open("a") as file:
+                file.write(point + "\n")
+        die_at(f"end {epoch}")
+
+
+@pytest.mark.parametrize(
+    ("settings", "args"),
+    [
+        ({"when": "asp"}, {"deaths": ["top 0", "end 0", "2 6"]}),
+        ({}, {"deaths": ["0 6", "top 2"], "range": True}),
+        ({"via": "allreduce"}, {"deaths": ["1 6", "end 2"]}),
+        ({"via": "gossip:ring"}, {"deaths": ["1 6"]}),
+        ({"via": "shared"}, {"deaths": ["1 6"]}),
+        ({"every": 2}, {"deaths": ["1 5"]}),
+    ],
+)
+def test_the_replacement_trains_the_remaining_rows(tmp_path: Path, settings: Any, args: Any) -> None:
+    run = paceline.launch(train, on_failure="restart", args=args, runs=tmp_path, progress=False, **settings)
+    assert all((tmp_path / point).exists() for point in args["deaths"])
+    trained = sorted((tmp_path / "trained").read_text().splitlines())
+    assert trained == [f"{epoch} {row}" for epoch in range(EPOCHS) for row in range(9)]
+    assert (run.metrics["examples"], run.metrics["missing_data"]) == (9 * EPOCHS, [])
+
+
+def test_continue_reports_the_missing_data(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    run = paceline.launch(train, on_failure="continue", args={"deaths": ["1 6"]}, runs=tmp_path, progress=False)
+    assert (run.metrics["status"], run.metrics["missing_data"], run.metrics["examples"]) == ("ok", [1], 20)
+    assert "its remaining data is left out" in " ".join(capfd.readouterr().err.split())
+
+
+def joined(invitation: str, rank: int, fail_at: int | None = None, has_loader: bool = True) -> list[int]:
+    """Return the rows that this worker trained on."""
+    trained = []
+
+    def fit(worker: Any) -> None:
+        model, rows = torch.nn.Linear(1, 1), [torch.tensor([[float(row)]]) for row in ROWS[rank]]
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        if has_loader:
+            model, optimizer, rows = worker.prepare(model, optimizer, rows, shard=False)
+        else:
+            model, optimizer = worker.prepare(model, optimizer)
+        for x in rows:
+            if int(x) == fail_at:
+                raise RuntimeError("unreadable partition")
+            model(x).sum().backward()
+            optimizer.step()
+            trained.append(int(x))
+
+    slot = acquire_slot(invitation, rank)
+    with contextlib.closing(slot.log):
+        run_worker(slot.spec, lambda: fit, slot.log, Interrupts(), slot.folder, slot.link)
+    return trained
+
+
+def test_a_served_run_waits_for_the_retry(tmp_path: Path) -> None:
+    with ThreadPoolExecutor(2) as pool, paceline.serve(runs=tmp_path, progress=False) as served:
+        peer = pool.submit(joined, served.invitation, 0)
+        assert "unreadable" in str(pool.submit(joined, served.invitation, 1, 7).exception(60))
+        assert pool.submit(joined, served.invitation, 1).result(60) == [7, 8]
+        assert peer.result(60) == ROWS[0]
+        assert served.wait().metrics["examples"] == 9
+
+
+@pytest.mark.parametrize(("via", "has_loader"), [("servers", True), ("servers", False), ("allreduce", False)])
+def test_a_served_run_fails_without_a_replacement(tmp_path: Path, via: str, has_loader: bool) -> None:
+    with ThreadPoolExecutor(2) as pool, paceline.serve(runs=tmp_path, progress=False, via=via, start_s=2) as served:
+        for rank in range(2):
+            pool.submit(joined, served.invitation, rank, 7, has_loader)
+        with pytest.raises(WorkerLost, match=r"worker 1 was lost .* no other worker has its data"):
+            served.wait()

@@ -1,0 +1,105 @@
+"""SIGTERM to single processes of a run, and the folders of requeued jobs. tests/cluster has the real launchers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import paceline
+from paceline import job as jobs
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.event_log import stream
+from paceline.errors import JobError, Suspended
+from paceline.runtime.cluster import requeue
+from paceline.runtime.cluster.launcher_environment import RankInfo
+from tests.scripts import preempted
+from tests.support.models import HANGS_S, wait_for
+from tests.support.processes import descendants, signal_all
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def preempt(folder: Path, target: str, **settings: Any) -> None:
+    def send() -> None:
+        worker = wait_for(lambda: preempted.paused_pid(Path()))
+        pids = {event["name"]: [event["pid"]] for event in stream(folder / "events" / "launcher.jsonl", "spawn")}
+        pids["loader"] = descendants(worker)
+        pids["fork server"] = [int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])]
+        signal_all(pids[target], signal.SIGTERM)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(send)
+        with pytest.raises(Suspended, match="saved at update"):
+            paceline.launch(preempted.train, threads=1, save_every=1000, name=folder.name, progress=False, **settings)
+
+
+@pytest.mark.parametrize(
+    ("target", "settings"), [("server-1", {"servers": 2}), ("loader", {"via": "allreduce"}), ("fork server", {})]
+)
+def test_sigterm_to_one_process_saves_the_run(tmp_path: Path, target: str, settings: dict[str, Any]) -> None:
+    folder = tmp_path / "runs" / "run"
+    preempt(folder, target, workers=2, **settings)
+    paceline.launch(preempted.train, resume=folder, progress=False)
+    preempted.check_resumed(folder, **settings)
+
+
+def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path) -> None:
+    preempt(tmp_path / "runs" / "run", "loader", workers=1, args={"context": "spawn"})
+    assert checkpoint_folder.committed(tmp_path / "runs" / "run") == [0]
+
+
+def test_a_joined_worker_saves_and_leaves_the_run_running(tmp_path: Path) -> None:
+    script = f"{preempted.__file__}:train"
+    with paceline.serve(script=script, workers=1, save_every=1000, listen="127.0.0.1:0", progress=False) as served:
+        variables = os.environ | {
+            "PYTHONPATH": str(Path(__file__).parents[2]),
+            "PACELINE_INVITATION": served.invitation,
+        }
+        with subprocess.Popen([sys.executable, "-m", "paceline", "join"], env=variables) as guest:
+            wait_for(lambda: preempted.paused_pid(tmp_path) or guest.poll() is not None)
+            guest.terminate()
+            assert guest.wait(HANGS_S) == 75
+        assert checkpoint_folder.committed(served.folder) == [0]
+        assert callable(signal.getsignal(signal.SIGTERM))
+        signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(Suspended, match="no workers"):
+            served.wait()
+    assert not callable(signal.getsignal(signal.SIGTERM))
+
+
+def open_folder(variables: dict[str, str], ranks: RankInfo | None = None, **settings: Any) -> Path:
+    job = jobs.job(save_every=5, **settings)
+    with requeue.open_folder(job, None, requeue.identify(job, variables, ranks)) as (folder, _):
+        return folder
+
+
+def test_an_attempt_without_a_checkpoint_gives_up_its_folder() -> None:
+    ranks = RankInfo("srun", 0, 2, 0, 2, "node", run="slurm-7.0")
+    assert open_folder({}, ranks) == open_folder({}, ranks)
+    assert sorted(os.listdir("runs")) == ["slurm-7.0", "slurm-7.0.attempt-1"]
+
+
+def test_each_run_of_a_requeued_sweep_finds_its_own_folder() -> None:
+    first, again = (
+        [open_folder({"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": count}, seed=seed) for seed in (1, 1, 2)]
+        for count in "01"
+    )
+    assert len(set(first)) == 3
+    assert again == first
+
+
+def test_a_name_is_reused_only_by_the_same_job() -> None:
+    folder = open_folder({"SLURM_JOB_ID": "7"}, name="mine")
+    assert open_folder({"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}, name="mine") == folder
+    with pytest.raises(JobError, match="exists"):
+        open_folder({"SLURM_JOB_ID": "8", "SLURM_RESTART_COUNT": "2"}, name="mine")

@@ -1,0 +1,1 @@
+"""Scripts and train functions that tests run in other processes."""

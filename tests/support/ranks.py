@@ -1,0 +1,86 @@
+"""Run a function on the ranks of one worker, as forks of the test process."""
+
+from __future__ import annotations
+
+import faulthandler
+import importlib
+import multiprocessing
+import os
+import socket
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from multiprocessing.connection import Connection, wait
+from typing import Any, TypeVar
+
+import cloudpickle
+import torch
+import torch.distributed as dist
+
+from paceline.config.parallel import Parallel, parse
+from paceline.parallel.mesh import RankMesh
+from paceline.runtime.process.setup import die_with_parent, warm_up_optimizers
+
+T = TypeVar("T")
+
+
+def run_ranks(parallel: Parallel | dict[str, Any], function: Callable[[RankMesh], T], timeout_s: float = 90) -> list[T]:
+    """Return each rank's `function(mesh)`, which may be a closure and return plain tensors.
+
+    The first exception is raised here, with its traceback as a note. After `timeout_s`, all ranks print their stacks.
+    """
+    split = parse(parallel)
+    warm_up_optimizers()
+    importlib.import_module("torch.distributed.fsdp")
+    context = multiprocessing.get_context("fork")
+    processes, pending, results = [], {}, {}
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            for rank in range(split.ranks):
+                reader, writer = context.Pipe(duplex=False)
+                process = context.Process(target=_run_rank, args=(split, rank, folder, function, writer, timeout_s))
+                process.start()
+                writer.close()
+                processes.append(process)
+                pending[reader] = rank
+            deadline_s = time.monotonic() + timeout_s + 2
+            while pending:
+                if not (ready := wait(list(pending), max(0, deadline_s - time.monotonic()))):
+                    raise TimeoutError(f"ranks {sorted(pending.values())} did not finish in {timeout_s} s")
+                rank = pending.pop(ready[0])
+                try:
+                    results[rank], error = cloudpickle.loads(ready[0].recv_bytes())
+                except EOFError:
+                    raise RuntimeError(f"rank {rank} crashed") from None
+                if error is not None:
+                    raise error
+        finally:
+            for process in processes:
+                process.kill()
+            for process in processes:
+                process.join(30)
+    return [results[rank] for rank in range(split.ranks)]
+
+
+def _run_rank(
+    split: Parallel, rank: int, folder: str, function: Callable[[RankMesh], Any], pipe: Connection, timeout_s: float
+) -> None:
+    die_with_parent()
+    faulthandler.dump_traceback_later(timeout_s, file=2)
+    os.environ["GLOO_SOCKET_IFNAME"] = socket.if_indextoname(1)  # loopback
+    torch.set_num_threads(1)
+    try:
+        mesh = RankMesh(split, rank, dist.FileStore(f"{folder}/store", split.ranks), torch.device("cpu"))
+        outcome = cloudpickle.dumps((function(mesh), None))
+    except BaseException as error:
+        note = f"on rank {rank}:\n{traceback.format_exc()}"
+        error.add_note(note)
+        try:
+            cloudpickle.loads(outcome := cloudpickle.dumps((None, error)))
+        except Exception:
+            outcome = cloudpickle.dumps((None, AssertionError(note)))
+    sys.stdout.flush()
+    pipe.send_bytes(outcome)
+    time.sleep(timeout_s + 5)  # Exiting would break the others' collectives, and hide the first error.

@@ -1,0 +1,158 @@
+"""The benchmarks' own arithmetic, results page and helper processes. Nothing timed is asserted."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks import report
+from benchmarks.__main__ import BENCHMARKS
+from benchmarks.harness import Pair, answer, interleave, row
+from benchmarks.peers import BareCopy, BareSocket, RayActors
+
+
+def claim(a: list[float], b: list[float], target: float | None, higher_is_better: bool = True) -> dict[str, Any]:
+    how = "In turn."
+    return row("a / b", (a, b), target, cases=("ours", "theirs"), how=how, higher_is_better=higher_is_better)
+
+
+def test_cases_run_in_turn_and_every_other_time_backwards() -> None:
+    order: list[str] = []
+
+    def case(name: str) -> float:
+        order.append(name)
+        return float(len(order))
+
+    seen = interleave({name: lambda name=name: case(name) for name in "abc"}, 3)  # type: ignore[misc]
+    assert "".join(order) == "abccbaabc"
+    assert seen == {"a": [1.0, 6.0, 7.0], "b": [2.0, 5.0, 8.0], "c": [3.0, 4.0, 9.0]}
+
+
+def test_a_row_takes_the_median_of_paired_ratios_not_the_ratio_of_medians() -> None:
+    made = claim([1.0, 4.0, 9.0], [1.0, 2.0, 1.0], 2.0)
+    assert made == {
+        "name": "a / b",
+        "ratio": 2.0,
+        "target": 2.0,
+        "passed": True,
+        "higher_is_better": True,
+        "unit": "s",
+        "medians": {"ours": 4.0, "theirs": 1.0},
+        "spread": [1.0, 9.0],
+        "repetitions": 3,
+        "how": "In turn.",
+    }
+    assert json.loads(json.dumps(made)) == made
+
+
+@pytest.mark.parametrize(
+    ("target", "higher_is_better", "passed"),
+    [(1.9, True, True), (2.1, True, False), (1.9, False, False), (2.1, False, True), (2.0, False, True)],
+)
+def test_a_target_is_at_least_or_at_most(target: float, higher_is_better: bool, passed: bool) -> None:
+    assert claim([2.0], [1.0], target, higher_is_better)["passed"] is passed
+
+
+def test_a_figure_for_comparison_neither_passes_nor_fails() -> None:
+    assert claim([2.0], [1.0], None)["passed"] is None
+
+
+def test_samples_that_do_not_pair_are_refused() -> None:
+    with pytest.raises(ValueError, match="shorter"):
+        claim([1.0, 2.0], [1.0], None)
+
+
+def test_the_page_says_what_was_met_missed_and_only_compared(tmp_path: Path) -> None:
+    rows = [
+        claim([3.0], [1.0], 2.0) | {"name": "met | with a bar"},
+        claim([3.0], [1.0], 2.0, False) | {"name": "missed"},
+        claim([3.0], [1.0], None) | {"name": "compared"},
+        {"name": "older", "ratio": 0.5, "target": 1.0, "passed": True, "spread": [0.4, 0.6], "medians": {}},
+        {"name": "older, compared", "ratio": 0.5, "target": 0.0, "passed": True, "spread": [0.4, 0.6], "medians": {}},
+    ]
+    results = tmp_path / "results.jsonl"
+    results.write_text("\n".join(json.dumps(r) for r in [claim([9.0], [1.0], 2.0) | {"name": "missed"}, *rows]) + "\n")
+    read = report.read(results)
+    assert [r["name"] for r in read] == ["missed", "met | with a bar", "compared", "older", "older, compared"]
+    page = report.section("one", rows, True, "a CPU")
+    assert "| met \\| with a bar | 3 | ≥ 2, met | 1 | ours: 3 s; theirs: 1 s |" in page
+    assert "| missed | 3 | ≤ 2, **missed** |" in page
+    assert "| compared | 3 |  |" in page
+    assert "| older | 0.5 | ≤ 1, met | (0.4 to 0.6) |" in page
+    assert "| older, compared | 0.5 |  |" in page
+    assert page.count("In turn.") == 1
+    assert "`python -m benchmarks one --long` on a CPU" in page
+
+
+def test_each_benchmark_refreshes_only_its_own_rows(tmp_path: Path) -> None:
+    original, page = report.PAGE.read_text("utf-8"), tmp_path / "speed.md"
+    for name in BENCHMARKS:
+        page.write_text(original, "utf-8")
+        report.write(name, [claim([3.0], [1.0], None)], page=page)
+        old, new = (re.split(f"<!-- /?{name} -->", text) for text in (original, page.read_text("utf-8")))
+        assert (new[0], new[2]) == (old[0], old[2])
+        assert "| a / b | 3 |" in new[1]
+        assert old[1] not in new[1]
+    with pytest.raises(SystemExit, match="no section for unknown"):
+        report.write("unknown", [claim([3.0], [1.0], None)], page=page)
+
+
+def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:
+    (tmp_path / "r.jsonl").write_text(json.dumps(claim([3.0], [1.0], 1.0)) + "\n\nTraceback\n")
+    with pytest.raises(SystemExit, match=r"r\.jsonl, line 3"):
+        report.read(tmp_path / "r.jsonl")
+
+
+@pytest.mark.parametrize("kind", ["tcp", "unix"])
+def test_a_bare_socket_moves_a_megabyte_each_way(kind: str) -> None:
+    with BareSocket(kind, limit_s=60) as bare:
+        assert bare.exchange(1 << 20, 1 << 20) > 0
+        assert bare.exchange(10, 0) > 0
+        assert len(bare.pingpong(5)) == 5
+        assert bare.cpu_s() > 0
+
+
+def test_a_copy_and_an_update_are_done() -> None:
+    copy = BareCopy(1 << 20)
+    assert copy.seconds() > 0
+    assert copy.copies_and_update(1000) > 0
+
+
+def helper(pipe: Connection, index: int) -> None:
+    def fail() -> None:
+        raise ArithmeticError("no such sum")
+
+    answer(pipe, index=lambda: index, fail=fail, hang=lambda: time.sleep(600))
+
+
+def test_helpers_answer_and_one_that_fails_ends_them() -> None:
+    with Pair(helper, limit_s=60) as pair:
+        assert pair.ask(0, "index") == 0
+        processes = list(pair._processes)
+        with pytest.raises(RuntimeError, match="no such sum"):
+            pair.ask(0, "fail")
+        assert not any(process.is_alive() for process in processes)
+        with pytest.raises(RuntimeError, match="closed"):
+            pair.ask(0, "index")
+
+
+def test_a_helper_that_hangs_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("benchmarks.harness.END_S", 0.2)
+    with Pair(helper, limit_s=60) as pair:
+        pair.limit_s = 0.5
+        processes = list(pair._processes)
+        with pytest.raises(TimeoutError, match="helper 0"):
+            pair.ask_all("hang")
+        assert not any(process.is_alive() for process in processes)
+
+
+def test_without_ray_its_constructor_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
+    with pytest.raises(ImportError, match=r"pip install '\.\[bench\]'"):
+        RayActors()

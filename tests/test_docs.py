@@ -1,0 +1,100 @@
+"""Check the manual's links, anchors and paths, and run the tutorial."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import shlex
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+
+import paceline
+from paceline import cli
+
+ROOT = Path(__file__).resolve().parents[1]
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+SOURCE_FOLDERS = ("paceline", "tests", "benchmarks", "examples", "docs")
+CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/exchange/KIND.py"}
+
+each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+
+
+def prose(page: Path) -> str:
+    return re.sub(r"^```.*?^```", "", page.read_text("utf-8"), flags=re.MULTILINE | re.DOTALL)
+
+
+def links(page: Path) -> list[str]:
+    return re.findall(r"\]\((?!\w+:)([^)\s]+)\)", prose(page))
+
+
+def exists(target: str, page: Path) -> bool:
+    """Return whether a link from `page` leads to a file and, if it has an anchor, to a heading there."""
+    name, _, anchor = target.partition("#")
+    path = page.parent / name if name else page
+    if not (anchor and path.exists()):
+        return path.exists()
+    headings = re.findall(r"^#+ (.+)", prose(path), re.MULTILINE)
+    return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@each_page
+def test_links_and_anchors_exist(page: Path) -> None:
+    assert [target for target in links(page) if not exists(target, page)] == []
+
+
+@each_page
+def test_source_paths_exist(page: Path) -> None:
+    """A path starts at the repository's root or, in inline code, at one of paceline's packages."""
+    text = re.sub(r"examples/s\b", "", page.read_text("utf-8"))  # a unit, not a path
+    packages = "|".join(path.parent.name for path in ROOT.glob("paceline/*/__init__.py"))
+    paths = set(re.findall(rf"(?<![\w/.])(?:{'|'.join(SOURCE_FOLDERS)})/[\w./-]*\w", text))
+    paths |= {f"paceline/{path}" for path in re.findall(rf"`((?:{packages})/[\w./]*)`", text)}
+    assert {path for path in paths if not (ROOT / path).exists()} - CREATED_BY_THE_READER == set()
+
+
+def test_docs_paths_in_the_source_exist() -> None:
+    files = [
+        path for folder in SOURCE_FOLDERS for kind in ("py", "toml") for path in ROOT.glob(f"{folder}/**/*.{kind}")
+    ]
+    missing = [
+        (path, target)
+        for path in [*files, ROOT / "Makefile", ROOT / "pyproject.toml"]
+        for target in re.findall(r"(?<![\w/.])docs/[\w./#-]*\w", path.read_text("utf-8"))
+        if not exists(target, ROOT / "README.md")
+    ]
+    assert missing == []
+
+
+def test_the_index_lists_every_page() -> None:
+    index = DOCS / "README.md"
+    assert set(DOCS.rglob("*.md")) - {DOCS / target for target in links(index)} == {index}
+
+
+def test_the_documented_synonyms_are_accepted() -> None:
+    rows = re.findall(r"^\| `(\w+)` \| `(\S+)` \| (.+) \|$", prose(DOCS / "reference/input.md"), re.MULTILINE)
+    assert rows
+    for key, value, synonyms in rows:
+        for synonym in re.findall("`(.+?)`", synonyms):
+            assert paceline.Job(**{key: synonym}) == paceline.Job(**{key: value})
+
+
+def test_the_tutorial_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+    text = (DOCS / "tutorial.md").read_text("utf-8")
+    (script,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    (tmp_path / "train.py").write_text(script)
+    monkeypatch.chdir(tmp_path)
+    first, *commands = map(shlex.split, "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL)).splitlines())
+
+    runpy.run_path(first[1], run_name="__main__")  # in this process, to reuse its fork server
+    output = "".join(capfd.readouterr())
+    assert "96 updates" in output
+    assert int(re.findall(r"accuracy (\d+)%", output)[-1]) > 90
+
+    for command in commands:
+        assert cli.run(command[1:]) == 0, command
+    resumed = paceline.Run("runs/first")
+    assert resumed.metrics["examples"] == 5 * 2048
+    assert load_file("classifier.safetensors").keys() == resumed.weights().keys()

@@ -1,0 +1,80 @@
+"""Run shortened examples, and compare them with plain PyTorch in one process."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import paceline
+from examples import amp, far_apart, gan, identifiers, movies
+from paceline.job import load
+from tests.support.models import logged
+
+FOLDER = Path(identifiers.__file__).parent
+
+
+@pytest.mark.parametrize(
+    ("example", "args", "metric", "low", "high", "tolerance"),
+    [
+        (movies, {"epochs": 2}, "rmse", 0.85, 0.95, 0.02),  # to guess the mean gives 1.06
+        (identifiers, {"epochs": 1, "files": 150}, "right", 60.0, 90.0, 5.0),  # by chance it is 50%
+    ],
+)
+def test_an_example_equals_one_process(
+    example: Any,
+    args: dict[str, Any],
+    metric: str,
+    low: float,
+    high: float,
+    tolerance: float,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    job = load(FOLDER / f"{example.__name__.rpartition('.')[2]}.toml")
+    example.alone(example.DEFAULTS | job.args | args)
+    printed = re.findall(r"epoch \d+: .*?([\d.]+)(?:%|$)", capsys.readouterr().out, re.MULTILINE)
+    alone = float(printed[-1])
+    assert low < alone < high
+    run = paceline.launch(job, args=job.args | args, runs=tmp_path, progress=False)
+    found = logged(run.folder, metric)[-1] * (100 if metric == "right" else 1)
+    assert found == pytest.approx(alone, abs=tolerance)
+
+
+def test_mixed_precision_equals_one_process(tmp_path: Path) -> None:
+    """The tolerance allows for float16 rounding two gradients of 32 images differently from one of 64."""
+    job = load(FOLDER / "amp.toml")
+    args = amp.DEFAULTS | {"epochs": 2}
+    model = amp.alone(args, job.workers)
+    run = paceline.launch(job, args=args, runs=tmp_path, progress=False)
+    assert run.metrics["updates"] == 2 * 23  # no step was left out
+    found = run.weights()
+    for name, value in model.state_dict().items():
+        torch.testing.assert_close(found[name], value, rtol=0, atol=2**-9)
+    assert logged(run.folder, "accuracy")[-1] > 0.9
+
+
+def test_gan_equals_one_process(tmp_path: Path) -> None:
+    job = load(FOLDER / "gan.toml")
+    args = gan.DEFAULTS | {"epochs": 3}
+    models = gan.alone(args, job.workers)
+    run = paceline.launch(job, args=args, runs=tmp_path, progress=False)
+    assert run.metrics["updates"] == 2 * 3 * 32
+    assert run.metrics["examples"] == 3 * gan.POINTS
+    found = gan.mlp(gan.NOISE, 2), gan.mlp(2, 1)
+    run.load_into(*found)
+    for ours, alone in zip(found, models, strict=True):
+        torch.testing.assert_close(ours.state_dict(), alone.state_dict(), rtol=0, atol=1e-3)
+    assert logged(run.folder, "distance")[-1] < 0.15  # it begins at 0.6
+
+
+def test_a_failed_worker_rejoins_during_local_steps(tmp_path: Path) -> None:
+    settings = far_apart.METHODS["far apart"] | {"workers": 3, "on_failure": "restart", "threads": 1}
+    args = {"away": str(tmp_path / "away"), "megabytes": 0.06}
+    run = paceline.launch(far_apart.train, args=args, runs=tmp_path, progress=False, **settings)
+    assert (tmp_path / "away").exists()
+    losses = logged(run.folder, "loss")
+    assert sum(losses[-10:]) < 0.8 * sum(losses[:10])

@@ -1,0 +1,50 @@
+"""A script whose ranks disagree ends with an error that names the cause."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import paceline
+from paceline.errors import DataError, ScriptError, TrainError
+from tests.train.parallel import scripts
+
+
+def train(worker: paceline.Worker) -> None:
+    mistake = worker.args["mistake"]
+    generator = torch.Generator().manual_seed(worker.seed if mistake == "order" else 0)
+    loader = DataLoader(scripts.dataset(), 4, shuffle=True, generator=generator)
+    model, optimizer, _, loader = worker.prepare(*scripts.build(), loader)
+    for x, y in loader:
+        loss = scripts.loss_of(model, (x.roll(worker.process_rank if mistake == "inputs" else 0), y))
+        loss.backward()
+        if mistake == "late weight":
+            worker.weight(3)
+        if worker.process_rank == 1:
+            if mistake == "break":
+                break
+            if mistake == "forward":
+                model(x)
+            if mistake == "raise":
+                raise ValueError("only here")
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.parametrize(
+    ("mistake", "parallel", "error", "text"),
+    [
+        ("late weight", "fsdp=2", DataError, r"weight\(\) came after backward"),
+        ("order", "fsdp=2", DataError, "data or order differs"),
+        ("break", "fsdp=2", ScriptError, "optimizer.step.*the end of the script"),
+        ("forward", "tensor=2", ScriptError, "rank 0 is at 'optimizer.step.*rank 1"),
+        ("inputs", "pipeline=2", DataError, "different inputs"),
+        ("raise", "fsdp=2", TrainError, "only here"),
+    ],
+)
+def test_the_error_names_the_mistake(tmp_path: Path, mistake: str, parallel: str, error: type, text: str) -> None:
+    with pytest.raises(error, match=text):
+        scripts.launch(train, tmp_path, parallel, args={"mistake": mistake})

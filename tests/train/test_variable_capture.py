@@ -1,0 +1,181 @@
+"""A script's counters, best scores and generators are restored on resume without explicit calls."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import importlib
+import itertools
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from paceline.artifacts import checkpoint_folder
+from paceline.log import notice
+from paceline.runtime.launch.threads import launch_threads
+from paceline.train.resume import variable_capture
+from tests.train.test_resume import numbers
+
+EPOCHS = 4
+
+best_of_all = 0.0
+
+seen: list[dict[str, Any]] = []
+"""What each run had in the end."""
+
+
+class Average:
+    """A slow copy of a model."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model, self.updates = copy.deepcopy(model), 0
+
+    def update(self, model: nn.Module) -> None:
+        self.updates += 1
+        for slow, parameter in zip(self.model.parameters(), model.parameters(), strict=True):
+            slow.data.lerp_(parameter.data, 1 / (1 + self.updates))
+
+
+class Patience:
+    def __init__(self) -> None:
+        self.best, self.counter = float("inf"), 0
+
+    def __call__(self, loss: float) -> None:
+        self.counter = 0 if loss < self.best else self.counter + 1
+        self.best = min(loss, self.best)
+
+
+def fit(worker: Any) -> None:
+    global best_of_all
+    model: Any = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 1))
+    optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    order = torch.Generator().manual_seed(2)
+    data = TensorDataset(torch.randn(40, 4, generator=order), torch.randn(40, 1, generator=order))
+    loader: Any = DataLoader(data, batch_size=5, shuffle=True, generator=order)
+    model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    average, patience, noise = Average(model), Patience(), np.random.default_rng(1)
+    step, losses, best_weights, ahead = 0, [], None, torch.randn(1)
+
+    def count() -> None:
+        nonlocal step
+        step += 1
+
+    for epoch in worker.epochs(EPOCHS):
+        total = 0.0
+        for x, y in loader:
+            for group in optimizer.param_groups:
+                group["lr"] = 0.1 / (1 + step)
+            loss = ((model(x + float(noise.normal()) + ahead) - y) ** 2).mean()
+            ahead = torch.randn(1)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            average.update(model)
+            count()
+            total += loss.item()
+            losses.append((epoch, total))
+        patience(total)
+        if patience.counter == 0:
+            best_weights = {name: value.clone() for name, value in model.state_dict().items()}
+        best_of_all = max(best_of_all, total)
+    assert best_weights is not None
+    state = {f"average {name}": value for name, value in average.model.state_dict().items()}
+    found = {"step": step, "losses": losses, "updates": average.updates, "best": best_of_all, **vars(patience)}
+    seen.append({**found, **{name: value.tolist() for name, value in (state | best_weights).items()}})
+
+
+def test_large_variables_are_not_traversed() -> None:
+    """Documents as lists of numbers, say: to look at each would take for ever."""
+    documents = [[0] * 90_000] * 90_000
+    assert variable_capture.MAX_ELEMENTS < variable_capture._size(documents) < variable_capture.INFINITE
+
+
+def test_variables_are_restored(tmp_path: Path) -> None:
+    global best_of_all
+    seen.clear()
+    run = launch_threads(fit, workers=1, save_every=1, keep=100, runs=str(tmp_path), name="run")
+    there = numbers(run.folder)
+    for number in (there[-1], there[len(there) // 2], there[0]):
+        folder = tmp_path / str(number)
+        shutil.copytree(run.folder, folder)
+        for later in there:
+            if later > number:
+                checkpoint_folder.remove(folder, later)
+        best_of_all = 0.0
+        launch_threads(fit, run.job, resume=folder)
+        assert seen[-1] == seen[0], f"after cut {number}"
+
+
+PROJECT = """
+import types
+from torch import nn
+from paceline.train.resume.variable_capture import ScriptVariables
+
+class Counter(nn.Module):
+    def __init__(self, limit, owner=None):
+        super().__init__()
+        self.count, self.limit, self.owner = 0, limit, owner
+
+class Trainer:
+    def __init__(self, limit):
+        self.inner = types.SimpleNamespace(counter=Counter(limit, self))
+        self.hooks = [Counter(limit), {"first": Counter(limit), "calls": 0}]
+        self.model = nn.Sequential(nn.Linear(1, 1), Counter(limit))
+
+    def counters(self):
+        return [self.inner.counter, self.hooks[0], self.hooks[1]["first"], self.model[1]]
+
+def train(limit, saved=None):
+    trainer, step = Trainer(limit), 0
+    variables = ScriptVariables(trainer.model, None)
+    variables.begin_pass()
+    if saved is None:
+        for step, alias in enumerate(trainer.counters(), 1):
+            alias.count += step
+            trainer.hooks[1]["calls"] += 1
+        return variables.state_dict()
+    variables.load_state_dict(saved)
+    return step, trainer.hooks[1]["calls"], [(each.count, each.limit) for each in trainer.counters()]
+"""
+
+
+@pytest.mark.parametrize("folder", ["source", "site-packages"])
+def test_nested_objects_wherever_the_script_is_installed(
+    folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / "nested_project.py").write_text(PROJECT)
+    monkeypatch.syspath_prepend(tmp_path / folder)
+    monkeypatch.delitem(sys.modules, "nested_project", raising=False)
+    project = importlib.import_module("nested_project")
+    assert project.train(9, project.train(5)) == (4, 4, [(1, 9), (2, 9), (3, 9), (4, 9)])
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    count: int = 0
+
+
+def test_state_that_cannot_be_restored_warns(capsys: pytest.CaptureFixture[str]) -> None:
+    notice.cache_clear()
+    slotted, kept, constant, counter, history = Slotted(), Slotted(), Slotted(), itertools.count(), [0]
+    variables = variable_capture.ScriptVariables(nn.Linear(1, 1), None)
+    variables.kept.append(kept)
+    variables.begin_pass()
+    slotted.count = kept.count = next(counter) + constant.count + 1
+    history *= variable_capture.MAX_ELEMENTS + 1
+    late = Patience()
+    saved = variables.state_dict()
+    del late
+    variables.load_state_dict(saved)
+    warnings = capsys.readouterr().err
+    for text in ("slotted (Slotted)", "counter (count)", "history (list)", "late cannot be restored"):
+        assert text in warnings
+    assert warnings.count("worker.keep") == 4
