@@ -9,11 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 import paceline
-from paceline.errors import WorkerLost
+from paceline.errors import Suspended, WorkerLost
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.launch.joined_worker import acquire_slot
 from paceline.runtime.process.worker_session import run_worker
@@ -64,6 +66,76 @@ def test_the_replacement_trains_the_remaining_rows(tmp_path: Path, settings: Any
     trained = sorted((tmp_path / "trained").read_text().splitlines())
     assert trained == [f"{epoch} {row}" for epoch in range(EPOCHS) for row in range(9)]
     assert (run.metrics["examples"], run.metrics["missing_data"]) == (9 * EPOCHS, [])
+
+
+class Shuffled:
+    """Shuffles with an unseeded generator, which it keeps or creates anew in each epoch."""
+
+    def __init__(self, rows: list[int], is_kept: bool) -> None:
+        self.rows, self.rng = rows, np.random.default_rng() if is_kept else None
+
+    def __iter__(self) -> Any:
+        order = (self.rng or np.random.default_rng()).permutation(self.rows)
+        return iter(torch.tensor(order).split(8))
+
+
+def train_shuffled(worker: Any) -> None:
+    folder, kind = Path(worker.job.runs), worker.args["kind"]
+    rows = list(range(64))[worker.rank :: 2]
+    loader = {
+        "global": DataLoader(rows, 8, shuffle=True),
+        "generator": DataLoader(rows, 8, shuffle=True, generator=torch.Generator().manual_seed(worker.rank)),
+        "attribute": Shuffled(rows, is_kept=True),
+        "stream": Shuffled(list(range(64)), is_kept=True),
+        "unknown": Shuffled(rows, is_kept=False),
+    }[kind]
+    if kind == "stream":
+        loader.rng = np.random.default_rng(0)
+    model = torch.nn.ParameterDict({"seen": torch.zeros(EPOCHS, 64)})
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    model, optimizer, loader = worker.prepare(model, optimizer, loader, shard=kind == "stream")
+    if kind == "stream":
+        next(iter(loader))
+    steps = 0
+    for epoch in worker.epochs(EPOCHS):
+        for x in loader:
+            steps += 1
+            if (worker.rank, steps) == (1, worker.args["step"]) and not (folder / "signalled").exists():
+                (folder / "signalled").touch()
+                if worker.args["signal"] == "kill":
+                    os.kill(os.getpid(), signal.SIGKILL)
+                worker._context.client.suspend()
+            optimizer.zero_grad()
+            (model["seen"][epoch, x].sum() * (1 + torch.rand(()))).backward()
+            optimizer.step()
+
+
+def interrupt_shuffled(folder: Path, kind: str, how: str, step: int = 6) -> Any:
+    common = {"args": {"kind": kind, "signal": how, "step": step}, "runs": folder, "progress": False}
+    if how == "kill":
+        run = paceline.launch(train_shuffled, on_failure="restart", **common)
+    else:
+        with pytest.raises(Suspended):
+            paceline.launch(train_shuffled, name="run", save_every=1000, **common)
+        run = paceline.launch(train_shuffled, resume=folder / "run", progress=False)
+    assert (folder / "signalled").exists()
+    return run
+
+
+@pytest.mark.parametrize("how", ["kill", "suspend"])
+@pytest.mark.parametrize(
+    ("kind", "step"), [("global", 6), ("generator", 6), ("attribute", 6), ("stream", 2), ("stream", 6)]
+)
+def test_an_interrupted_epoch_keeps_its_shuffle(tmp_path: Path, kind: str, step: int, how: str) -> None:
+    run = interrupt_shuffled(tmp_path, kind, how, step)
+    assert run.weights()["seen"].count_nonzero() == run.metrics["examples"] == EPOCHS * 64
+    assert not any("another batch" in log.read_text() for log in tmp_path.glob("*/log/*"))
+
+
+@pytest.mark.parametrize("how", ["kill", "suspend"])
+def test_a_shuffle_that_cannot_be_repeated_warns(tmp_path: Path, how: str) -> None:
+    interrupt_shuffled(tmp_path, "unknown", how)
+    assert "epoch 1 starts with another batch" in next(tmp_path.glob("*/log/worker-1.log")).read_text()
 
 
 def test_continue_reports_the_missing_data(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

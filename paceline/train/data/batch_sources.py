@@ -14,6 +14,7 @@ from paceline.exchange.client.connection import Client
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.epoch_start import EpochStart
 
 SEEDS_PER_JOB = 1_000_003
 """An epoch's seed is `job.seed * SEEDS_PER_JOB + epoch`."""
@@ -72,6 +73,7 @@ class BatchSource:
     def __init__(self, loader: Any) -> None:
         self.loader = loader
         """The user's loader or a copy of it. The prepared loader forwards attribute access to it."""
+        self.start = EpochStart(loader)
 
     def __len__(self) -> int:
         return self.unsharded_len()
@@ -85,7 +87,19 @@ class BatchSource:
         self._offset = 0
         if isinstance(self.loader, OwnDataLoader):
             self.loader.epoch = epoch
-        return iter(self.loader)
+        return self._with_first_checked(iter(self.loader))
+
+    def _with_first_checked(self, batches: Iterator[Any]) -> Iterator[Any]:
+        # A `for` loop would call iter() again, which restarts some iterators.
+        if (batch := next(batches, END)) is not END:
+            self.start.on_first_batch(batch)
+        while batch is not END:
+            yield batch
+            batch = next(batches, END)
+
+    def is_open(self, epoch: int) -> bool:
+        """Return whether `draw` would continue the iterator of a peek."""
+        return False
 
     def skip_epoch(self, epoch: int) -> None:
         """Skip an epoch that was completed before the checkpoint."""
@@ -138,6 +152,7 @@ class StridedSource(BatchSource):
 
     def __init__(self, loader: Any, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
         super().__init__(loader)
+        self.start = EpochStart(loader, is_shared=True)
         self._rank, self._world, self._seed, self._client = rank, world, seed, client
         self._epoch = -1
         self._skipped = 0
@@ -157,10 +172,13 @@ class StridedSource(BatchSource):
             self._fillers.append(is_filler)
             yield batch
 
+    def is_open(self, epoch: int) -> bool:
+        return epoch == self._epoch and self._peeked is not None
+
     def _worker_batches(self, epoch: int) -> Iterator[Any]:
-        if epoch != self._epoch or self._peeked is None:
+        if not self.is_open(epoch):
             self._epoch, self._rest, self._peeked = epoch, self._read(epoch), []
-        yield from list(self._peeked)
+        yield from list(self._peeked or ())
         for batch in self._rest:
             if self._peeked is not None:
                 has_room = len(self._peeked) < PEEKED_BATCHES * self._share.ranks
@@ -199,6 +217,8 @@ class StridedSource(BatchSource):
                 batch = next(batches, END)
             if batch is END:
                 return
+            if index == 0:
+                self.start.on_first_batch(batch)
             if index == 0 and self._readers > 1:
                 self.order_digest = digest(batch)
             if index == 0 and self._world > 1:
@@ -245,6 +265,7 @@ class EndlessSource(BatchSource):
         sampler = getattr(inner, name)
         self._indices = indices = StridedSource(sampler, rank, world, seed, client, share)
         vars(inner)[name] = SamplerProxy(sampler, lambda: indices.draw(self._epoch))
+        self.start = indices.start
         if share.ranks > 1:
             vars(inner)["in_order"] = True  # fillers are known by their position
 
@@ -253,7 +274,10 @@ class EndlessSource(BatchSource):
 
     def draw(self, epoch: int) -> Iterator[Any]:
         self._epoch = epoch
-        return super().draw(epoch)
+        return iter(self.loader)
+
+    def is_open(self, epoch: int) -> bool:
+        return self._indices.is_open(epoch)
 
     def pop_grant(self) -> tuple[int | None, int | None]:
         self.order_digest = self._indices.order_digest
@@ -279,6 +303,7 @@ class DispatchedSource(BatchSource):
     def __init__(self, loader: Any, sampling: Sampling, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
         copy, inner = copy_loader(loader)
         super().__init__(copy)
+        self.start = EpochStart(None)
         self.rounds = 0
         self._share = share
         self._original, self._sampling, self._job_seed, self._client = loader, sampling, seed, client

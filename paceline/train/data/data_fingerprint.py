@@ -6,10 +6,8 @@ import contextlib
 import copy
 import logging
 import os
-import random
 import zlib
 from collections.abc import Iterator, Mapping
-from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -18,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from paceline.errors import DataError
 from paceline.log import notice
+from paceline.train import generators
 from paceline.train.data.epoch_order import IsolatedRng, shallow_copy
 
 logger = logging.getLogger(__name__)
@@ -25,7 +24,6 @@ logger = logging.getLogger(__name__)
 EXAMPLES = 16
 MAX_FIELDS = 16
 MAX_ELEMENTS = 4096
-MAX_MEMBERS = 1000
 NOISE_FACTOR = 4
 """A field has changed if it is this many times further from the saved one than two reads are from each other."""
 ROUNDING = 1e-5
@@ -83,7 +81,8 @@ def _indices(length: int) -> list[int]:
 def _sample(data: Any) -> dict[str, Any]:
     """Return the summaries [read, example] of each field that all examples have."""
     with IsolatedRng(0), contextlib.ExitStack() as undo:
-        _preserve_generators(data, undo, set())
+        for generator in generators.find(data):
+            undo.callback(generators.set_state, generator, generators.get_state(generator))
         data = _detached(data)
         reads = [[dict(_summaries(data[index])) for index in _indices(len(data))] for _ in range(2)]
     common = [field for field in reads[0][0] if all(field in example for read in reads for example in read)]
@@ -113,36 +112,10 @@ def _summaries(value: Any, path: str = "") -> Iterator[tuple[str, list[float]]]:
 
 def _detached(data: Any) -> Any:
     """Copy a dataset's attributes, so that reading leaves no counts, caches or open files in the original."""
-    if type(data) in (list, dict, set) and len(data) <= MAX_MEMBERS:
+    if type(data) in (list, dict, set) and len(data) <= generators.MAX_MEMBERS:
         return [_detached(item) for item in data] if type(data) is list else copy.copy(data)
     if not isinstance(data, Dataset) or hasattr(data, "__del__"):
         return data
     clone = shallow_copy(data)
     vars(clone).update({name: _detached(member) for name, member in vars(data).items()})
     return clone
-
-
-def _preserve_generators(thing: Any, undo: contextlib.ExitStack, seen: set[int], depth: int = 8) -> None:
-    """Make `undo` rewind the random generators of a dataset and its transforms."""
-    if id(thing) in seen or not depth or isinstance(thing, ModuleType | type | torch.Tensor | random.SystemRandom):
-        return
-    seen.add(id(thing))
-    members: list[Any] = []
-    if isinstance(thing, torch.Generator):
-        undo.callback(thing.set_state, thing.get_state())
-    elif isinstance(thing, np.random.RandomState):
-        undo.callback(thing.set_state, thing.get_state(legacy=False))
-    elif isinstance(thing, random.Random):
-        undo.callback(thing.setstate, thing.getstate())
-    elif isinstance(thing, np.random.Generator):
-        undo.callback(setattr, thing.bit_generator, "state", thing.bit_generator.state)
-    elif isinstance(thing, FunctionType):
-        members = [thing.__globals__.get(name) for name in thing.__code__.co_names]
-        with contextlib.suppress(ValueError):  # an empty cell
-            members += [cell.cell_contents for cell in thing.__closure__ or ()]
-    elif isinstance(thing, list | tuple | dict):
-        members = [] if len(thing) > MAX_MEMBERS else list(thing.values() if isinstance(thing, dict) else thing)
-    elif hasattr(thing, "__dict__"):
-        members = [*vars(thing).values(), *(getattr(type(thing), name, None) for name in ("__getitem__", "__call__"))]
-    for member in members:
-        _preserve_generators(member, undo, seen, depth - 1)

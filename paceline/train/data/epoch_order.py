@@ -144,7 +144,7 @@ def digest(data: Any) -> str:
     """
     try:
         return hashlib.blake2b(msgspec.msgpack.encode(data, enc_hook=_encodable), digest_size=16).hexdigest()
-    except (TypeError, ValueError, OverflowError):
+    except (TypeError, ValueError, OverflowError, RuntimeError):  # the last for sparse tensors
         return ""
 
 

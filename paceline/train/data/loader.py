@@ -72,7 +72,6 @@ class EpochIterator:
         """Whether the script uses `worker.epochs`, so that its schedules are meant to end with the data."""
         self.paces_schedulers = True
         self._read = 0
-        self._epoch_rng: rng_state.States = {}
         self._lookahead_rng: rng_state.States = {}
         self._current_pass: object = None
         self._is_over = True
@@ -259,13 +258,12 @@ class EpochIterator:
         with self._meter.loading():
             if self._state.is_replaying:
                 position = self._state.position
-                rng_state.restore(position["began"])
-                self._epoch_rng = position["began"]
+                self.source.start.rewind(self.epoch, position)
                 self._read = position["read"]
                 pace.reset(self.epoch, self._share(), self._read)
                 return self.source.resume(self.epoch, position["read"], position["source"])
-            if self._read == 0:
-                self._epoch_rng = self._state.rng_states()
+            if self._read == 0 and self._state.is_tracked:
+                self.source.start.record(self.epoch, self.source.is_open(self.epoch))
             return self.source.draw(self.epoch)
 
     def _resume(self, batches: Iterator[Any]) -> Any:
@@ -305,9 +303,9 @@ class EpochIterator:
 
     def _position(self, ahead: rng_state.States | None) -> dict[str, Any]:
         """Return the loop's position, as checkpoints store it."""
-        read, source = self._read, self.source.position()
-        position = {"epoch": self.epoch, "read": read, "source": source, "began": self._epoch_rng, "ahead": ahead}
-        return position | self._script_position()
+        start = self.source.start
+        position = {"epoch": self.epoch, "read": self._read, "source": self.source.position(), "ahead": ahead}
+        return position | {"began": start.random, "start": start.state_dict()} | self._script_position()
 
     def _script_position(self) -> dict[str, Any]:
         return {"peeks": self._early_peeks.sites} | self.loop_position(self._in_flight.has_unused_gradients)

@@ -32,10 +32,11 @@ class RunEntry:
         self._was_away = False
 
     def report(self, position: dict[str, Any], is_exhausted: bool = False) -> None:
-        """Report a position, without the random states, which belong to this worker alone."""
+        """Report a position. Its random states go separately, because only this rank's replacement may use them."""
         self._catch_up_after_rejoin(position["epoch"])
         extras: dict[str, Any] = {"began": {}, "ahead": None, "exhausted": is_exhausted}
-        self._state.reports.send(position | extras | {"paced": [pace.batches, pace.position]})
+        paced = {"paced": [pace.batches, pace.position]}
+        self._state.reports.send(position | extras | paced, self._source.start.to_bytes())
 
     def before_pass(self, epoch: int) -> None:
         """Update the target if this pass may be the one to enter."""

@@ -17,12 +17,15 @@ from paceline.protocol import messages as m
 MAX_REPORTED_BYTES = 32_000
 """A larger component, such as a moving average of the weights, is sent only when a worker joins."""
 
+MAX_EPOCH_START_BYTES = 128_000
+"""This is room for about 20 of a loader's generators."""
+
 FRESH_REPORT_S = 2.0
 """How long to wait for the report that follows a step. Its worker may be blocked in a second step on the same batch."""
 
 FIRST_POLL_S, LAST_POLL_S = 0.005, 0.25
 
-POSITION = "place"
+POSITION, EPOCH_START = "place", "start"
 
 
 class ProgressReports:
@@ -37,11 +40,13 @@ class ProgressReports:
         client.request_handlers[m.SendLargeState] = self._send_large
         client.route(m.LargeState, self._on_large, self._sent.clear)
 
-    def send(self, position: Mapping[str, Any]) -> None:
+    def send(self, position: Mapping[str, Any], epoch_start: bytes = b"") -> None:
         """Report the components that have changed, without waiting for a reply."""
         while (request := self._client.heard(m.SendLargeState)) is not None:
             self._send_large(request)
         encoded = {POSITION: EncodedState(position, POSITION).to_bytes()}
+        if 0 < len(epoch_start) <= MAX_EPOCH_START_BYTES:
+            encoded[EPOCH_START] = epoch_start
         for name, thing in self._components().items():
             if name not in self._omitted and 0 < len(data := _encode(name, thing)) <= MAX_REPORTED_BYTES:
                 encoded[name] = data

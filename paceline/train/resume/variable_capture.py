@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import operator
-import random
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import NoneType
 from typing import Any
 
@@ -21,6 +20,7 @@ from torch.utils.data import DataLoader, Sampler
 from paceline.log import notice
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
+from paceline.train.generators import GENERATORS
 from paceline.train.resume import object_registry
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
 from paceline.train.resume.script_frames import LIBRARIES, ScriptCode, Values, package_of
@@ -40,14 +40,6 @@ ITERATORS = {type(iter([])), type(iter(())), type(iter(range(0)))}
 LOGGERS = {"wandb", "tensorboardX", "mlflow", "comet_ml", "rich"}
 
 KEEP = "If training depends on it, register its state with worker.keep() before the loop"
-
-GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
-    torch.Generator: (torch.Generator.get_state, torch.Generator.set_state),
-    random.Random: (random.Random.getstate, random.Random.setstate),
-    np.random.RandomState: (lambda state: state.get_state(legacy=False), np.random.RandomState.set_state),
-    np.random.Generator: (lambda g: g.bit_generator.state, lambda g, state: setattr(g.bit_generator, "state", state)),
-}
-"""The state getter and setter of each type of random generator."""
 
 State = dict[str, dict[str, Values]]
 
@@ -205,7 +197,7 @@ def _label(scope: str, name: str) -> str:
 
 
 def _generators(loader: Any) -> Iterator[torch.Generator]:
-    """Yield a loader's generators. They need no saving, because a resumed run repeats the shuffles."""
+    """Yield a loader's generators. They need no saving, because a resumed run repeats or rewinds the shuffles."""
     for thing in vars(loader).values() if isinstance(loader, DataLoader | Sampler) else ():
         if isinstance(thing, torch.Generator):
             yield thing

@@ -25,7 +25,7 @@ from paceline.train import rng_state
 from paceline.train.resume import object_registry, rank_states
 from paceline.train.resume.frozen_layers import FrozenLayers
 from paceline.train.resume.hyperparameters import Hyperparameters
-from paceline.train.resume.progress_reports import POSITION, ProgressReports
+from paceline.train.resume.progress_reports import EPOCH_START, POSITION, ProgressReports
 from paceline.train.resume.schedules import Schedules
 from paceline.train.resume.variable_capture import ScriptVariables
 from paceline.train.scheduler_pace import pace
@@ -142,6 +142,8 @@ class WorkerState:
             del self._to_restore["random"]
             self._to_restore["variables"]["drawn"] = {}
             self.position |= {"began": {}, "ahead": None}
+            if not self.position.get("start", {}).get("shared"):
+                self.position["start"] = {}
 
     @property
     def is_replaying(self) -> bool:
@@ -152,6 +154,11 @@ class WorkerState:
     def is_joining(self) -> bool:
         """Whether the script replays up to a progress report."""
         return self._target is not None
+
+    @property
+    def is_tracked(self) -> bool:
+        """Whether the state is saved, reported or restored."""
+        return self._saves or self.sends_reports or self.is_replaying
 
     @property
     def variables(self) -> ScriptVariables:
@@ -219,7 +226,7 @@ class WorkerState:
         self._variables.kept = self._kept_objects
 
     def begin_pass(self) -> None:
-        if self._saves or self.sends_reports or self.is_replaying:
+        if self.is_tracked:
             self.schedules.record_definitions()
             self._variables.begin_pass()
 
@@ -283,6 +290,9 @@ class WorkerState:
             self.position = state_dicts.from_bytes(run.report.components[POSITION])
             self.position["read"] = max(0, run.report.read) + run.report.behind
             self.position["behind"] = run.report.behind
+            # The report has only the leader's random states, and fsdp ranks need different ones.
+            if run.is_own and self.layout.fsdp == 1 and (start := run.report.components.get(EPOCH_START)):
+                self.position["start"] = state_dicts.from_bytes(start)
         else:
             self.position = {"epoch": max(0, run.epoch), "read": 0, "source": None, "began": {}, "ahead": None}
 
@@ -306,7 +316,7 @@ class WorkerState:
         saved = {name: state_dicts.from_bytes(data, self._device) for name, data in encoded.items()}
         if not self._has_trained and (missing := components.keys() - saved.keys()):
             saved |= self._last_saved(missing)
-        if unknown := sorted(saved.keys() - components.keys() - {POSITION}):
+        if unknown := sorted(saved.keys() - components.keys() - {POSITION, EPOCH_START}):
             notice(f"worker {self._rank} lacks the run's {', '.join(unknown)}. Create such objects before the loop")
         _load_all(components, saved)
         if report is not None and report.behind:
