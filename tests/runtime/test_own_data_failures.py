@@ -15,10 +15,12 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
+from paceline.artifacts.events.event_log import stream
 from paceline.errors import Suspended, WorkerLost
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.launch.joined_worker import acquire_slot
 from paceline.runtime.process.worker_session import run_worker
+from tests.support.models import wait_for
 
 ROWS = ([0, 1, 2, 3, 4], [5, 6, 7, 8])
 EPOCHS = 3
@@ -66,6 +68,28 @@ def test_the_replacement_trains_the_remaining_rows(tmp_path: Path, settings: Any
     trained = sorted((tmp_path / "trained").read_text().splitlines())
     assert trained == [f"{epoch} {row}" for epoch in range(EPOCHS) for row in range(9)]
     assert (run.metrics["examples"], run.metrics["missing_data"]) == (9 * EPOCHS, [])
+
+
+def train_with_evaluation(worker: Any) -> None:
+    """Worker 1 dies while both evaluate, and its replacement reaches the next epoch before worker 0 gathers."""
+    folder, model = Path(worker.job.runs), torch.nn.Linear(1, 1)
+    optimizer, rows = torch.optim.SGD(model.parameters(), lr=0.1), [torch.full((1, 1), float(worker.rank))]
+    model, optimizer, rows = worker.prepare(model, optimizer, rows, shard=False)
+    for epoch in worker.epochs(2):
+        (folder / f"entered {epoch} {worker.rank}").touch()
+        for x in rows:
+            model(x).sum().backward()
+            optimizer.step()
+        if (epoch, worker.rank) == (0, 1):
+            os.kill(os.getpid(), signal.SIGKILL)
+        wait_for((folder / "entered 1 1").exists)
+        worker.log(gathered=len(worker.all_gather(f"epoch {epoch}", timeout_s=60)))
+
+
+def test_a_gather_does_not_wait_for_a_replacement_in_the_next_epoch(tmp_path: Path) -> None:
+    run = paceline.launch(train_with_evaluation, on_failure="restart", runs=tmp_path, progress=False)
+    logs = stream(run.folder / "events" / "worker-0.jsonl", "log")
+    assert [each["values"]["gathered"] for each in logs] == [1, 2]
 
 
 class Shuffled:

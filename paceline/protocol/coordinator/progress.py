@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -37,6 +38,7 @@ class ProgressBoard:
     transfers, because afterwards the sender might be blocked on the newcomer's gradient.
 
     A `held` rank has failed with its own data. Its replacement continues from that rank's report, not the furthest.
+    `replaced` has the ranks that were ever held.
     """
 
     reports: dict[int, Report] = field(default_factory=dict)
@@ -44,10 +46,18 @@ class ProgressBoard:
     entering: set[int] = field(default_factory=set)
     transfers: dict[tuple[int, int], int] = field(default_factory=dict)
     held: set[int] = field(default_factory=set)
+    replaced: set[int] = field(default_factory=set)
 
     def hold(self, rank: int) -> None:
         if rank not in self.entering:  # A late worker has no position yet.
             self.held.add(rank)
+            self.replaced.add(rank)
+
+    def ahead_of(self, ranks: Iterable[int]) -> set[int]:
+        """Return the replacements that have skipped the end of an epoch in which one of `ranks` still is."""
+        epochs = {rank: report.progress.epoch for rank, report in self.reports.items()}
+        oldest = min((epochs[rank] for rank in ranks if rank in epochs), default=math.inf)
+        return {rank for rank in self.replaced if epochs.get(rank, -1) > oldest}
 
     def furthest(self) -> m.Progress | None:
         reports = [self.reports[rank].current() for rank in sorted(self.reports)]

@@ -88,14 +88,16 @@ class RunState:
     def complete_gather(self) -> list[Action]:
         """Answer an all-gather once every expected and registered worker has entered it.
 
-        A worker that still replays its script is elsewhere in it, so it gathers alone.
+        A worker that still replays its script is elsewhere in it, so it gathers alone. A replacement that has
+        entered the next epoch takes no part in the others' calls at the end of the previous one.
         """
         replaying = self.training.progress.entering if self.training is not None else set()
         if alone := sorted(replaying & self.gathers.keys()):
             return [SendTo(("worker", rank), m.Gathered({rank: self.gathers.pop(rank)})) for rank in alone]
-        if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying:
+        ahead = self.training.progress.ahead_of(self.gathers) if self.training is not None and self.gathers else set()
+        if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying - ahead:
             return []
-        requests, self.gathers = self.gathers, {}
+        requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}
         return broadcast(sorted(requests), m.Gathered(requests))
 
     def review_missing(self) -> list[Action]:
