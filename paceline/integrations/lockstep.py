@@ -53,6 +53,7 @@ class Lockstep:
             raise ScriptError(f"Expected a paceline worker, but got a {type(worker).__name__}", fix)
         self.worker = worker = worker or join()
         _check(worker.job)
+        worker._context.in_lockstep = True
         self.rank, self.world = worker.rank, worker.world
         self.timeout_s = timeout_s
         self.is_prepared = False

@@ -35,6 +35,8 @@ class WorkerContext:
     loader: EpochIterator | None = None
     has_batch_size: bool = False
     """Whether the job's `batch_size` was applied to a loader."""
+    in_lockstep: bool = False
+    """Whether a library's loop needs all workers at every step."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """Removes hooks and patches when the worker leaves."""
     loops: StepLoops = field(init=False)

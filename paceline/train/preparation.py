@@ -115,7 +115,7 @@ class Preparation:
     def join(self) -> JoinResult:
         """Wait for the other workers, load the common weights, and set up the stepper."""
         context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
-        data = self._source.spec if self._source is not None else m.DataSpec()
+        data = self._source.spec if self._source is not None else m.DataSpec(in_lockstep=context.in_lockstep)
         exchange = context.exchange = context.exchange.for_optimizers(model, optimizers)
         is_independent = exchange.optimizer_home == "independent"
         context.client.protocol.weights = ExchangeWeightSync(exchange, stepper.rejoin)

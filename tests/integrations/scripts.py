@@ -322,6 +322,10 @@ def augmented(worker: Any) -> DataLoader:
 
 
 def after_step(worker: Any, step: int) -> None:
+    mark = Path(worker.job.runs, "was-killed")
+    if (worker.rank, step) == (1, worker.args.get("kill_at")) and not mark.exists():
+        mark.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
     if step in worker.args["stops"]:
         from tests.support.models import wait_for  # not importable when torchrun runs this file
 

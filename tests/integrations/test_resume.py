@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +11,9 @@ import pytest
 import torch
 
 import paceline
-from paceline.errors import JobError, Suspended
+from paceline.errors import JobError, Suspended, WorkerLost
 from tests.integrations.scripts import train_resumable as train
+from tests.runtime.test_joining import end, python
 from tests.support.models import difference
 
 STOPS = (2, 4, 11)
@@ -48,3 +51,38 @@ def test_sigterm_and_resume(script: str, stream: bool, stops: Any, settings: Any
         (weights, logs), expected = (torch.load(each / f"result-{rank}.pt") for each in (folder, whole.folder))
         assert difference(weights, expected[0]) == 0
         assert logs == expected[1]
+
+
+def arguments(script: str, folder: Path, **more: Any) -> dict[str, Any]:
+    return {"script": script, "stream": False, "stops": [], "folder": str(folder), **more}
+
+
+@pytest.mark.parametrize(("script", "via"), [("trainer", "servers"), ("lightning", "allreduce")])
+def test_a_killed_worker_restarts_the_run_from_its_checkpoint(script: str, via: str, tmp_path: Path) -> None:
+    def start(name: str, **more: Any) -> Any:
+        args, settings = arguments(script, tmp_path / name, **more), {"on_failure": "restart", "save_every": 2}
+        return paceline.launch(train, workers=2, via=via, runs=str(tmp_path), name=name, args=args, **settings)
+
+    assert difference(start("killed", kill_at=7).weights(), start("whole").weights()) == 0
+    assert (tmp_path / "was-killed").exists()
+
+
+def test_a_served_run_restarts_once_the_worker_is_back(tmp_path: Path) -> None:
+    def join(rank: int) -> Any:
+        command = "paceline", "join", "tests.integrations.scripts:train_resumable", f"--rank={rank}"
+        stack.callback((process := python(*command, PACELINE_INVITATION=served.invitation)).kill)
+        return process
+
+    whole = paceline.launch(train, workers=2, runs=str(tmp_path), args=arguments("accelerate", tmp_path))
+    args = arguments("accelerate", tmp_path, kill_at=7)
+    with paceline.serve(workers=2, runs=str(tmp_path), args=args, save_every=2) as served, ExitStack() as stack:
+        survivor = join(0)
+        assert end(join(1))[0] == -signal.SIGKILL
+        assert [end(each)[0] for each in (join(1), survivor)] == [0, 0]
+        assert difference(served.wait().weights(), whole.weights()) == 0
+
+
+def test_without_checkpoints_a_killed_worker_ends_the_run(tmp_path: Path) -> None:
+    args = arguments("accelerate", tmp_path, kill_at=3)
+    with pytest.raises(WorkerLost, match=r"worker 1 was lost .* needs all its workers.*set save_every"):
+        paceline.launch(train, workers=2, on_failure="restart", runs=str(tmp_path), args=args)

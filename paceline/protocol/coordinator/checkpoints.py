@@ -142,6 +142,10 @@ class CheckpointTracker:
         return manifest
 
     @property
+    def is_enabled(self) -> bool:
+        return bool(self.every_updates or self.every_s or self.every_update)
+
+    @property
     def blocks_updates(self) -> bool:
         """Whether the next update must wait, so that a server failure loses at most one update."""
         return self.every_update and (self.saving is not None or self.is_committing)

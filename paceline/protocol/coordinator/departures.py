@@ -138,8 +138,7 @@ class Departures:
         try:
             run.training.backend.give_up_on(rank)
         except WorkerLost as lost:
-            saves = run.checkpoints.every_updates or run.checkpoints.every_s or run.checkpoints.every_update
-            restarts = saves and run.on_loss == "restart" and not run.interrupted
+            restarts = run.checkpoints.is_enabled and run.on_loss == "restart" and not run.interrupted
             return run.abort("ServerLost" if restarts else "WorkerLost", lost.what, lost.fix)
         return []
 
@@ -152,6 +151,8 @@ class Departures:
             return []
         if role == "server":
             return run.abort("ServerLost", f"server {index} was lost: {reason}", f"{see_log}; start the run again")
+        if ended := self._end_lockstep(index, reason):
+            return ended
         if run.is_optional(index):
             if run.training is not None and index in run.reconnect_s:
                 run.training.backend.expect_back(index, now_s + run.lease_s + run.reconnect_s[index])
@@ -175,6 +176,8 @@ class Departures:
     def remove_optional(self, rank: int, incarnation: int, reason: str, now_s: float) -> list[Action]:
         """Remove an optional worker, and hand its duties in start-up or shutdown to another worker."""
         run, out = self.run, list[Action]()
+        if ended := self._end_lockstep(rank, reason):
+            return ended
         if run.phase != "saving" and rank not in run.registered and rank not in run.standby:
             out.append(notice(f"worker {rank} left before it started training: {reason}"))
         out += run.remove(rank, incarnation, reason)
@@ -187,6 +190,19 @@ class Departures:
         else:
             out += self.startup.set_up_if_ready()
         return out + self._check_remaining(rank, reason, now_s)
+
+    def _end_lockstep(self, rank: int, reason: str) -> list[Action]:
+        """Restart or end a run that cannot replace this worker alone, because the others would be ahead of it."""
+        run, register = self.run, self.run.registered.get(rank)
+        if run.phase != "running" or run.on_loss != "restart" or register is None or not register.data.in_lockstep:
+            return []
+        what = f"worker {rank} was lost ({reason}), and a Trainer, accelerate or Lightning loop needs all its workers"
+        if run.checkpoints.is_enabled:  # The launcher answers ServerLost by restarting from the last checkpoint.
+            return run.abort("ServerLost", what, f"see {run.logs.of(('worker', rank))}")
+        if run.workers == 1:
+            return []  # It may reconnect.
+        fix = 'set save_every to restart from a checkpoint, or on_failure="continue" to train without its data'
+        return run.abort("WorkerLost", what, fix)
 
     def _check_remaining(self, last: int, reason: str, now_s: float) -> list[Action]:
         """If no worker is training, wait for one to join, or end the run if none can."""

@@ -141,8 +141,8 @@ class Startup:
         if run.resumed is not None and run.resumed.archived:
             run.initial.archived = run.resumed.archived if first.digests else {}
             return []
-        saves = run.checkpoints.every_updates or run.checkpoints.every_s or run.checkpoints.every_update
-        return run.initial.request_archive(run.registered) if has_shards or saves or run.remote else []
+        is_needed = has_shards or run.checkpoints.is_enabled or run.remote
+        return run.initial.request_archive(run.registered) if is_needed else []
 
     def _create_training(self, first: m.Register, complete: Complete, layout: Layout | None) -> Training:
         run = self.run

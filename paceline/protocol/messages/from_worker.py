@@ -14,12 +14,14 @@ from paceline.protocol.messages.base import Message
 class DataSpec(Struct, frozen=True):
     """The epoch size and this worker's batch size. `examples = 0` means that each worker loads its own data.
 
-    A batch from a custom batch sampler cannot be split, so it counts as one example.
+    A batch from a custom batch sampler cannot be split, so it counts as one example. Workers `in_lockstep` run a
+    library's loop, which cannot skip to the others' step after a failure.
     """
 
     examples: int = 0
     batch: int = 1
     drop_last: bool = False
+    in_lockstep: bool = False
 
 
 class Gpu(Struct, frozen=True):
