@@ -38,6 +38,13 @@ def train_killed(worker):
     model.fit(X, Y, 20, epochs=3, shuffle=False, verbose=0, callbacks=callbacks)
 
 
+def train_in_order(worker):
+    from paceline.integrations.keras import PacelineCallback, shard
+
+    callbacks = [PacelineCallback(worker)]
+    build().fit(*shard(worker, (X, Y)), 20, epochs=3, shuffle=False, verbose=0, callbacks=callbacks)
+
+
 def train_mixed(worker):
     backend = os.environ["KERAS_BACKEND"] = ("tensorflow", "jax", "torch")[worker.rank]
     import keras

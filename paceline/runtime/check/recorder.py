@@ -31,6 +31,7 @@ class Recorder:
         self._calls = [Call()]
         self._gradients: list[dict[str, Any]] = [{"dense": {}, "rows": {}}]
         self._attempts = 0
+        self._has_backward = False
 
     @runs_script
     def __call__(self, train: TrainFunction, worker: Worker) -> None:
@@ -71,7 +72,7 @@ class Recorder:
             call.obstacle = str(reason)
 
     def _on_gradient(self, name: str, gradient: Tensor) -> Tensor:
-        arrivals = self._calls[-1].arrivals
+        arrivals, self._has_backward = self._calls[-1].arrivals, True
         arrivals[name] = arrivals.get(name, 0) + 1
         if self._with_gradients:
             self._gradients[-1]["dense"].setdefault(name, []).append(gradient.detach().to_dense().to("cpu", copy=True))
@@ -83,6 +84,8 @@ class Recorder:
         call.clips = window.max_norm is not None or window.max_value is not None
         if skipped:
             call.obstacle = "a GradScaler skipped a step, which each worker decides alone; try a lower init_scale"
+        if not self._has_backward and any(each.grad is not None for each in self._probe.parameters.values()):
+            call.obstacle = "the gradients do not come from backward(), as with Keras or torch.autograd.grad"
         is_plain = not (call.clips or hasattr(optimizer, "found_inf")) and self._stepper.is_due and not part
         if self._probe.tables and not is_plain:
             call.obstacle = "plain PyTorch cannot clip, scale, accumulate or alternate the gradients of sparse tables"
