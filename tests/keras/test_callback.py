@@ -11,6 +11,7 @@ import paceline
 from paceline.errors import DataError, JobError, ModelError, PacelineError
 from paceline.federated.simulation import simulate
 from paceline.integrations.keras import PacelineCallback, load_weights, shard
+from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from tests.keras.models import X, Y, build
 
@@ -102,6 +103,32 @@ def test_early_stopping_restores_the_best_weights(launch):
     run = launch(lambda worker: fit(shard(worker, DATA), 8, [PacelineCallback(worker)]))
     assert_weights(run, fit(DATA, 16, []))
     assert run.metrics["updates"] == 9
+
+
+def test_callbacks_monitor_the_metrics_of_all_workers(launch):
+    def fit(data, batch, callbacks):
+        model, plateau = build(), keras.callbacks.ReduceLROnPlateau(min_delta=9, patience=2, factor=0.5)
+        history = model.fit(*data, batch, epochs=6, validation_split=0.25, callbacks=[*callbacks, plateau], **QUIET)
+        histories.append(history.history)
+        return model.get_weights()
+
+    histories, data = [], (X[:47], Y[:47])  # The workers train on 18 and 17 examples, and validate 6 each.
+    run = launch(lambda worker: fit(shard(worker, data), 8, [PacelineCallback(worker)]))
+    assert_weights(run, fit(data, 16, []))
+    assert histories[0] == histories[1]
+    assert len(set(histories[2]["learning_rate"])) > 1
+    for name, expected in histories[2].items():
+        np.testing.assert_allclose(histories[0][name], expected, atol=1e-5)
+
+
+def test_different_learning_rates_warn(launch, caplog):
+    def train(worker):
+        plateau = keras.callbacks.ReduceLROnPlateau("loss", min_delta=9 * worker.rank, patience=1)
+        build().fit(*shard(worker, DATA), 8, epochs=2, callbacks=[plateau, PacelineCallback(worker)], **QUIET)
+
+    notice.cache_clear()
+    launch(train)
+    assert "different learning rates" in caplog.text
 
 
 def test_one_worker_stops_all(launch):

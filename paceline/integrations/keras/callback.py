@@ -12,6 +12,7 @@ import torch
 
 from paceline.errors import JobError, ModelError, ScriptError
 from paceline.federated.site.worker import FederatedWorker
+from paceline.integrations.keras.epoch_metrics import average_logs
 from paceline.integrations.keras.mirror import Mirror, read
 from paceline.integrations.keras.state import FitState, SharedMomentum
 from paceline.job import Job
@@ -55,7 +56,8 @@ class StepNumbers:
 class PacelineCallback(keras.callbacks.Callback):
     """Makes one call of `model.fit` part of a distributed run or a federated round.
 
-    Workers average their weight changes. That equals synchronous training for SGD, and is local SGD for Adam.
+    Workers average their weight changes. That equals synchronous training for SGD, and is local SGD for Adam. Put this
+    callback first, so that the others see each epoch's metrics averaged over the workers.
 
     Args:
         worker: The train function's argument, or the result of `paceline.join`. Do not call its `prepare`.
@@ -86,6 +88,7 @@ class PacelineCallback(keras.callbacks.Callback):
         """The step that the run expects next. It is ahead of Keras's `_step` while a resumed epoch replays."""
         self._epoch = self._step = 0
         self._has_trained = self._is_in_step = False
+        self._trained_examples = self._validated_examples = 0.0
 
     def on_train_begin(self, logs: Any = None) -> None:
         model, worker = self.model, self._worker
@@ -118,7 +121,7 @@ class PacelineCallback(keras.callbacks.Callback):
             notice(MID_EPOCH)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        self._step = 0
+        self._step, self._trained_examples = 0, 0.0
         if self._pass is None:
             self._mirror.take_edits()
             self._load()
@@ -155,8 +158,13 @@ class PacelineCallback(keras.callbacks.Callback):
     def on_test_begin(self, logs: Any = None) -> None:
         self._close_epoch()
 
+    def on_test_end(self, logs: Any = None) -> None:
+        self._validated_examples = _loss_totals(self.model)[1]
+
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         self._close_epoch()
+        if not (isinstance(self._worker, FederatedWorker) or self._worker.stopped):
+            average_logs(self._worker, logs, (self._trained_examples, self._validated_examples), self.model.optimizer)
         if values := {name: value for name, value in (logs or {}).items() if name != "loss" and type(value) is float}:
             self._worker.log(**values)
         self.model.stop_training |= self._worker.stopped
@@ -175,6 +183,7 @@ class PacelineCallback(keras.callbacks.Callback):
         steps = int(read(model.optimizer.iterations)) - self._iterations
         if examples > 0:
             self._worker.log(loss=loss / examples)
+            self._trained_examples += examples
         else:
             notice(UNCOUNTED)
         lr = 1.0
