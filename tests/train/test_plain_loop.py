@@ -184,6 +184,25 @@ def test_state_that_came_before_prepare_is_kept_and_read_as_ever(tmp_path: Path)
             assert difference(got["state"][index], state) <= 1e-12
 
 
+@pytest.mark.parametrize("via", ["servers", "allreduce"])
+@pytest.mark.parametrize("editors", [1, 2])
+def test_an_edit_that_a_worker_misses_warns(via: str, editors: int, tmp_path: Path, capfd: Any) -> None:
+    def train(worker: Any) -> None:
+        model = small_model()
+        model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        for step in range(3):
+            if worker.rank < editors and step:
+                prunes(model, optimizer, step, {})
+            mse(model, *regression(4 + worker.rank)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    notice.cache_clear()
+    run = launch_threads(train, workers=2, via=via, runs=str(tmp_path))
+    shown = capfd.readouterr().err + (run.folder / "events" / "server-0.jsonl").read_text()
+    assert ("only some workers edited" in shown) == (editors == 1)
+
+
 def test_one_workers_edit_reaches_all(tmp_path: Path) -> None:
     """Weights, frozen ones too, and buffers; also when it looks at them before the next step, and at the end."""
     seen: dict[int, list[tuple[float, ...]]] = defaultdict(list)

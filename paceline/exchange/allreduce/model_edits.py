@@ -19,7 +19,7 @@ from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers.rebuild import group_options
 from paceline.model.replica.cpu import Replica
 from paceline.model.tensor_bytes import Bytes
-from paceline.protocol.backends.model_edits import HISTORY_SIZE, LATE_EDIT_WARNING
+from paceline.protocol.backends.model_edits import HISTORY_SIZE, LATE_EDIT_WARNING, MISSED_EDIT_WARNING
 
 Fingerprint = tuple[tuple[int, str, Any], ...]
 
@@ -123,6 +123,12 @@ def edit_source(rows: Sequence[StepMetadata]) -> int:
         return is_first, row.step if is_first else 0, row.edits == ADOPTED, not row.edits, -rank
 
     return max((rank for rank, row in enumerate(rows) if not row.is_late), key=order, default=0)
+
+
+def warn_if_missed(rows: Sequence[StepMetadata], source: int) -> None:
+    """Warn if a member contributes a gradient from before the edit that it now adopts."""
+    if rows[source].edits not in (0.0, ADOPTED) and any(row.weight and not row.edits for row in rows):
+        notice(MISSED_EDIT_WARNING)
 
 
 def encode_settings(optimizer: torch.optim.Optimizer) -> bytes:

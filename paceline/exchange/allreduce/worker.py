@@ -34,6 +34,7 @@ from paceline.exchange.allreduce.model_edits import (
     edit_source,
     encode_settings,
     override_hyperparameters,
+    warn_if_missed,
 )
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import restore_replica
@@ -355,6 +356,7 @@ class AllReduceExchange(Exchange):
         self._repeats.update(rows)
         if differ(rows, "edits"):  # the workers made different edits
             broadcast_state(group, source := edit_source(rows), self._replica, self._optimizers, buffers=False)
+            warn_if_missed(rows, source)
             if group.rank != source:
                 self._edits.mark_adopted()
         present, moved_by = marks[: len(gradients)], marks[len(gradients) :]

@@ -18,6 +18,11 @@ LATE_EDIT_WARNING = (
     "The edit was applied once, too early for some workers. Reset the counter that triggers it every epoch"
 )
 
+MISSED_EDIT_WARNING = (
+    "only some workers edited the model or optimizer state, so the others computed one gradient from the old weights. "
+    "Make the edit on every worker, and not under `if worker.rank == 0`"
+)
+
 EditPoint = tuple[int, int]
 """A point in a script: the steps before it, and the edits since the last step."""
 
@@ -41,7 +46,9 @@ class EditTracker:
 
     scripts: dict[int, ScriptProgress] = field(default_factory=dict)
     stale: set[int] = field(default_factory=set)
+    accepted: int = 0
     saw_late_edit: bool = False
+    saw_missed_edit: bool = False
     _by_common_step: dict[EditPoint, set[int]] = field(default_factory=dict)
     """The workers that have made each edit."""
     _by_local_step: dict[EditPoint, set[int]] = field(default_factory=dict)
@@ -93,6 +100,7 @@ class EditTracker:
         if len(self._by_local_step) > HISTORY_SIZE:
             self._forget()
         self.stale = set(self.scripts)
+        self.accepted += 1
         return True
 
     def _earlier_editors(self, worker: int, script: ScriptProgress) -> set[int] | None:

@@ -12,7 +12,7 @@ from paceline.policies import core
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, SendTo, SetTimer, broadcast, notice
 from paceline.protocol.backends.base import Completed, CoordinatorBackend
-from paceline.protocol.backends.model_edits import LATE_EDIT_WARNING, EditTracker
+from paceline.protocol.backends.model_edits import LATE_EDIT_WARNING, MISSED_EDIT_WARNING, EditTracker
 from paceline.protocol.coordinator.autotune import Autotuner
 from paceline.protocol.coordinator.checkpoints import CheckpointTracker
 from paceline.protocol.coordinator.progress import ProgressBoard
@@ -132,8 +132,12 @@ class UpdateLoop:
             fields["part"] = rounds.part
             self.part_order += [] if rounds.part in self.part_order else [rounds.part]
         out: list[Action] = [LogEvent("update", fields)]
+        accepted = self.edits.accepted
         for key, announce in sorted(announced.items(), key=lambda item: -item[1].step):  # the highest step's edit wins
             out += [] if key in updated.deferred else self._settle_edits(key[0], announce)
+        if self.edits.accepted > accepted and rounds.policy.in_step and not self.edits.saw_missed_edit:
+            self.edits.saw_missed_edit = any(each.weight and not each.changed for each in announced.values())
+            out += [notice(MISSED_EDIT_WARNING)] if self.edits.saw_missed_edit else []
         if self.tuner is not None and {key[0] for key in announced} == self.workers.keys():
             out += self.tuner.revise(self.workers, sum(self.versions))
         # With several optimizers, shards must report every contribution, or a deadlock would go unnoticed.
