@@ -12,6 +12,8 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline import cli
+from paceline.artifacts.report import comparison
+from paceline.artifacts.report.comparison_verdict import LOCAL_LOSS, conclusion
 from paceline.artifacts.report.loss_curves import WINDOW
 from paceline.errors import DataError, JobError, ScriptError
 from paceline.runtime.compare.baseline import baseline_job
@@ -66,7 +68,8 @@ def fit(worker: Any) -> None:
     model, optimizer, loader = worker.prepare(model, torch.optim.Adam(model.parameters(), lr=0.01), loader)
     for x, y in loader:
         with worker.accumulate():
-            mse(model, x, y).backward()
+            (loss := mse(model, x, y)).backward()
+            worker.log(loss=loss)
             optimizer.step()
             optimizer.zero_grad()
 
@@ -85,3 +88,12 @@ def test_batches_that_cannot_be_resized_are_reported(tmp_path: Path) -> None:
     assert (job.batch_size, is_same_batch) == (0, False)
     with pytest.raises(DataError, match="batch_size = 12"):
         launch_threads(fit, job, name="alone", batch_size=12)
+
+
+@pytest.mark.parametrize("every", [1, 1000])
+def test_a_local_loss_counts_only_once_it_is_exchanged(tmp_path: Path, every: int) -> None:
+    run = paceline.launch(fit, workers=2, every=every, args={"batches": "by world"}, runs=str(tmp_path))
+    found = comparison.compare({"run": [run.folder]}, target=1e9)
+    (row,) = found.rows
+    assert (row.to_target_s == pytest.approx(row.seconds, abs=6e-4)) == (every > 1)
+    assert conclusion(found).endswith(LOCAL_LOSS) == (every > 1)

@@ -12,7 +12,7 @@ from msgspec import Struct
 from rich.console import Console
 
 from paceline.artifacts.events.best_effort_file import to_json
-from paceline.artifacts.report.loss_curves import WINDOW, Curve, curve, time_to
+from paceline.artifacts.report.loss_curves import WINDOW, Curve, curve, next_update_s, time_to
 from paceline.artifacts.report.summary import load_summary, shares
 from paceline.artifacts.report.summary_tables import in_bytes, in_seconds, print_text, show_table, table
 
@@ -46,6 +46,8 @@ class Row(Struct):
     ended: list[str] = []
     window: float = WINDOW
     """The number of logged values over which the loss is smoothed."""
+    has_local_steps: bool = False
+    """The loss is then that of the workers' own models, and `to_target_s` lasts until their next exchange."""
 
     def range_of(self, key: str) -> tuple[float, float]:
         """Return a field's minimum and maximum over the seeds. A missing value counts as infinite."""
@@ -150,6 +152,8 @@ def compare(
     for row in (row for found in rows.values() for row in found):
         row.window = windows.get(row.label, WINDOW)
         row.to_target_s = None if target is None else time_to(curves[Path(row.folders[0])], target)
+        if row.has_local_steps and row.to_target_s is not None:
+            row.to_target_s = next_update_s(Path(row.folders[0]), row.to_target_s)
     return Comparison(target, [_over_seeds(found) for found in rows.values()], baseline)
 
 
@@ -212,4 +216,5 @@ def _row(label: str, folder: Path, found: Curve, metric: str | None) -> Row:
         shares=shares(summary.workers),
         not_finite=found.not_finite,
         sent_bytes=sum(worker.bytes_out for worker in summary.workers) if summary.network else None,
+        has_local_steps=summary.has_local_steps,
     )

@@ -13,10 +13,19 @@ TIE = 0.05
 """Two figures that differ by less than this share are called equal."""
 
 NO_GAIN = "More workers did not help here."
+LOCAL_LOSS = (
+    "With local steps, the loss is that of each worker's own model. To judge the shared model, log a held-out metric "
+    "under worker.evaluate()."
+)
 
 
 def conclusion(comparison: Comparison) -> str:
     """Return the conclusion: how the single-worker baseline did, if there is one, and then how the methods rank."""
+    has_local_loss = any(row.has_local_steps and row.loss is not None for row in comparison.rows)
+    return _findings(comparison) + (f" {LOCAL_LOSS}" if has_local_loss else "")
+
+
+def _findings(comparison: Comparison) -> str:
     if (baseline := comparison.baseline) is None:
         return _ranking(comparison)
     alone = next(row for row in comparison.rows if row.label == baseline.label)

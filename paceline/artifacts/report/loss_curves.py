@@ -95,3 +95,11 @@ def time_to(found: Curve, target: float) -> float | None:
     2.0
     """
     return next((s for s, loss in zip(found.seconds, found.loss, strict=True) if loss <= target), None)
+
+
+def next_update_s(folder: Path, seconds: float) -> float:
+    """Return the training time of the first update from `seconds` on, or `seconds` if none follows."""
+    files = paths(folder)
+    start_s = training_start_s(files) or 0.0
+    times = (event["t"] - start_s for event in stream(files["server-0"], "update"))
+    return next((each for each in times if each >= seconds), seconds)

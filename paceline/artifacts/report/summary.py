@@ -90,6 +90,8 @@ class Summary(Struct):
     """The last recorded step of each worker that has a pipeline."""
     missing_data: list[int] = []
     """The failed workers whose own data the run left out."""
+    has_local_steps: bool = False
+    """Whether workers stepped their own models between exchanges."""
 
 
 @dataclass
@@ -172,6 +174,7 @@ def summarise(folder: Path) -> Summary:
         servers=[_server(index, path) for index, path in _numbered(files, "server-")],
         epochs=totals.epochs,
         missing_data=sorted(totals.missing_data),
+        has_local_steps=str(totals.plan.get("every", job.get("every", 1))) != "1",
         stolen=end.get("stolen", 0.0),
         network=next((e["network"] for e in launcher if e["kind"] == "hosts"), ""),
         calibration=calibrate(launcher, files),
