@@ -12,6 +12,7 @@ import re
 import sys
 import warnings
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, CycloptsError, Parameter
@@ -380,6 +381,9 @@ def _job(target: str, sets: list[str] | None, resume: str = "") -> Job:
             "no training script or job file was given", "give a job file, script.py:function, or --resume runs/NAME"
         )
     if resume and not target.lower().endswith(".toml"):
+        from paceline.artifacts.checkpoint_folder import check_run_folder
+
+        check_run_folder(Path(resume))
         return jobs.load(f"{resume}/job.toml", (*([f"script={target}"] if target else []), *(sets or ())))
     if target.lower().endswith(".toml"):
         return jobs.load(target, tuple(sets or ()))

@@ -167,7 +167,7 @@ def serve(
             folder = resources.enter_context(RunFolder.create(chosen))
             keys.write(folder.path / keys.SITES, {})
         keys.write(folder.path / keys.CREDENTIALS, credentials)
-        logger.info("serving %s at %s for %d sites", folder.path, credentials.address, folder.settings.clients)
+        logger.info("serving %s at %s; expected sites: %d", folder.path, credentials.address, folder.settings.clients)
         _invite(folder, names)
         if progress:
             folder.listeners.append(Progress(folder.settings))

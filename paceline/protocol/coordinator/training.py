@@ -253,7 +253,7 @@ class Training:
             if problem:
                 raise SaveError(what, "free some disk space; an earlier checkpoint may still be usable")
             what = f"the run was saved at update {sum(self.updates.versions)}, and ended"
-            raise Suspended(what, "continue it with paceline train --resume and its folder")
+            raise Suspended(what, "continue it with --resume and its folder, or repeat the launcher's command")
         self.checkpoints.is_committing = False
         return [*([DiscardCheckpoint(number, what)] if problem else []), *self._unblock_updates()]
 
