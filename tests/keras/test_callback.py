@@ -156,6 +156,52 @@ def test_a_resumed_run_is_bitwise_identical(launch, every):
     assert min(first_epochs[2:]) >= 4
 
 
+class OwnStep(keras.Model):
+    """Steps an optimizer that Keras does not know of, as a GAN does."""
+
+    def __init__(self, counts_examples=True):
+        super().__init__()
+        self.inner, self.tracker, self.counts_examples = build(), keras.metrics.Mean(name="loss"), counts_examples
+        self.compile()
+        self.own_optimizer = keras.optimizers.Adam(0.05)
+        self(X[:1])
+
+    def call(self, x):
+        return self.inner(x)
+
+    def train_step(self, data):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_mean((self(data[0]) - data[1]) ** 2)
+        self.own_optimizer.apply(tape.gradient(loss, self.trainable_weights[2:]), self.trainable_weights[2:])
+        self.tracker.update_state(loss, sample_weight=tf.shape(data[0])[0] if self.counts_examples else None)
+        return {"loss": self.tracker.result()}
+
+
+only_tensorflow = pytest.mark.skipif(keras.backend.backend() != "tensorflow", reason="the step uses GradientTape")
+
+
+@only_tensorflow
+@pytest.mark.parametrize("save_every", [10, 14], ids=["between epochs", "within an epoch"])
+def test_a_models_own_optimizer_is_resumed(launch, save_every):
+    def train(worker):
+        OwnStep().fit(*shard(worker, (X, Y)), 20, epochs=3, callbacks=[PacelineCallback(worker)], **QUIET)
+
+    whole = launch(train, save_every=save_every)
+    expected = [whole.weights()[f"weight_{index}"].clone() for index in range(4)]
+    assert_weights(launch(train, resume=whole.folder, save_every=save_every), expected, atol=0)
+
+
+@only_tensorflow
+@pytest.mark.parametrize("counts_examples", [True, False])
+def test_a_step_that_counts_batches_warns(launch, caplog, counts_examples):
+    def train(worker):
+        OwnStep(counts_examples).fit(*shard(worker, DATA), 8, callbacks=[PacelineCallback(worker)], **QUIET)
+
+    notice.cache_clear()
+    launch(train)
+    assert ("does not count its examples" in caplog.text) != counts_examples
+
+
 def test_federated_rounds_weight_clients_by_examples(tmp_path):
     def train(worker):
         model = build()

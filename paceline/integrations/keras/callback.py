@@ -14,7 +14,7 @@ from paceline.errors import JobError, ModelError, ScriptError
 from paceline.federated.site.worker import FederatedWorker
 from paceline.integrations.keras.epoch_metrics import average_logs
 from paceline.integrations.keras.mirror import Mirror, read
-from paceline.integrations.keras.state import FitState, SharedMomentum
+from paceline.integrations.keras.state import FitState, SharedMomentum, has_own_step, other_optimizers
 from paceline.job import Job
 from paceline.log import notice
 from paceline.policies import BSP
@@ -32,8 +32,8 @@ MID_EPOCH = (
     "is shuffled, this epoch may repeat some examples and miss others"
 )
 UNCOUNTED = (
-    "the model's train_step does not update Keras's loss metric, so all batches get the same weight. "
-    "Update that metric with sample_weight set to the batch size"
+    "the model's train_step does not count its examples, so all batches get the same weight. Update a Mean metric "
+    'named "loss" with sample_weight set to the batch size'
 )
 
 
@@ -97,7 +97,7 @@ class PacelineCallback(keras.callbacks.Callback):
         self._mirror = Mirror(model)
         if not model.optimizer.built:
             model.optimizer.build(model.trainable_weights)
-        if self._is_federated and read(model.optimizer.iterations):
+        if self._is_federated and any(read(each.iterations) for each in [model.optimizer, *other_optimizers(model)]):
             what = "the Keras optimizer has already trained, so it may hold another client's state"
             raise ModelError(what, "build and compile the model inside the train function")
         self._numbers = StepNumbers(-(-(self.params["steps"] or 0) // model.steps_per_execution))
@@ -184,7 +184,8 @@ class PacelineCallback(keras.callbacks.Callback):
         if examples > 0:
             self._worker.log(loss=loss / examples)
             self._trained_examples += examples
-        else:
+        counts_batches = examples <= model.steps_per_execution and has_own_step(model)
+        if examples <= 0 or (counts_batches and not self._has_trained):
             notice(UNCOUNTED)
         lr = 1.0
         if self._is_federated:  # FedProx and SCAFFOLD add terms to the gradient, so it needs its true scale.

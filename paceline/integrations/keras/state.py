@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -15,6 +15,22 @@ from paceline.integrations.keras.mirror import Mirror, read, write
 COUNTERS = ("best", "best_epoch", "wait", "cooldown_counter")
 """The attributes that EarlyStopping, ReduceLROnPlateau and ModelCheckpoint carry between epochs."""
 
+SAME_OPTIMIZER = "compile the model with the optimizers of the first run"
+
+
+def has_own_step(model: Any) -> bool:
+    return type(model).train_step is not keras.Model.train_step
+
+
+def other_optimizers(model: Any) -> list[Any]:
+    """Return the optimizers besides `model.optimizer` that a custom `train_step` may use, as a GAN's does."""
+    owners = [model, *(each for each in model.layers if isinstance(each, keras.Model))] if has_own_step(model) else []
+    found: dict[int, Any] = {}
+    for value in (value for owner in owners for value in vars(owner).values()):
+        members = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+        found |= {id(each): each for each in members if isinstance(each, keras.optimizers.Optimizer)}
+    return [each for each in found.values() if each is not model.optimizer]
+
 
 class FitState:
     """An object for `worker.keep`. Loaded state waits in `pending` until `fit` reaches the saved batch."""
@@ -23,6 +39,7 @@ class FitState:
         self.initial_epoch = 0
         self.pending: dict[str, Any] = {}
         self._optimizer, self._callbacks, self._rank = model.optimizer, callbacks, rank
+        self._others, self._weights = other_optimizers(model), model.weights
         self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
 
     def offset_seeds(self, offset: int) -> None:
@@ -37,23 +54,42 @@ class FitState:
             "initial_epoch": self.initial_epoch,
             "rank": self._rank,
             "optimizer": [read(each) for each in self._optimizer.variables],
+            "others": [self._other_state(each) for each in self._others],
             "seeds": [read(each) for each in self._seeds],
             "callbacks": [_callback_state(each) for each in self._callbacks],
         }
 
+    def _other_state(self, optimizer: Any) -> dict[str, Any]:
+        """Keras builds an optimizer at its first step, so a resumed run must be told which weights it trains."""
+        positions = {id(each): index for index, each in enumerate(self._weights)}
+        weights = [positions.get(id(each), -1) for each in optimizer._trainable_variables]
+        return {"weights": weights, "variables": [read(each) for each in optimizer.variables]}
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if [tuple(each.shape) for each in state["optimizer"]] != [tuple(v.shape) for v in self._optimizer.variables]:
-            what = f"the saved optimizer state does not fit this {type(self._optimizer).__name__}"
-            raise OptimizerError(what, "compile the model with the optimizer of the first run")
+        if len(state["others"]) != len(self._others):
+            what = f"the model has {len(self._others) + 1} optimizers, but was saved with {len(state['others']) + 1}"
+            raise OptimizerError(what, SAME_OPTIMIZER)
+        for optimizer, other in zip(self._others, state["others"], strict=True):
+            if not optimizer.built and min(other["weights"], default=-1) >= 0:
+                optimizer.build([self._weights[index] for index in other["weights"]])
+        for optimizer, values in self._with_saved_variables(state):
+            if [tuple(each.shape) for each in values] != [tuple(each.shape) for each in optimizer.variables]:
+                what = f"the saved optimizer state does not fit this {type(optimizer).__name__}"
+                raise OptimizerError(what, SAME_OPTIMIZER)
         if (saved := len(state["callbacks"])) != len(self._callbacks):
             raise ScriptError(f"the run kept {saved} callbacks, not {len(self._callbacks)}", "pass the same `keep`")
         self.pending, self.initial_epoch = state, state["initial_epoch"]
 
+    def _with_saved_variables(self, state: dict[str, Any]) -> Iterator[tuple[Any, list[Tensor]]]:
+        yield self._optimizer, state["optimizer"]
+        yield from zip(self._others, [other["variables"] for other in state["others"]], strict=True)
+
     def apply_pending(self) -> None:
         state, self.pending = self.pending, {}
-        variables = [*self._optimizer.variables, *self._seeds]
-        for variable, value in zip(variables, [*state["optimizer"], *state["seeds"]], strict=True):
-            write(variable, value)
+        optimizers = [(optimizer.variables, values) for optimizer, values in self._with_saved_variables(state)]
+        for variables, values in [*optimizers, (self._seeds, state["seeds"])]:
+            for variable, value in zip(variables, values, strict=True):
+                write(variable, value)
         self.offset_seeds(self._rank - state["rank"])
         for callback, saved in zip(self._callbacks, state["callbacks"], strict=True):
             for name, value in saved.items():
