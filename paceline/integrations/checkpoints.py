@@ -26,7 +26,7 @@ POSTPONED = (
     f"a checkpoint has been due for {MAX_POSTPONED} batches. It needs a moment at which the loop draws a batch after "
     "its optimizers have stepped on all earlier ones: do not draw batches ahead, and clear unused gradients"
 )
-RESUME_FIX = "remove it; set save_every in the job, and continue with `paceline train --resume` and the run folder"
+RESUME_FIX = "remove it; set save_every in the job, and resume the run from its folder"
 SAME_DATA = "resume with the same data, seed and batch size, or start a new run from the exported weights"
 NOTHING = object()
 
