@@ -15,7 +15,7 @@ from typing import Any
 
 from paceline import job as jobs
 from paceline.artifacts.run import Run
-from paceline.errors import Interrupted, JobError, NoPlace, PacelineError, RunOver, TrainError
+from paceline.errors import Interrupted, JobError, NoPlace, PacelineError, RunOver, TimedOut, TrainError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import UNREACHABLE, RestartRequired
 from paceline.job import Job
@@ -94,6 +94,10 @@ def launch(
             return served.wait()
         except Interrupted as error:
             raise watcher.error or error from None
+        except TimedOut as error:
+            wanted = {"CPU": 1, **(resources or {})}
+            error.fix = f"check with `ray status` that the cluster has {wanted} free for each rank; {error.fix}"
+            raise
         finally:
             watcher.close()
 

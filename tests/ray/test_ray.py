@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events.event_log import read_all, stream
-from paceline.errors import AddressError
+from paceline.errors import AddressError, TimedOut
 from paceline.federated.simulation import simulate
 from paceline.runtime.api.serve import Serving
 from tests.scripts import multi_rank, simulated_clients
@@ -164,3 +164,8 @@ def test_an_unreachable_server_is_reported(cluster: Any, tmp_path: Path, monkeyp
         monkeypatch.setattr("paceline.integrations.ray.JOIN_S", 0.5)
         with pytest.raises(AddressError, match=r"ECONNREFUSED.*all Ray nodes"):
             paceline.ray.launch(train, workers=1, runs=str(tmp_path), progress=False)
+
+
+def test_missing_resources_are_named(cluster: Any, tmp_path: Path) -> None:
+    with pytest.raises(TimedOut, match=r"ray status.*'GPU': 1"):
+        paceline.ray.launch(print, resources={"GPU": 1}, start_s=3, runs=str(tmp_path), progress=False)
