@@ -46,6 +46,7 @@ CASES = {
     "changing straggler": (lambda rank, i: {} if rank == i % 2 else WAITS, 0.01, "straggler", "350.0 ms"),
     "network": (lambda rank, i: WAITS, 0.01, "network", "800.0 ms a step for 500 B"),
     "server": (lambda rank, i: WAITS, 0.75, "server", "busy 75%"),
+    "late assignments": (lambda rank, i: LOADS | {"dispatch_s": 0.7 * i}, 0.75, "server", "at least 80%"),
     "data": (lambda rank, i: LOADS, 0.01, "data", "700.0 ms"),
     "one slow loader": (lambda rank, i: LOADS if rank else WAITS, 0.01, "data", "Worker 1"),
     "staleness": (lambda rank, i: {"staleness": 12 * rank}, 0.01, "staleness", "worker 1 are 12 updates"),

@@ -16,6 +16,8 @@ class Meter:
         self.activity = "starting"
         self.step = 0
         self.totals = {"steps": 0.0, "weight": 0.0, "compute_s": 0.0, "send_s": 0.0, "wait_s": 0.0, "idle_s": 0.0}
+        self.dispatch_s = 0.0
+        """The share of the total `idle_s` in which the loader waited for the coordinator to assign a batch."""
         self._mark_s = time.perf_counter()
         self._released_s = 0.0
         self._spent = {"compute_s": 0.0, "send_s": 0.0, "wait_s": 0.0, "idle_s": 0.0}
@@ -108,6 +110,7 @@ class Meter:
             bytes_in=traffic[0],
             bytes_out=traffic[1],
             others_s=round(others_s, 6),
+            dispatch_s=round(self.dispatch_s, 6),
             cpu_s=round(cpu_s, 6),
             **({"part": part} if part else {}),
             **{key: round(value, 6) for key, value in self._spent.items()},

@@ -23,10 +23,13 @@ class Profile:
     def __init__(self, rank: int, steps: Sequence[Event]) -> None:
         self.rank, self.steps = rank, steps[1:]
         self.compute_s = fmean([e["compute_s"] for e in self.steps])
-        self.exchange_s = fmean([e["send_s"] + e["wait_s"] for e in self.steps])
         # The wait for an epoch's first batch includes the wait for the other workers to finish the previous epoch.
-        self.data_s = fmean([b["idle_s"] if a["epoch"] == b["epoch"] else 0.0 for a, b in pairwise(steps)])
-        self.total_s = max(1e-9, self.compute_s + self.exchange_s + fmean([e["idle_s"] for e in self.steps]))
+        pairs = [(a, b) for a, b in pairwise(steps) if a["epoch"] == b["epoch"]]
+        # A busy coordinator or a slow link delays the assignment of a batch, which is no fault of the loader.
+        dispatch_s = sum(max(0.0, b.get("dispatch_s", 0.0) - a.get("dispatch_s", 0.0)) for a, b in pairs)
+        self.data_s = max(0.0, sum(b["idle_s"] for _, b in pairs) - dispatch_s) / len(self.steps)
+        self.exchange_s = fmean([e["send_s"] + e["wait_s"] for e in self.steps]) + dispatch_s / len(self.steps)
+        self.total_s = max(1e-9, fmean([e["compute_s"] + e["send_s"] + e["wait_s"] + e["idle_s"] for e in self.steps]))
         self.staleness = fmean([e["staleness"] for e in self.steps])
         moved = sum(steps[-1].get(key, 0) - steps[0].get(key, 0) for key in ("bytes_in", "bytes_out"))
         self.nbytes = max(0, moved) / len(self.steps)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -67,6 +68,8 @@ class BatchSource:
     """The global batch size, relative to the one that `len()` was computed for."""
     order_digest = ""
     """A hash of the epoch's order or first batch, which must be the same on all fsdp ranks."""
+    dispatch_s = 0.0
+    """The time spent so far waiting for the dispatcher's assignments."""
     _offset = 0
     """Corrects the number of batches read, in an epoch that began with another number of workers or fsdp ranks."""
 
@@ -401,7 +404,10 @@ class DispatchedSource(BatchSource):
         if self._reassigned is not None:
             granted, self._reassigned = self._reassigned, None
             return granted
-        return self._client.run(self._client.protocol.next_batch(self._order_message))
+        began_s = time.perf_counter()
+        granted = self._client.run(self._client.protocol.next_batch(self._order_message))
+        self.dispatch_s += time.perf_counter() - began_s
+        return granted
 
     def _count_epoch(self) -> None:
         """Count an epoch that this worker left early or missed: Hugging Face loaders shuffle by finished epochs."""

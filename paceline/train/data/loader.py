@@ -297,6 +297,7 @@ class EpochIterator:
         self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
             batch = next(batches, NOTHING)
+        self._meter.dispatch_s = self.source.dispatch_s
         if state is not None and batch is not NOTHING:
             worker_state.submit(state)
         return batch
