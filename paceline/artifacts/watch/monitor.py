@@ -17,7 +17,7 @@ REFRESH_S = 2.0
 SAMPLE_BLOCKS = 512
 SCAN_BYTES = 64_000_000
 """All logs share these two budgets of a refresh."""
-CPU_SHARE = 0.02
+CPU_SHARE = 0.01
 """The share of one core that repeated refreshes may use."""
 
 
