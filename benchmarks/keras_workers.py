@@ -15,11 +15,11 @@ import numpy as np
 import paceline
 from benchmarks.harness import Unavailable, row
 
-BATCH, STEPS, EPOCHS = 128, 8, 4
+BATCH, WARM_UP, STEPS = 128, 4, 24
 
 
 def step_s(core: int, worker: Any = None) -> float:
-    """Return the time of a step, without the first epoch's compilation."""
+    """Return the mean time of a step within one epoch. Between epochs, TensorFlow idles for up to 2 s at random."""
     os.sched_setaffinity(0, {core})  # before the backend sizes its thread pools
     import keras
 
@@ -30,10 +30,11 @@ def step_s(core: int, worker: Any = None) -> float:
     model = keras.Sequential([keras.Input((24, 24, 3)), *layers, *head])
     model.compile(keras.optimizers.SGD(0.01, momentum=0.9), "sparse_categorical_crossentropy")
     rng, ends_s = np.random.default_rng(core), []
-    x, y = rng.random((BATCH * STEPS, 24, 24, 3), "float32"), rng.integers(10, size=BATCH * STEPS)
-    clock = keras.callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: ends_s.append(time.perf_counter()))
-    model.fit(x, y, BATCH, epochs=EPOCHS, verbose=0, callbacks=[PacelineCallback(worker), clock] if worker else [clock])
-    return (ends_s[-1] - ends_s[0]) / (STEPS * (EPOCHS - 1))
+    rows = BATCH * (WARM_UP + STEPS)
+    x, y = rng.random((rows, 24, 24, 3), "float32"), rng.integers(10, size=rows)
+    clock = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: ends_s.append(time.perf_counter()))
+    model.fit(x, y, BATCH, verbose=0, callbacks=[PacelineCallback(worker), clock] if worker else [clock])
+    return (ends_s[-1] - ends_s[WARM_UP - 1]) / STEPS
 
 
 def train(worker: Any) -> None:
@@ -46,7 +47,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
     if len(cores := sorted(os.sched_getaffinity(0))) < 2:
         raise Unavailable("two workers need two cores")
     one, two = [], []
-    for _ in range(5 if long else 2):
+    for _ in range(7 if long else 3):
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             one.append(BATCH / pool.apply_async(step_s, cores[:1]).get(600))
         with tempfile.TemporaryDirectory() as folder:
@@ -60,6 +61,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         unit="examples/s",
         cases=("two workers", "plain Keras"),
         how=f"a CNN of 43,000 parameters on {os.environ.get('KERAS_BACKEND', 'the default backend')}, with one core "
-        f"and {BATCH} images a step for each process; a plain step takes {1000 * BATCH / max(one):.0f} ms",
+        f"and {BATCH} images a step for each process; {STEPS} steps within one epoch; "
+        f"a plain step takes {1000 * BATCH / max(one):.0f} ms",
         higher_is_better=True,
     )

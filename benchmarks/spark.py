@@ -31,7 +31,7 @@ def run(long: bool = False, rows: int = 400_000, seconds: float = 4.0) -> Rows:
     from tests.spark.cluster import local_cluster
 
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder), local_cluster(Path(folder)) as spark:
-        yield from _memory(spark, Path(folder), rows)
+        yield from _memory(spark, Path(folder), 5 * rows)  # The larger partitions exceed the heap.
         yield from _logistic_regression(spark)
         yield from _throughput(spark, Path(folder), rows, seconds, 7 if long else 3)
 
