@@ -405,9 +405,9 @@ class DispatchedSource(BatchSource):
             granted, self._reassigned = self._reassigned, None
             return granted
         began_s = time.perf_counter()
-        granted = self._client.run(self._client.protocol.next_batch(self._order_message))
+        assigned = self._client.run(self._client.protocol.next_batch(self._order_message))
         self.dispatch_s += time.perf_counter() - began_s
-        return granted
+        return assigned
 
     def _count_epoch(self) -> None:
         """Count an epoch that this worker left early or missed: Hugging Face loaders shuffle by finished epochs."""
