@@ -12,6 +12,8 @@ from paceline.job import Job
 from paceline.runtime.process import control_socket
 from paceline.runtime.process.supervisor import Process
 
+LINK_ERRORS = ("AddressError", "AuthError", "ServerLost")
+
 
 def run_error(job: Job, folder: Path, ended: list[Process]) -> PacelineError | None:
     """Return the error that ended the run, or None if it succeeded."""
@@ -41,6 +43,9 @@ def run_error(job: Job, folder: Path, ended: list[Process]) -> PacelineError | N
             return by_name(kind)(*details)
     first = failed[0]
     was_killed_at_start = first.killed_by and control_socket.CONNECTED not in first.reported
+    # After a worker's crash before training, the launcher stops the servers while other workers are still connecting.
+    if first.died and first.spec.role == "worker" and not any(stream(folder / "events" / "server-0.jsonl", "join")):
+        events = [each for each in events if each[2]["type"] not in LINK_ERRORS or not each[0]]
     if not events or (was_killed_at_start and job.when_lost == "stop"):  # other errors follow from that
         return TrainError(f"{first.name}: {first.exit_reason}", f"see {folder / 'log' / first.name}.log")
     event = min(events, key=lambda item: item[:2])[2]
