@@ -51,6 +51,15 @@ BENCHMARKS = {
     "split_memory": "model_parallel",
     "fsdp": "model_parallel",
     "pipeline": "pipeline",
+    "pooled_distilbert": "pooled.speed",
+    "pooled_smollm": "pooled.speed",
+    "pooled_whole_command": "pooled.speed",
+    "pooled_traffic": "pooled.limits",
+    "pooled_int8": "pooled.speed",
+    "pooled_int8_loss": "pooled.limits",
+    "pooled_half_speed": "pooled.speed",
+    "pooled_four_stages": "pooled.speed",
+    "pooled_memory": "pooled.limits",
     "federated_exact": "federated.exact",
     "federated_hospitals": "federated.hospitals",
     "federated_overhead": "federated.speed",
@@ -65,6 +74,7 @@ GROUPS = {
     "integrations": ["spark", "keras", "watch"],
     "federated": [name for name in BENCHMARKS if name.startswith("federated_")],
     "model_parallel": ["split_memory", "fsdp", "pipeline"],
+    "pooled": [name for name in BENCHMARKS if name.startswith("pooled_")],
 }
 
 

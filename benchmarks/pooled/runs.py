@@ -1,0 +1,203 @@
+"""Start the workload as one plain process or on pooled machines, and let it take a given number of steps."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness import Unavailable
+from benchmarks.pooled.workload import MODELS, Recipe
+from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
+from paceline.comm.emulation import namespaces
+from paceline.runtime.process import allocator
+
+ROOT = Path(__file__).parents[2]
+WORKLOAD = "benchmarks.pooled.workload"
+LIMIT_S = 1800.0
+DUTY_PERIOD_S = 0.01
+
+ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "TOKENIZERS_PARALLELISM": "false",
+    "CUDA_VISIBLE_DEVICES": "",
+    "HF_HUB_OFFLINE": "1",  # The emulated hosts reach only each other.
+}
+KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(allocator.LARGEST)}
+RELEASE_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(allocator.LARGE_TENSOR_BYTES)}
+
+
+class CommandFailed(RuntimeError):
+    """A command failed or timed out. The message ends with the commands' output."""
+
+
+class Run(contextlib.ExitStack):
+    """The commands of one training run, which end when its `with` block does.
+
+    Call one of the `start_` methods first. The script takes only the steps that `advance` or `release` allows.
+
+    Args:
+        label: The start of the folder's name.
+        recipe: The script's arguments.
+        cap_bytes: RLIMIT_DATA of each training process, or 0 for none. A capped process returns freed tensors to the
+            system, and any other keeps them.
+    """
+
+    def __init__(self, label: str, recipe: Recipe, cap_bytes: int = 0) -> None:
+        super().__init__()
+        _download(recipe.model)
+        prefix = f"{recipe.model}-{label}-"
+        if kept := os.environ.get("POOLED_RUNS"):
+            Path(kept).mkdir(parents=True, exist_ok=True)
+            self.folder = Path(tempfile.mkdtemp(prefix=prefix, dir=kept)).resolve()
+            print(f"{recipe.model}, {label}: {self.folder}", file=sys.stderr, flush=True)
+        else:
+            self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix=prefix)))
+        self._recipe = recipe._replace(folder=str(self.folder))
+        self._cap_bytes = cap_bytes
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self._hosts: list[str] = []
+        self._machines = 1
+        self._allow(0)
+
+    def start_plain(self) -> None:
+        """Start one PyTorch process without paceline."""
+        self._start("plain", WORKLOAD, json.dumps(self._recipe._asdict()), capped=True)
+
+    def start_local(self, *flags: str) -> None:
+        """Start `paceline train` with two machines on this host's loopback interface."""
+        self._machines = 2
+        self._start("train", "paceline", "train", *self._job(), *flags, capped=True)
+
+    def start_served(self, *flags: str, machines: int = 2, bits_per_s: float = BITS_PER_S) -> None:
+        """Start `paceline serve` on the first emulated host, and `paceline join` on each."""
+        if lacking := namespaces.why_unavailable():
+            raise Unavailable(lacking)
+        self._machines = machines
+        self._hosts = self.enter_context(namespaces.star(machines, bits_per_s, [LATENCY_S] * machines))
+        with namespaces.inside(self._hosts[1]):
+            self._counter = namespaces.TrafficCounter()
+        self._start("serve", "paceline", "serve", *self._job(), "--listen=0.0.0.0:7000", *flags, host=self._hosts[0])
+        self._wait((self.folder / "run" / "invitation").exists)
+        with namespaces.inside(self._hosts[0]):
+            invite = [sys.executable, "-m", "paceline", "invite", str(self.folder / "run")]
+            invitation = subprocess.check_output(invite, cwd=ROOT, text=True, timeout=60).strip()
+        for index, host in enumerate(self._hosts):
+            self._start(f"join-{index}", "paceline", "join", host=host, capped=True, PACELINE_INVITATION=invitation)
+
+    def wait_until_ready(self) -> None:
+        """Wait until every machine is about to take its first step."""
+        self._wait(lambda: all(self.reports("ready", machine) for machine in range(self._machines)))
+
+    def advance(self, steps: int) -> float:
+        """Take `steps` more steps. Return their mean time, from the first machine's start to the last machine's end."""
+        machines, done = range(self._machines), len(self.losses())
+        self._allow(done + steps)
+        self._wait(lambda: all(len(self.reports("step", machine)) == done + steps for machine in machines))
+        taken = [step for machine in machines for step in self.reports("step", machine)[done:]]
+        return (max(step["ended_s"] for step in taken) - min(step["began_s"] for step in taken)) / steps
+
+    def release(self) -> None:
+        """Let the script run to its end without pausing."""
+        self._allow(math.inf)
+
+    def finish(self) -> None:
+        """Release the script, and wait until the weights are saved and all commands have ended."""
+        self.release()
+        self._wait(lambda: all(process.poll() == 0 for process in self._processes))
+
+    def reports(self, kind: str, machine: int = 0) -> list[dict[str, Any]]:
+        """Return what the script has reported so far on one machine."""
+        path = self.folder / f"machine-{machine}.jsonl"
+        complete_lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [report for report in map(json.loads, complete_lines) if report["kind"] == kind]
+
+    def losses(self) -> list[float]:
+        return [step["loss"] for step in self.reports("step")]
+
+    def remote_bytes(self) -> int:
+        """Return the bytes that the second host's interface has received and sent since before `serve` started."""
+        with namespaces.inside(self._hosts[1]):
+            return sum(self._counter.traffic())
+
+    def _job(self) -> list[str]:
+        settings = {"machines": self._machines, "pipeline": self._machines, "threads": 1, "start-s": 600}
+        settings |= {"runs": self.folder, "name": "run"}
+        for key, value in self._recipe._asdict().items():
+            if value != Recipe._field_defaults.get(key):
+                settings[f"args.{key}"] = json.dumps(value) if isinstance(value, bool) else value
+        return [f"{WORKLOAD}:train", *(f"--{key}={value}" for key, value in settings.items())]
+
+    def _start(self, name: str, *words: str, host: str = "", capped: bool = False, **variables: str) -> None:
+        env = os.environ | ENVIRONMENT | (RELEASE_FREED_MEMORY if self._cap_bytes else KEEP_FREED_MEMORY) | variables
+        with (
+            namespaces.inside(host) if host else contextlib.nullcontext(),
+            (self.folder / f"{name}.log").open("wb") as log,
+        ):
+            command = [sys.executable, "-m", *words]
+            process = subprocess.Popen(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self._processes.append(process)
+        self.callback(process.wait, 10)
+        self.callback(process.kill)
+        if capped and self._cap_bytes:
+            resource.prlimit(process.pid, resource.RLIMIT_DATA, (self._cap_bytes, self._cap_bytes))
+
+    def _allow(self, steps: float) -> None:
+        draft = self.folder / "allowed-steps.new"
+        draft.write_text(str(steps))
+        draft.replace(self.folder / "allowed-steps")
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        deadline_s = time.monotonic() + LIMIT_S
+        while True:
+            codes = [process.poll() for process in self._processes]
+            if condition():
+                return
+            if any(codes) or None not in codes or time.monotonic() > deadline_s:
+                logs = (f"{log.name}:\n{log.read_text()[-2000:]}" for log in sorted(self.folder.glob("*.log")))
+                raise CommandFailed("\n".join([f"A command failed or timed out. The exit codes are {codes}.", *logs]))
+            time.sleep(0.1)
+
+
+@contextlib.contextmanager
+def half_speed(pid: int) -> Iterator[None]:
+    """Suspend a process for half of the time, in periods of about `DUTY_PERIOD_S`."""
+    done = threading.Event()
+
+    def cycle() -> None:
+        with contextlib.suppress(ProcessLookupError):
+            began_s, stopped_s = time.monotonic(), 0.0
+            while not done.wait(DUTY_PERIOD_S / 2):
+                # This thread wakes late on a busy host, so each pause makes up for the error of the earlier ones.
+                now_s = time.monotonic()
+                if (owed_s := now_s - began_s - 2 * stopped_s) > 0:
+                    os.kill(pid, signal.SIGSTOP)
+                    time.sleep(owed_s)
+                    stopped_s += time.monotonic() - now_s
+                    os.kill(pid, signal.SIGCONT)
+
+    thread = threading.Thread(target=cycle)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def _download(model: str) -> None:
+    if model in MODELS:
+        from huggingface_hub import snapshot_download
+
+        snapshot_download(MODELS[model], allow_patterns=["*.json", "*.txt", "model.safetensors"])
