@@ -105,6 +105,10 @@ def join(
     fsdp: Annotated[int | None, Parameter(help="This worker's FSDP ranks; default: the job's.")] = None,
     pipeline: Annotated[int | None, Parameter(help="This worker's pipeline ranks; default: the job's.")] = None,
     micro_batches: Annotated[int | None, Parameter(help="This worker's micro-batches; default: the job's.")] = None,
+    memory: Annotated[str | None, Parameter(help="With machines: the memory to use, as 8GB; default: free.")] = None,
+    stage_folder: Annotated[
+        str, Parameter(help="With machines: where to save this stage; default: runs/.stages.")
+    ] = "",
 ) -> int:
     """Join a served run as a worker: `paceline join HOST:PORT script.py:train`.
 
@@ -115,7 +119,8 @@ def join(
 
     flags = {"parallel": parallel, "fsdp": fsdp, "pipeline": pipeline, "micro_batches": micro_batches}
     split = {key: value for key, value in flags.items() if value is not None}
-    return joining.run([word for word in (where, target, *argv) if word], rank, split)
+    options = joining.MachineOptions.parse(memory, stage_folder)
+    return joining.run([word for word in (where, target, *argv) if word], rank, split, options)
 
 
 @app.command

@@ -21,7 +21,7 @@ from paceline.policies import REGISTRY, Policy
 GROUPS = {
     "Synchronisation": ("when", "workers", "most_workers", "servers", "via", "assignment", "accumulate"),
     "Local SGD": ("autotune", "every", "outer", "parts", "delay", "mix", "merge"),
-    "Large models": ("parallel", "precision", "recompute"),
+    "Large models": ("machines", "parallel", "precision", "recompute"),
     "Fault tolerance": ("on_loss", "on_nan", "save_every", "keep", "replicas", "lease_s", "reconnect_s", "start_s"),
     "Addresses": ("listen", "host", "port", "tls"),
     "Communication": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),

@@ -31,6 +31,8 @@ DOCUMENTED_NAMES = {"on_loss": "on_failure"}
 
 _DEFAULT_POLICY = BSP()  # Its identity tells an omitted `when` from an explicit "bsp".
 
+_NAMES_WORKERS = "_names_workers"
+"""The attribute that tells whether a job was given `workers`, whose default depends on `machines`."""
 
 _FIRST_RELEASE_ORDER = (
     "script when workers via servers assignment accumulate seed on_loss on_nan slow lease_s start_s piece_bytes link "
@@ -44,10 +46,11 @@ def _accepting_aliases(cls: Any) -> Any:
 
     @functools.wraps(init)
     def wrapper(self: Any, /, *positional: Any, **keys: Any) -> None:
-        if len(positional) > 1 and not isinstance(positional[1], list | tuple):
-            init(self, **dict(zip(_FIRST_RELEASE_ORDER.split(), positional, strict=False)), **canonical_keys(keys))
-        else:
-            init(self, *positional, **canonical_keys(keys))
+        is_first_release = len(positional) > 1 and not isinstance(positional[1], list | tuple)
+        order = _FIRST_RELEASE_ORDER.split() if is_first_release else values.field_types(cls)
+        named, keys = dict(zip(order, positional, strict=False)), canonical_keys(keys)
+        vars(self)[_NAMES_WORKERS] = "workers" in named | keys
+        init(self, **named, **keys)
 
     cls.__init__ = wrapper
     return cls
@@ -72,7 +75,8 @@ class Job:
     when: Policy = field(default_factory=lambda: _DEFAULT_POLICY)
     """The consistency policy: which gradients make an update, and how long workers wait for stragglers."""
     workers: int = 2
-    """The number of workers. With a range such as "2:8", training starts with 2 and admits up to 8."""
+    """The number of workers. With a range such as "2:8", training starts with 2 and admits up to 8. With `machines`,
+    the default is 1."""
     most_workers: int = 0
     """The maximum number of workers in an elastic run; 0 means the same as `workers`."""
     via: str = "servers"
@@ -124,10 +128,11 @@ class Job:
     network: str = ""
     """Emulates a network's bandwidth and latency, as in "100mbit 20ms" or "100mbit, 2: 10mbit, servers: 1gbit". Each
     process gets a network namespace, which needs root and iproute2. Without them, only the bandwidth of each connection
-    is limited."""
+    is limited. With `machines`, it applies to the links between them, and needs no root."""
     codec: str = "none"
     """Compression for gradients and model deltas: "half", "int8", "int4", "sign", "topk:1%", "randk:1%" or
-    "powersgd:4". "auto" uses "int8" if the link to the servers is slow enough to gain from it."""
+    "powersgd:4". "auto" uses "int8" if the link to the servers is slow enough to gain from it. Between `machines`,
+    "int8" compresses activations and their gradients."""
     codec_down: str = "none"
     """Compression for the weight updates that servers send back. Workers then compute with approximate weights; saved
     weights are exact."""
@@ -179,6 +184,8 @@ class Job:
     """Activation checkpointing: true or 1 recomputes every block in the backward pass, and k every k-th block."""
     log_with: Literal["none", "tensorboard", "mlflow", "wandb"] = "none"
     """The experiment tracker that receives the settings and metrics. Its failure never stops training."""
+    machines: int = 1
+    """The number of joined machines that form one worker, as the stages of a pipeline. The script sees one process."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
@@ -187,6 +194,10 @@ class Job:
         for key, kind in values.field_types(Job).items():
             name, value = DOCUMENTED_NAMES.get(key, key), fields[key]
             fields[key] = parallelism.parse(value) if kind is Parallel else values.convert(name, kind, value)
+        if self.machines > 1 and not fields[_NAMES_WORKERS]:
+            fields["workers"] = 1
+        if self.machines > 1 and self.parallel.ranks == 1:
+            fields["parallel"] = dataclasses.replace(self.parallel, pipeline=self.machines)
         if (self.codec, self.codec_down) != ("none", "none"):
             from paceline import codecs  # This imports PyTorch, which many commands do not need.
 
@@ -227,7 +238,7 @@ class Job:
 
     def pace(self, role: str, index: int) -> float:
         """Return the bandwidth limit of a process's connections in bits per second, or 0 for none."""
-        return self.link_bits_per_s or self.paths.of(role, index).bits_per_s
+        return self.link_bits_per_s or (self.paths.of(role, index).bits_per_s if self.machines == 1 else 0.0)
 
     @property
     def exchange(self) -> Via:
@@ -243,6 +254,11 @@ class Job:
     def places(self) -> int:
         """The maximum number of workers at a time."""
         return max(self.workers, self.most_workers)
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether several machines form the run's only worker."""
+        return self.machines > 1 and self.places == 1
 
     @property
     def is_open(self) -> bool:
@@ -346,7 +362,9 @@ def job(base: Job | None = None, **changes: Any) -> Job:
         if key not in names:
             known = [DOCUMENTED_NAMES.get(name, name) for name in (*names, *values.field_types(Parallel))]
             raise JobError(f"unknown setting {key!r}", nearest(key, known))
-    return dataclasses.replace(base or Job(), **changes)
+    base = base or Job()
+    kept = {name: getattr(base, name) for name in names if name != "workers" or vars(base)[_NAMES_WORKERS]}
+    return type(base)(**kept | changes)
 
 
 def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:

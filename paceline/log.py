@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import sys
+import time
 
 PREFIX = "paceline: "
 """Starts every diagnostic. The launcher shows such a line once, however many processes print it."""
@@ -29,6 +30,24 @@ def configure() -> None:
         _logger.addHandler(_StderrHandler())
         _logger.propagate = False
     _logger.setLevel(_logger.level or logging.INFO)
+
+
+class TransferProgress:
+    """Logs how far a long transfer has come. A short one logs nothing."""
+
+    INTERVAL_S = 5.0
+
+    def __init__(self, what: str, total_bytes: int) -> None:
+        self._what, self._total_bytes, self._done_bytes = what, total_bytes, 0
+        self._began_s = self._shown_s = time.monotonic()
+
+    def advance(self, nbytes: int, is_shown: bool = True) -> None:
+        """Count more bytes."""
+        self._done_bytes, now_s = self._done_bytes + nbytes, time.monotonic()
+        if is_shown and now_s - self._shown_s >= self.INTERVAL_S and self._done_bytes:
+            self._shown_s, done, total = now_s, self._done_bytes / 1e6, self._total_bytes / 1e6
+            left_s = (now_s - self._began_s) * (total - done) / done
+            _logger.info("%s: %.0f of %.0f MB, about %.0f s left", self._what, done, total, left_s)
 
 
 @functools.cache

@@ -3,11 +3,12 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Tests of devices have processes of their own: `pytest tests/devices`."""
     named = any(Path(word.partition("::")[0]).parts[:2] == ("tests", "devices") for word in config.args)
     return True if collection_path == Path(__file__).parent / "devices" and not named else None
+
+
+@pytest.fixture(params=[False, True], ids=["gloo", "links"])
+def run_ranks(request: pytest.FixtureRequest) -> Callable[..., Any]:
+    """Run a pipeline test over torch.distributed, and again over the links of joined machines."""
+    from tests.support import ranks
+
+    return functools.partial(ranks.run_ranks, links=request.param)
 
 
 @pytest.fixture(autouse=True)

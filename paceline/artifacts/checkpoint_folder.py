@@ -1,6 +1,7 @@
 """Write, commit, validate and prune the checkpoints in `RUN/cuts/NUMBER/`.
 
 Each process writes its own files, and the manifest comes last. It is written only after the files are verified.
+While stage files are still on their machines' disks, the manifest has another name, and the checkpoint is *pending*.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.errors import FrameError, JobError, SaveError
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.protocol.manifest import Manifest
+from paceline.protocol.manifest import STAGE_PREFIX, Manifest
 
-MANIFEST = "manifest.json"
+MANIFEST, PENDING = "manifest.json", "pending.json"
 UNSYNCED = "unsynced"
 """Marks a checkpoint that may exist only in the page cache."""
 
@@ -55,7 +56,7 @@ class Folder(Protocol):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A committed checkpoint."""
+    """A committed or pending checkpoint."""
 
     folder: Path
     manifest: Manifest
@@ -63,6 +64,21 @@ class Checkpoint:
     @property
     def model_files(self) -> list[Path]:
         return [self.folder / part.file for part in self.manifest.parts if not part.file.startswith(WORKER_PREFIX)]
+
+    @property
+    def stages(self) -> dict[int, m.CheckpointFile]:
+        """The files that the machines of a pooled worker have saved, by rank."""
+        parts = [part for part in self.manifest.parts if part.file.startswith(STAGE_PREFIX)]
+        return {int(Path(part.file).stem.removeprefix(STAGE_PREFIX)): part for part in parts}
+
+    @property
+    def missing_stages(self) -> dict[int, m.CheckpointFile]:
+        """The `stages` that are not in `folder`."""
+        return {rank: part for rank, part in self.stages.items() if not (self.folder / part.file).exists()}
+
+    def path_of(self, file: str) -> Path:
+        """Return the path of one of its files, or of its manifest."""
+        return _manifest_path(self.folder) if file == MANIFEST else self.folder / file
 
     def state_file_for(self, rank: int) -> str:
         """Return the name of a worker's state file. A rank that was not saved borrows another rank's file."""
@@ -86,11 +102,13 @@ def folder_of(run: Path, number: int) -> Path:
     return run / "cuts" / str(number)
 
 
-def commit(run: Path, manifest: Manifest, keep: int, is_synced: bool = True) -> None:
+def commit(run: Path, manifest: Manifest, keep: int, is_synced: bool = True) -> bool:
     """Verify the files, write the manifest, and prune all but the last `keep` checkpoints. An unsynced checkpoint may
-    not survive a host crash, so the last `keep` synced ones are kept too. Raises SaveError or OSError."""
+    not survive a host crash, so the last `keep` synced ones are kept too. Return False if it is only pending.
+    Raises SaveError or OSError."""
     folder = folder_of(run, manifest.number)
-    integrity.verify(folder, manifest)
+    if not (missing := Checkpoint(folder, manifest).missing_stages.values()):
+        integrity.verify(folder, manifest)
     if manifest.archived:
         link(run / ARCHIVE, folder / ARCHIVE)
         try:
@@ -99,18 +117,33 @@ def commit(run: Path, manifest: Manifest, keep: int, is_synced: bool = True) -> 
             archive = m.CheckpointFile(ARCHIVE, *integrity.checksum(folder / ARCHIVE))
         manifest = msgspec.structs.replace(manifest, parts=(*manifest.parts, archive))
     if is_synced:
-        _sync(*(folder / part.file for part in manifest.parts), folder)
+        _sync(*(folder / part.file for part in manifest.parts if part not in missing), folder)
     else:
         (folder / UNSYNCED).touch()
-    with atomic_write(folder / MANIFEST, is_synced) as temporary:
+    with atomic_write(folder / (PENDING if missing else MANIFEST), is_synced) as temporary:
         temporary.write_bytes(integrity.encode_manifest(manifest))
         integrity.read_manifest(temporary)
     if is_synced:
         _sync(folder, folder.parent)
-    there = [number for number in committed(run) if number <= manifest.number]
+    if not missing:
+        _prune(run, manifest.number, keep)
+    return not missing
+
+
+def complete(run: Path, number: int, keep: int) -> None:
+    """Commit a pending checkpoint whose files have all arrived. Raises SaveError or OSError."""
+    checkpoint = load(folder_of(run, number))
+    integrity.verify(checkpoint.folder, checkpoint.manifest)
+    (checkpoint.folder / PENDING).replace(checkpoint.folder / MANIFEST)
+    _sync(checkpoint.folder)
+    _prune(run, number, keep)
+
+
+def _prune(run: Path, newest_number: int, keep: int) -> None:
+    there = [number for number in committed(run) if number <= newest_number]
     synced = [number for number in there if not (folder_of(run, number) / UNSYNCED).exists()]
     for number in _numbers(run):
-        if number < manifest.number and number not in there[:keep] + synced[:keep]:
+        if number < newest_number and number not in there[:keep] + synced[:keep]:
             remove(run, number)
 
 
@@ -125,16 +158,21 @@ def remove_newer(run: Path, checkpoint: Checkpoint) -> None:
     for number in _numbers(run):
         if number <= checkpoint.manifest.number:
             break
-        if _is_committed(run, number):
-            (run / DAMAGED).mkdir(exist_ok=True)
-            shutil.move(folder_of(run, number), tempfile.mkdtemp(prefix="resume-", dir=run / DAMAGED))
+        if _manifest_path(folder_of(run, number)).exists():
+            set_aside(run, number)
         remove(run, number)
+
+
+def set_aside(run: Path, number: int) -> None:
+    """Move a checkpoint that cannot be used now to the folder `DAMAGED`."""
+    (run / DAMAGED).mkdir(exist_ok=True)
+    shutil.move(folder_of(run, number), tempfile.mkdtemp(prefix="resume-", dir=run / DAMAGED))
 
 
 def remove(run: Path, number: int) -> None:
     """Remove the manifest first, so that a partly removed checkpoint is never used."""
     with contextlib.suppress(OSError):
-        (folder_of(run, number) / MANIFEST).unlink(missing_ok=True)
+        _manifest_path(folder_of(run, number)).unlink(missing_ok=True)
     shutil.rmtree(folder_of(run, number), ignore_errors=True)
 
 
@@ -154,7 +192,7 @@ def save(run: Folder, number: int, files: Mapping[str, Writer]) -> m.CheckpointS
 
 def load(folder: Path) -> Checkpoint:
     """Open a checkpoint, verifying only its manifest. Raises SaveError, or JobError for a newer format."""
-    return Checkpoint(folder, integrity.read_manifest(folder / MANIFEST))
+    return Checkpoint(folder, integrity.read_manifest(_manifest_path(folder)))
 
 
 def verify_download(path: Path) -> None:
@@ -168,7 +206,7 @@ def read_chunk(checkpoint: Checkpoint, file: str, start: int) -> tuple[bytes, in
     """Return a file's bytes from offset `start`, and its total size. Raises FrameError for an unknown file."""
     if file != MANIFEST and not any(part.file == file for part in checkpoint.manifest.parts):
         raise FrameError(f"the checkpoint has no file {file!r}")
-    path = checkpoint.folder / file
+    path = checkpoint.path_of(file)
     try:
         with path.open("rb") as opened:
             opened.seek(start)
@@ -180,6 +218,22 @@ def read_chunk(checkpoint: Checkpoint, file: str, start: int) -> tuple[bytes, in
 def committed(run: Path) -> list[int]:
     """List the checkpoints that have a manifest, newest first, without verifying them."""
     return [number for number in _numbers(run) if _is_committed(run, number)]
+
+
+def pending(run: Path) -> list[Checkpoint]:
+    """List the pending checkpoints that are newer than all committed ones, newest first."""
+    found = []
+    for number in _numbers(run):
+        if _is_committed(run, number):
+            break
+        with contextlib.suppress(SaveError):  # It is being written or removed.
+            found.append(load(folder_of(run, number)))
+    return found
+
+
+def any_saved(run: Path) -> bool:
+    """Return whether the run has a committed or pending checkpoint, without verifying it."""
+    return any(_manifest_path(folder_of(run, number)).exists() for number in _numbers(run))
 
 
 def newest(run: Path) -> Checkpoint | None:
@@ -213,13 +267,23 @@ def check_run_folder(run: Path) -> None:
         raise JobError(f"resume = {str(run)!r}", "give a run's folder, runs/NAME")
 
 
-def resumable(run: Path) -> Checkpoint:
-    """Return the checkpoint to resume from. Raises JobError if there is none."""
+def resumable(run: Path, machines: int = 0) -> Checkpoint:
+    """Return the checkpoint to resume from. It may be pending if its `machines` join. Raises JobError."""
     check_run_folder(run)
+    if (unfinished := pending(run)) and len(unfinished[0].stages) == machines:
+        return unfinished[0]
     if (checkpoint := newest(run)) is None:
         what = f"{run} has no complete checkpoint to resume from"
-        raise JobError(what, 'enable checkpoints, as in save_every = "60s"')
+        fix = f"its stages are still on the machines: run `paceline serve --resume {run}`, and join them again"
+        raise JobError(what, fix if unfinished else 'enable checkpoints, as in save_every = "60s"')
+    if unfinished:
+        later = sum(unfinished[0].manifest.versions) - sum(checkpoint.manifest.versions)
+        notice(f"the newest complete checkpoint lacks the last {later} updates that the machines have saved")
     return checkpoint
+
+
+def _manifest_path(folder: Path) -> Path:
+    return folder / (PENDING if (folder / PENDING).exists() else MANIFEST)
 
 
 def _is_committed(run: Path, number: int) -> bool:

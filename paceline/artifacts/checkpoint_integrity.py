@@ -14,7 +14,7 @@ import msgspec
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import JobError, SaveError
 from paceline.protocol import messages as m
-from paceline.protocol.manifest import FILE_NAME, FORMAT, Manifest, Range
+from paceline.protocol.manifest import FILE_NAME, STAGES_FORMAT, Manifest, Range
 
 CHUNK_BYTES = 1 << 22
 
@@ -36,8 +36,8 @@ def read_manifest(path: Path) -> Manifest:
         data = path.read_bytes()
         fields = msgspec.json.decode(data, type=dict)  # A newer manifest may have another shape.
         version, crc = fields.get("format", 1), fields.pop("crc32", None)
-        if isinstance(version, int) and version > FORMAT:
-            what = f"the checkpoint {path.parent} has format {version}, and this release reads up to {FORMAT}"
+        if isinstance(version, int) and version > STAGES_FORMAT:
+            what = f"the checkpoint {path.parent} has format {version}, and this release reads up to {STAGES_FORMAT}"
             raise JobError(what, "upgrade paceline")
         if (crc is not None or version not in (1, 2)) and crc != _json_checksum(fields):
             raise SaveError(f"{path.name} has a wrong checksum", FIX)

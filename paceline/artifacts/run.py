@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import hashlib
 import json
 import os
 import platform
@@ -127,17 +128,20 @@ def make_folder(job: Job) -> Path:
     return folder
 
 
-def reopen(folder: Path, job: Job) -> Checkpoint:
-    """Roll a run folder back to its newest checkpoint. Raises JobError if there is none, or it does not fit `job`."""
+def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
+    """Roll a run folder back to its newest checkpoint. Raises JobError if there is none, or it does not fit `job`.
+
+    The machines that join a served run may bring parts of that checkpoint on their own disks.
+    """
     to_utf8(to_table(job))
-    checkpoint = checkpoint_folder.resumable(folder)
+    checkpoint = checkpoint_folder.resumable(folder, job.machines if is_served and job.is_pooled else 0)
     before = Run(folder).job
     if checkpoint.manifest.plan is not None and not job.autotune:
         what = 'the checkpoint holds the optimizer state of the local steps that preset = "auto" chose'
         raise JobError(what, 'resume with preset = "auto", or start a new run from the exported weights')
     _check_outer(before, job)
     resumed_runs.rewind(
-        folder, checkpoint.manifest.number, (checkpoint.folder / checkpoint_folder.MANIFEST).stat().st_mtime
+        folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )
     checkpoint_folder.remove_newer(folder, checkpoint)
     if (weights := folder / "model.safetensors").exists():
@@ -148,12 +152,20 @@ def reopen(folder: Path, job: Job) -> Checkpoint:
 
 
 @contextlib.contextmanager
-def make_or_reopen(job: Job, resume: Path | None) -> Iterator[tuple[Path, str]]:
+def make_or_reopen(job: Job, resume: Path | None, is_served: bool = False) -> Iterator[tuple[Path, str]]:
     """Lock the run folder. Yield its absolute path, and the checkpoint folder to start from, or "" for a new run."""
     folder = (resume or make_folder(job)).absolute()
     checkpoint_folder.check_run_folder(folder)
     with folder_lock.locked(folder):
-        yield folder, "" if resume is None else str(reopen(folder, job).folder)
+        yield folder, "" if resume is None else str(reopen(folder, job, is_served).folder)
+
+
+def run_id(folder: Path) -> str:
+    """Return a short id that stays the same when the run is resumed or its folder is moved."""
+    try:
+        return hashlib.sha256((folder / "environment.json").read_bytes()).hexdigest()[:16]
+    except OSError:
+        return hashlib.sha256(os.fsencode(folder)).hexdigest()[:16]
 
 
 def _check_outer(before: Job, now: Job) -> None:

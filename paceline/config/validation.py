@@ -16,7 +16,7 @@ MIN_BITS_PER_S = 10_000.0
 RANGES = {
     "workers": (1, 1_000_000), "most_workers": (0, 1_000_000), "lanes": (1, 64), "threads": (0, 4096),
     "accumulate": (1, math.inf), "piece_bytes": (1, math.inf), "keep": (1, math.inf), "batch_size": (0, math.inf),
-    "recompute": (0, math.inf),
+    "recompute": (0, math.inf), "machines": (1, 64),
 }  # fmt: skip
 MAX_SERVERS = 65_535
 MAX_NAME_BYTES = 255

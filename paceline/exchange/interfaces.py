@@ -208,6 +208,10 @@ class Checkpointing(Protocol):
     def snapshot(self) -> tuple[ModelWriter | None, float]:
         """Return this worker's share of the model, if it writes one, and a hash of its unpublished edits or 0."""
 
+    def save_stages(self, number: int) -> m.CheckpointSaved | None:
+        """Let each machine write its own part of a checkpoint now. Return None if `snapshot` provides the model."""
+        return None
+
     def stateful(self) -> dict[str, Any]:
         """Return named objects with `state_dict` and `load_state_dict`, to be saved in the worker state."""
         return {}

@@ -101,6 +101,9 @@ class LegacyAdapter:
     def join(self, *args: Any) -> JoinResult:
         return JoinResult.from_message(self._legacy.join(*args))
 
+    def save_stages(self, number: int) -> None:
+        return None
+
     def skip_to(self, steps: Sequence[int]) -> None:
         self.steps[:] = map(max, self.steps, steps)
 

@@ -83,11 +83,16 @@ class _GradientHook(functools.partial[None]):
     """Marks a hook as paceline's."""
 
 
+def is_own_hook(hook: object) -> bool:
+    """Return whether `on_gradient` has registered this hook."""
+    return isinstance(hook, _GradientHook)
+
+
 def remove_gradient_hooks(parameters: Sequence[nn.Parameter]) -> None:
     """Undo `on_gradient`, so that a backward pass after the run does not try to send gradients."""
     for parameter in parameters:
         hooks = parameter._post_accumulate_grad_hooks or {}
-        for key in [key for key, hook in hooks.items() if isinstance(hook, _GradientHook)]:
+        for key in [key for key, hook in hooks.items() if is_own_hook(hook)]:
             del hooks[key]
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
@@ -39,5 +38,5 @@ def equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:
         if set(sizes) == {size} and set(digests) != {digest}:  # a cache may have another size on each rank
             tensor = tensors[name].detach()
             raw = from_bytes(as_bytes(tensor), torch.uint8, (size,))
-            dist.broadcast(raw, 0, mesh.control_group)
+            mesh.broadcast_bytes(raw)
             tensor.copy_(raw.view(tensor.dtype).view(tensor.shape))

@@ -8,7 +8,6 @@ from functools import cached_property
 from math import prod
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
@@ -155,9 +154,9 @@ class TensorShard:
             return
         raw = part.as_strided(part.shape, (1,)).view(torch.uint8)  # backends support only some dtypes
         if self.mesh.rank == sender:
-            dist.send(raw, receiver)
+            self.mesh.send(raw, receiver)
         else:
-            dist.recv(raw, sender)
+            self.mesh.receive(raw, sender)
 
 
 @dataclass(eq=False)

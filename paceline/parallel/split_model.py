@@ -20,16 +20,20 @@ from paceline.model.tensor_bytes import dtype_name, dtype_of
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.initial_weights import equalize
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.partial_scalars import reduce_before_reading
 from paceline.parallel.pipeline import Pipeline
+from paceline.parallel.pipeline.memory import MemoryPlan
 from paceline.parallel.precision import apply_autocast, master_dtypes
 from paceline.parallel.rebinding import Slot, find_slots, rebind, split_like
 from paceline.parallel.recompute import apply_recompute
 from paceline.parallel.region import Region
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
+from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.state_dicts import WholeStateDicts
 from paceline.parallel.tensor import allow_mixed_parameters, apply_tensor_parallel
+from paceline.parallel.torch_mesh import TorchMesh
 
 
 class SplitModel:
@@ -57,6 +61,7 @@ class SplitModel:
         dtypes = master_dtypes(model, optimizers, job.precision)
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
         equalize(model, self.spec, mesh)
+        self._memory = MemoryPlan(model, optimizers, dtypes, mesh) if isinstance(mesh, LinkMesh) else None
         slots = find_slots(model, dtypes)
         gradients = [slot.parameter.grad for slot in slots]
         model.zero_grad()
@@ -76,8 +81,15 @@ class SplitModel:
         for optimizer in optimizers:
             rebind(optimizer, self._by_id)
             allow_mixed_parameters(optimizer)
-        self._state_dicts = WholeStateDicts(model, self._by_name(), mesh)
-        reduce_before_reading(mesh.stage)
+        self._state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
+        if isinstance(mesh, TorchMesh):
+            reduce_before_reading(mesh.stage)
+
+    @property
+    def spares(self) -> SpareWeights | None:
+        """This rank's lasting copies of other stages' weights, if it is a pipeline's alone and spans hosts."""
+        is_only_pipeline = self.mesh.parallel.pipeline == self.mesh.size
+        return self.pipeline.spares if self.pipeline and is_only_pipeline and self.pipeline.spares.are_lasting else None
 
     def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:
         """Return the shards of these parameters, which may date from before the split. Other tensors are skipped."""
@@ -93,18 +105,24 @@ class SplitModel:
 
     def gradient_norm(self, shards: Iterable[ParameterShard] | None = None, norm_type: float = 2.0) -> float:
         """Return the norm of the finished gradients, counting each element once. All ranks get the same number."""
-        gradients = [shard.gradient for shard in (self.shards if shards is None else shards) if shard.is_primary]
+        own = self.local_norms(self.shards if shards is None else shards, norm_type)
+        return total_norm(self.mesh.all_gather("the gradient norm", own), norm_type)
+
+    def local_norms(self, shards: Iterable[ParameterShard], norm_type: float) -> list[float]:
+        """Return the norm of each gradient that this rank counts, for `total_norm`."""
+        gradients = [shard.gradient for shard in shards if shard.is_primary]
         norms = [_norm(each, norm_type) for each in gradients if each is not None and each.numel()]
-        own = [_norm(torch.stack(norms), norm_type).item()] if norms else []
-        found = [norm for row in self.mesh.all_gather("the gradient norm", own) for norm in row]
-        return _norm(torch.tensor(found, dtype=torch.float64), norm_type).item() if found else 0.0
+        return torch.stack(norms).tolist() if norms else []
 
     def _split(
         self, slots: list[Slot], dtypes: Mapping[str, torch.dtype], job: Job, weight: Callable[[], float]
     ) -> None:
         model, mesh, parallel = self.model, self.mesh, self.mesh.parallel
         blocks = {name: block for each in find_block_lists(model, parallel.blocks) for name, block in each.items()}
-        self._tensor_splits = apply_tensor_parallel(model, mesh, parallel) if parallel.tensor > 1 else {}
+        self._tensor_splits = {}
+        if parallel.tensor > 1:
+            assert isinstance(mesh, TorchMesh)
+            self._tensor_splits = apply_tensor_parallel(model, mesh, parallel)
         for slot in slots:
             if slot.name in self._tensor_splits:
                 slot.materialize(mesh.device)
@@ -113,7 +131,8 @@ class SplitModel:
         self.pipeline: Pipeline | None = None
         local_blocks = blocks
         if parallel.pipeline > 1:
-            self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel)
+            options = self._memory, job.codec == "int8", job.precision != "fp16"
+            self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
             self.pipeline.enable_balancing(self._update_regions)
             local_blocks = {name: block for name, block in blocks.items() if block in self.pipeline.local_blocks}
         for name, buffer in model.named_buffers():
@@ -123,6 +142,7 @@ class SplitModel:
         self._fsdp: ShardedModel | None = None
         self._sharded: set[str] = set()
         if parallel.fsdp > 1:
+            assert isinstance(mesh, TorchMesh)
             held = [slot for slot in slots if self._is_held(slot.name, mesh.rank)]
             self._fsdp = ShardedModel(model, local_blocks, held, mesh, weight)
             self._sharded.update(*mesh.all_gather("prepare()", self._fsdp.sharded))
@@ -164,6 +184,12 @@ class SplitModel:
             *self.model.named_buffers(remove_duplicate=False),
         )
         return {name: shards[id(tensor)] for name, tensor in named if id(tensor) in shards}
+
+
+def total_norm(norms_by_rank: Iterable[Sequence[float]], norm_type: float) -> float:
+    """Combine the ranks' `local_norms`. Sorting them makes the result independent of which rank holds which block."""
+    found = torch.tensor([norm for norms in norms_by_rank for norm in norms], dtype=torch.float64, device="cpu")
+    return _norm(found.sort().values, norm_type).item() if len(found) else 0.0
 
 
 def _check_splittable(model: nn.Module) -> None:

@@ -11,15 +11,16 @@ from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.log import notice
+from paceline.model import scratch
 from paceline.model.scratch import MIN_FILE_BYTES, temporary_file
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.shards import TensorShard
+from paceline.parallel.spare_weights import SpareWeights
 
 Shards = Mapping[str, TensorShard]
 
@@ -27,8 +28,8 @@ Shards = Mapping[str, TensorShard]
 class WholeStateDicts:
     """Hooks every module, so that submodules and wrappers work too. `shards` has all names of tied tensors."""
 
-    def __init__(self, model: nn.Module, shards: Shards, mesh: RankMesh) -> None:
-        self._mesh = mesh
+    def __init__(self, model: nn.Module, shards: Shards, mesh: RankMesh, spares: SpareWeights | None) -> None:
+        self._mesh, self._spares = mesh, spares
         self._latest: dict[TensorShard, tuple[str, weakref.ref[Tensor]]] = {}
         self._edit_probes: list[tuple[str, Tensor, int]] = []
         for path, module in model.named_modules():
@@ -69,7 +70,7 @@ class WholeStateDicts:
                 state[key] = state[first_key].detach()
                 continue
             with torch.inference_mode(False):
-                whole = state[key] = gather_whole(shard)
+                whole = state[key] = gather_whole(shard) if self._spares is None else share_whole(shard, self._spares)
                 probe = whole.detach()  # shares the version counter
                 probe.data = whole.new_empty(0)
             self._latest[shard] = key, weakref.ref(whole)
@@ -102,6 +103,24 @@ class WholeStateDicts:
         return result
 
 
+def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
+    """Like `gather_whole` for a pipeline between hosts. It sends a tensor only to ranks that lack its values."""
+    mesh, holder = shard.mesh, shard.holders[0]
+    known = spares.compare(f"state_dict() of {shard.name}", [(shard.name, shard.value, holder)])[0]
+    whole = scratch.empty(shard.shape, shard.dtype)
+    if shard.is_held:
+        whole.copy_(shard.value)
+    elif mesh.rank in known:
+        whole.copy_(spares.copy(shard.name, shard.dtype, "cpu"))
+    for rank in sorted({*range(mesh.size)} - known - {*shard.holders}):
+        for start, stop in shard.chunks():
+            if (values := shard.gather(shard.value, start, stop, rank)) is not None:
+                whole.view(-1)[start:stop] = values
+        if rank == mesh.rank:
+            spares.keep(shard.name, whole)
+    return scratch.evict(whole)
+
+
 def gather_whole(shard: TensorShard) -> Tensor:
     """Return a CPU copy of the whole tensor on every rank. The ranks of a host map one file, copy-on-write."""
     mesh, call, size_bytes = shard.mesh, f"state_dict() of {shard.name}", shard.numel * shard.dtype.itemsize
@@ -112,7 +131,7 @@ def gather_whole(shard: TensorShard) -> Tensor:
         if (whole := shard.gather(local, 0, shard.numel)) is None:
             whole = torch.empty(shard.numel, dtype=shard.dtype, device="cpu")
         if size_bytes:
-            dist.broadcast(whole.view(torch.uint8), 0, mesh.control_group)
+            mesh.broadcast_bytes(whole.view(torch.uint8))
         return whole.view(shard.shape)
     with contextlib.ExitStack() as files:
         while not all(has_copy := mesh.all_gather(call, whole is not None)):

@@ -15,11 +15,21 @@ from paceline.protocol import messages as m
 FORMAT = 3
 """The version of the checkpoint format. Version 2 added the frozen-weight archive, and 3 the manifest's checksum."""
 
-FILE_NAME = re.compile(r"(?:(?:server|replica|worker)-[0-9]{1,9}|frozen)\.safetensors")
+STAGES_FORMAT = 4
+"""The version of a checkpoint with stage files. Other checkpoints keep the older one, which more releases can read."""
+
+STAGE_PREFIX = "stage-"
+
+FILE_NAME = re.compile(r"(?:(?:server|replica|stage|worker)-[0-9]{1,9}|frozen)\.safetensors")
 """Matches the files that a manifest may list. Names come from peers, and must not lead out of the folder."""
 
 Range = tuple[int, int]
 """A half-open range of positions."""
+
+
+def stage_file(rank: int | str) -> str:
+    """Return the name of the file in which one machine of a pooled worker saves its stage."""
+    return f"{STAGE_PREFIX}{rank}.safetensors"
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ def test_show_draws_the_bubble_of_an_ideal_gpipe_step(tmp_path, capsys):
     assert cli.run(["show", str(tmp_path)]) == 0
     assert "step 8: bubble 33%" in capsys.readouterr().out
     picture = imread(tmp_path / "run.png")
-    forward, backward = ((abs(picture - to_rgba(shades[0])) < 1e-3).all(-1).sum() for shades in SHADES.values())
+    forward, backward, _ = ((abs(picture - to_rgba(shades[0])) < 1e-3).all(-1).sum() for shades in SHADES.values())
     assert backward / forward == pytest.approx(2, rel=0.1)
 
 

@@ -32,8 +32,7 @@ def test_state_and_edits_follow_blocks_that_move_between_stages():
         commands.lead(mirror.build)
         edited = {name: value + 1 for name, value in weights.items()}
         model.load_state_dict(edited)
-        split.pipeline._balancer._move((1,))
-        split._update_regions()
+        assert split.pipeline.restore_cuts((1,))
 
         def check():
             mirror.gather_edits()

@@ -9,7 +9,6 @@ from peft import LoraConfig, get_peft_model
 
 from paceline.errors import ModelError
 from tests.support.pipelines import VOCABULARY, assert_trains_alike, split, token_batches
-from tests.support.ranks import run_ranks
 
 TWO = {"pipeline": 2}
 TOLERANCE = 1e-7  # Transformers computes losses and RMS norms in float32.
@@ -48,7 +47,7 @@ def own_loss(model, batch):
     return model(**batch).loss
 
 
-def compare(model, family):
+def compare(run_ranks, model, family):
     data, shift = batches(family), int(FAMILIES[family][0] == "ForCausalLM")
 
     def count(batch):
@@ -62,23 +61,23 @@ def compare(model, family):
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_family(family):
-    compare(build(family), family)
+def test_family(run_ranks, family):
+    compare(run_ranks, build(family), family)
 
 
-def test_lora():
+def test_lora(run_ranks):
     config = LoraConfig(task_type="CAUSAL_LM", r=2, target_modules=["q_proj", "v_proj"], modules_to_save=["lm_head"])
-    compare(get_peft_model(build("llama"), config), "llama")
+    compare(run_ranks, get_peft_model(build("llama"), config), "llama")
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_gradient_checkpointing(reentrant):
+def test_gradient_checkpointing(run_ranks, reentrant):
     model = build("llama")
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": reentrant})
-    compare(model, "llama")
+    compare(run_ranks, model, "llama")
 
 
-def test_hidden_states_and_inner_modules():
+def test_hidden_states_and_inner_modules(run_ranks):
     def states(model, batch):
         hidden = model(**batch, output_hidden_states=True).hidden_states
         return sum(each.sin().mean() * index for index, each in enumerate(hidden, 1))
@@ -97,7 +96,7 @@ def test_hidden_states_and_inner_modules():
 
 
 @pytest.mark.parametrize("family", ["gpt2", "bert", "t5", "opt"])
-def test_dropout_and_balancing_give_all_stages_one_loss(family):
+def test_dropout_and_balancing_give_all_stages_one_loss(run_ranks, family):
     model = build(family, dropout=0.1)
 
     def losses(mesh):
@@ -112,7 +111,7 @@ def test_dropout_and_balancing_give_all_stages_one_loss(family):
 
 
 @pytest.mark.parametrize("family", ["gpt2", "llama", "gemma2", "t5"])
-def test_generate(family):
+def test_generate(run_ranks, family):
     model, prompt = build(family).eval(), batches(family)[0]["input_ids"][:2]
 
     def generate(model, options):
@@ -129,7 +128,7 @@ def test_generate(family):
     run_ranks(TWO, check)
 
 
-def test_router_losses_and_training_caches_raise():
+def test_router_losses_and_training_caches_raise(run_ranks):
     model, batch = build("mixtral"), batches("mixtral")[0]
 
     def check(mesh):

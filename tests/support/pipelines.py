@@ -17,10 +17,10 @@ from paceline.parallel.pipeline import Pipeline
 VOCABULARY = 37
 
 
-def split(model: nn.Module, mesh: RankMesh, **settings: Any) -> Pipeline:
+def split(model: nn.Module, mesh: RankMesh, memory: Any = None, uses_int8: bool = False, **settings: Any) -> Pipeline:
     parallel = dataclasses.replace(mesh.parallel, **{"micro_batches": 3} | settings)
     blocks = [block for each in find_block_lists(model, parallel.blocks) for block in each.values()]
-    return Pipeline(model, blocks, mesh, parallel)
+    return Pipeline(model, blocks, mesh, parallel, memory, uses_int8)
 
 
 def token_batches(steps: int) -> Iterator[dict[str, Tensor]]:

@@ -9,6 +9,7 @@ import os
 import socket
 import sys
 import tempfile
+import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -20,16 +21,44 @@ import torch
 import torch.distributed as dist
 
 from paceline.config.parallel import Parallel, parse
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.torch_mesh import TorchMesh
 from paceline.runtime.process.setup import die_with_parent, warm_up_optimizers
 
 T = TypeVar("T")
 
 
-def run_ranks(parallel: Parallel | dict[str, Any], function: Callable[[RankMesh], T], timeout_s: float = 90) -> list[T]:
+class QueueLinks:
+    """Carries a `LinkMesh`'s messages between forks. `delay` is called before each one is delivered."""
+
+    def __init__(self, rank, inboxes):
+        self.sent_bytes, self.delay = 0, lambda: None
+        self._rank, self._inboxes = rank, inboxes
+
+    def post(self, peer, topic, payload):
+        self.sent_bytes += len(payload)
+        self._inboxes[peer].put((self._rank, topic, bytes(payload)))
+
+    def wait_for_room(self, peer):
+        pass
+
+    def is_direct(self, peer):
+        return True
+
+    def serve(self, mesh):
+        for message in iter(self._inboxes[self._rank].get, None):
+            self.delay()
+            mesh.deliver(*message)
+
+
+def run_ranks(
+    parallel: Parallel | dict[str, Any], function: Callable[[RankMesh], T], timeout_s: float = 90, links: bool = False
+) -> list[T]:
     """Return each rank's `function(mesh)`, which may be a closure and return plain tensors.
 
     The first exception is raised here, with its traceback as a note. After `timeout_s`, all ranks print their stacks.
+    With `links`, the ranks get the mesh of joined machines.
     """
     split = parse(parallel)
     warm_up_optimizers()
@@ -37,10 +66,13 @@ def run_ranks(parallel: Parallel | dict[str, Any], function: Callable[[RankMesh]
     context = multiprocessing.get_context("fork")
     processes, pending, results = [], {}, {}
     with tempfile.TemporaryDirectory() as folder:
+        inboxes = [context.Queue() for _ in range(split.ranks)] if links else None
         try:
             for rank in range(split.ranks):
                 reader, writer = context.Pipe(duplex=False)
-                process = context.Process(target=_run_rank, args=(split, rank, folder, function, writer, timeout_s))
+                process = context.Process(
+                    target=_run_rank, args=(split, rank, folder, function, writer, timeout_s, inboxes)
+                )
                 process.start()
                 writer.close()
                 processes.append(process)
@@ -65,14 +97,24 @@ def run_ranks(parallel: Parallel | dict[str, Any], function: Callable[[RankMesh]
 
 
 def _run_rank(
-    split: Parallel, rank: int, folder: str, function: Callable[[RankMesh], Any], pipe: Connection, timeout_s: float
+    split: Parallel,
+    rank: int,
+    folder: str,
+    function: Callable[[RankMesh], Any],
+    pipe: Connection,
+    timeout_s: float,
+    inboxes: list | None,
 ) -> None:
     die_with_parent()
     faulthandler.dump_traceback_later(timeout_s, file=2)
     os.environ["GLOO_SOCKET_IFNAME"] = socket.if_indextoname(1)  # loopback
     torch.set_num_threads(1)
     try:
-        mesh = RankMesh(split, rank, dist.FileStore(f"{folder}/store", split.ranks), torch.device("cpu"))
+        if inboxes is None:
+            mesh = TorchMesh(split, rank, dist.FileStore(f"{folder}/store", split.ranks), torch.device("cpu"))
+        else:
+            mesh = LinkMesh(split, rank, QueueLinks(rank, inboxes), torch.device("cpu"))
+            threading.Thread(target=mesh.links.serve, args=(mesh,), daemon=True).start()
         outcome = cloudpickle.dumps((function(mesh), None))
     except BaseException as error:
         note = f"on rank {rank}:\n{traceback.format_exc()}"

@@ -6,7 +6,7 @@ from typing import Any
 
 from paceline.artifacts.report.pipeline_timeline import Timeline, most_idle
 
-SHADES = {"forward": ("#56B4E9", "#B3DDF5"), "backward": ("#E69F00", "#F5D58C")}
+SHADES = {"forward": ("#56B4E9", "#B3DDF5"), "backward": ("#E69F00", "#F5D58C"), "weights": ("#009E73", "#009E73")}
 """The stages of one rank alternate between two shades."""
 
 BUBBLE = "#E4E4E4"
@@ -39,7 +39,7 @@ def _draw(axes: Any, timeline: Timeline) -> None:
         edge = 0.6 if len(spans) < 200 else 0.0
         axes.broken_barh(boxes, (rank - 0.42, 0.84), facecolors=colours, edgecolors="white", linewidth=edge)
         for span, (start_ms, length_ms) in zip(spans, boxes, strict=True):
-            if length_ms > LABEL_SHARE * total_ms * len(label := str(span.micro_batch)):
+            if span.micro_batch >= 0 and length_ms > LABEL_SHARE * total_ms * len(label := str(span.micro_batch)):
                 axes.text(start_ms + length_ms / 2, rank, label, ha="center", va="center", fontsize=8)
     labels = [f"rank {rank}\n{idle:.0%} idle" for rank, idle in enumerate(timeline.idle)]
     axes.set_yticks(range(len(labels)), labels, fontsize=9)
@@ -47,6 +47,7 @@ def _draw(axes: Any, timeline: Timeline) -> None:
     axes.set_xlabel("milliseconds (numbers are micro-batches; shades tell a rank's stages apart)")
     axes.set_title(timeline.title, loc="left", fontsize=11)
     axes.spines[["top", "right", "left"]].set_visible(False)
-    legend = [Patch(color=shades[0], label=kind) for kind, shades in SHADES.items()]
+    kinds = {span.kind for span in timeline.spans}
+    legend = [Patch(color=shades[0], label=kind) for kind, shades in SHADES.items() if kind in kinds]
     legend.append(Patch(color=BUBBLE, label="bubble"))
-    axes.legend(handles=legend, loc="lower right", bbox_to_anchor=(1, 1), borderpad=0, ncols=3, frameon=False)
+    axes.legend(handles=legend, loc="lower right", bbox_to_anchor=(1, 1), borderpad=0, ncols=4, frameon=False)

@@ -39,7 +39,7 @@ class Timeline(Struct):
     spans: list[StageSpan]
 
     def strip(self, rank: int, width: int) -> str:
-        """Draw a rank's step as text: F is forward, B is backward, and a dot is idle."""
+        """Draw a rank's step as text: F is forward, B backward, W deferred weight gradients, and a dot idle."""
         cells = ["."] * width
         for span in self.spans:
             if span.rank == rank:

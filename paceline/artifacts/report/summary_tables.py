@@ -163,7 +163,9 @@ def show(summary: Summary, console: Console) -> None:
 
 
 def _pipeline(timeline: Timeline, width: int) -> Table:
-    made = table(timeline.title, "rank", "idle", f"{in_milliseconds(timeline.seconds)} (F forward, B backward, . idle)")
+    has_weights = any(span.kind == "weights" for span in timeline.spans)
+    legend = "F forward, B backward" + ", W weight gradients" * has_weights
+    made = table(timeline.title, "rank", "idle", f"{in_milliseconds(timeline.seconds)} ({legend}, . idle)")
     for rank, idle in enumerate(timeline.idle):
         made.add_row(str(rank), f"{idle:.0%}", timeline.strip(rank, width))
     return made

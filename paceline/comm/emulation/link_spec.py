@@ -70,9 +70,13 @@ class NetworkSpec:
 
     def check(self, job: Any) -> None:
         """Raise JobError if the job's other settings conflict with network emulation."""
+        role, count = ("machine", job.machines) if job.machines > 1 else ("worker", job.workers)
         for who in self.others:
-            if who.isdecimal() and int(who) >= job.workers:
-                raise JobError(f"network names worker {who}", f"workers are 0 to {job.workers - 1}")
+            if who.isdecimal() and int(who) >= count:
+                raise JobError(f"network names {role} {who}", f"{role}s are 0 to {count - 1}")
+        if job.machines > 1 and self.all.bits_per_s and (job.places > 1 or "servers" in self.others):
+            what = f"network with machines = {job.machines} emulates only the links within one worker"
+            raise JobError(what, "set workers = 1, and name no link for the servers")
         if not self.all.bits_per_s:
             return
         if job.via == "shared" or job.link in ("shm", "unix"):

@@ -55,6 +55,7 @@ class ArchiveFolder(Protocol):
 
     is_local: bool
     archived: dict[str, str]
+    stages: Any
 
     def atomic_path(self, name: str, rejoin: bool = True) -> AbstractContextManager[Path]: ...
 

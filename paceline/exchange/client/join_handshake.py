@@ -11,23 +11,31 @@ from pathlib import Path
 
 import msgspec
 
+from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
 from paceline.atomic_files import ARCHIVE
 from paceline.comm import transport
+from paceline.config.backends import AMONG_WORKERS
 from paceline.errors import by_name
 from paceline.protocol import messages as m
+from paceline.protocol.manifest import STAGE_PREFIX
 
 REPLY_TIMEOUT_S = 30.0
 
 
-def request_slot(address: str, token: bytes, wanted: int = -1) -> tuple[socket.socket, m.Welcome]:
+def request_slot(
+    address: str, token: bytes, wanted: int = -1, link: socket.socket | None = None, leads_machines: bool = False
+) -> tuple[socket.socket, m.Welcome]:
     """Ask server 0 for rank `wanted`, or any rank if it is -1. Return the open connection and the reply.
+
+    The request travels over `link` if there is one.
 
     Raises AddressError, AuthError, TimedOut, JobError for another protocol, or NoPlace if the run is full or has ended.
     """
-    sock = transport.connect(address, token, REPLY_TIMEOUT_S)
+    sock = link or transport.connect(address, token, REPLY_TIMEOUT_S)
     try:
         hello = m.Hello("worker", wanted, -1, pid=os.getpid(), host=transport.host(), protocol=m.PROTOCOL)
+        hello = msgspec.structs.replace(hello, leads_machines=leads_machines)
         answer = transport.ask(sock, hello, m.DECODER, (m.Welcome, m.Abort), REPLY_TIMEOUT_S)
         if isinstance(answer, m.Abort):
             raise by_name(answer.error)(answer.what, answer.fix)
@@ -46,13 +54,13 @@ def find_leader(address: str, token: bytes, key: str) -> m.Leader:
 
 
 @contextlib.contextmanager
-def holding_slot(sock: socket.socket, leader: m.Leader, period_s: float) -> Iterator[None]:
-    """Announce a leader on its handshake connection, and send heartbeats while the block waits for its followers."""
+def holding_slot(sock: socket.socket, first: m.Message, period_s: float) -> Iterator[None]:
+    """Send a message on a leader's handshake connection, and heartbeats while the block waits for its followers."""
     is_over = threading.Event()
 
     def send() -> None:
         with contextlib.suppress(OSError):  # The worker notices a closed link when it starts.
-            sock.sendall(transport.encode_head(msgspec.msgpack.encode(leader), 0))
+            sock.sendall(transport.encode_head(msgspec.msgpack.encode(first), 0))
             while not is_over.wait(period_s):
                 sock.sendall(transport.encode_head(msgspec.msgpack.encode(m.Heartbeat()), 0))
 
@@ -75,8 +83,12 @@ def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> 
     _download(sock, checkpoint_folder.MANIFEST, folder)
     checkpoint = checkpoint_folder.load(folder)
     # Workers wrote the `replica-` files. That includes `via = "servers"` with an optimizer that steps on the workers.
-    needs_all = welcome.job["via"].startswith(("allreduce", "gossip"))
-    model = [path.name for path in checkpoint.model_files if needs_all or path.name.startswith("replica-")]
+    job = jobs.job(**welcome.job)
+    needs_all = job.exchange.complete in AMONG_WORKERS or (job.places == 1 and job.parallel.ranks > 1)
+    model = [path.name for path in checkpoint.model_files]
+    model = [name for name in model if needs_all or name.startswith(("replica-", STAGE_PREFIX))]
+    if job.is_pooled and checkpoint.stages:  # Each machine fetches its own.
+        model = []
     state = [checkpoint.state_file_for(welcome.index)] if checkpoint.workers else []
     for file in (*state, *model):
         if file != ARCHIVE:  # It is downloaded later, and only if this worker's frozen weights differ.

@@ -22,6 +22,21 @@ IN_FLIGHT_BYTES = 4 * CHUNK_BYTES
 CLOSE_TIMEOUT_S = 10.0
 
 
+class StageFolder:
+    """Holds stage files, in one subfolder for each checkpoint."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def path(self, number: int, file: str) -> Path:
+        """Return the path of a checkpoint's file."""
+        return self.folder / str(number) / file
+
+    def fetch(self, number: int, part: m.CheckpointFile) -> tuple[Path, bool]:
+        """Return the path of a file of the resumed checkpoint, and whether this machine had it. Raises SaveError."""
+        return self.path(number, part.file), True
+
+
 class RunFolder:
     """A run folder on this host."""
 
@@ -31,6 +46,8 @@ class RunFolder:
         self.path = path
         self.archived: dict[str, str] = {}
         """The digests of the tensors in the folder's frozen-weight archive, by name."""
+        self.stages = StageFolder(path / "cuts")
+        """Where this process saves its stage, if it is one machine of a pooled worker."""
 
     def append_path(self, name: str) -> Path:
         """Return the path of an append-only file such as `events/worker-3.jsonl`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 
 from torch import Tensor
 
@@ -11,7 +11,8 @@ from paceline.exchange.split.commands import Commands
 from paceline.exchange.split.whole_model import WholeModel
 from paceline.model.layout import Chunk, Slice, lay_out
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
-from paceline.model.spec import FROZEN
+from paceline.model.serialization.optimizer_state import State
+from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import as_bytes
 from paceline.model.tensor_hashes import digest_of
 from paceline.protocol.backends.initial_weights import archivable
@@ -34,7 +35,9 @@ class FrozenWeights:
         by_rank = self._hash_shards(list(names))
         for name in names:
             shards = [digests[name] for digests in by_rank]
-            if name not in self._known or self._known[name][0] != shards:
+            if not (shard := self._whole.shard(name)).is_split:
+                self._known[name] = shards, shards[shard.holders[0]]
+            elif name not in self._known or self._known[name][0] != shards:
                 self._known[name] = shards, digest_of(self._whole.read(name))
         return {name: self._known[name][1] for name in names}
 
@@ -48,17 +51,24 @@ def snapshot(whole: WholeModel, names: Collection[str]) -> ModelWriter:
     """Copy these tensors and their optimizer state to temporary files, from which another thread can write them."""
     writer, values = ModelWriter(whole.spec), whole.empty(names)
     whole.read_into(values)
-    for index, tensor in enumerate(whole.spec.tensors):
+    add_tensors(writer, whole.spec, values, whole.read_state)
+    return writer
+
+
+def add_tensors(
+    writer: ModelWriter, spec: ModelSpec, values: Mapping[str, Tensor], state_of: Callable[[int], State]
+) -> None:
+    """Add whole tensors, and the optimizer state that `state_of` returns for a parameter's index."""
+    for index, tensor in enumerate(spec.tensors):
         if (value := values.get(tensor.name)) is not None:
             chunk = Chunk(0, 0, "param", tensor.dtype, value.nbytes, (Slice(index, 0, tensor.numel, 0),), tensor.part)
             writer.add_values(chunk, as_bytes(value))
             if tensor.group != FROZEN:
-                writer.add_state(chunk, {0: whole.read_state(index)})
-    for index, buffer in enumerate(whole.spec.buffers):
+                writer.add_state(chunk, {0: state_of(index)})
+    for index, buffer in enumerate(spec.buffers):
         if (value := values.get(buffer.name)) is not None:
             chunk = Chunk(0, 0, "buffer", buffer.dtype, value.nbytes, (Slice(index, 0, buffer.numel, 0),))
             writer.add_values(chunk, as_bytes(value))
-    return writer
 
 
 def restore(whole: WholeModel, saved: SavedModel, unchanged: Collection[str]) -> None:

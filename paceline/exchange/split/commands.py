@@ -29,6 +29,7 @@ class Commands:
         self.is_abandoned = False
         """Set this once the ranks are out of step. The leader then leads alone, and commands raise WorkerLost."""
         self._handlers: dict[str, Callable[..., Any]] = {}
+        self._one_way: set[str] = set()
         self._shared: dict[str, tuple[Callable[[], Any], Callable[[Any], object]]] = {}
 
     def register(self, name: str, handler: Callable[..., Result]) -> Callable[..., list[Result]]:
@@ -40,6 +41,11 @@ class Commands:
         """
         self._handlers[name] = handler
         return functools.partial(self._command, name)
+
+    def register_one_way(self, name: str, handler: Callable[..., Result]) -> Callable[..., list[Result]]:
+        """Like `register`, but the leader does not wait. It gets only its own result, and an error ends the worker."""
+        self._one_way.add(name)
+        return self.register(name, handler)
 
     def share(self, name: str, read: Callable[[], Any], write: Callable[[Any], object]) -> None:
         """After each `lead`, pass the plain data that the leader's `read` returns to each follower's `write`."""
@@ -95,9 +101,12 @@ class Commands:
 
     def _run(self, name: str, args: Any) -> list[Any]:
         try:
+            if name in self._one_way:
+                return [self._handlers[name](*args)]
             return self.agree(name, lambda: self._handlers[name](*args))
         except BaseException as error:
-            self.is_abandoned |= isinstance(error, WorkerLost) or not isinstance(error, PacelineError)
+            is_shared = isinstance(error, PacelineError) and not isinstance(error, WorkerLost)
+            self.is_abandoned |= name in self._one_way or not is_shared
             raise
 
     def _follow(self, kind: Any, name: str) -> Any:

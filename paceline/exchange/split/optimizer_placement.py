@@ -27,8 +27,10 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
         return False
     if problem and split.mesh.is_leader:
         notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups")
-    outlives_worker = job.when_lost == "restart"
-    return bool(problem or job.places > 1 or outlives_worker or need_for_servers(job, split.model))
+    if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
+        return bool(problem)
+    is_only_backup = job.on_failure == "restart" and not any(job.saves)
+    return bool(problem or job.places > 1 or is_only_backup or need_for_servers(job, split.model))
 
 
 def _shard_problem(split: SplitModel) -> str | None:

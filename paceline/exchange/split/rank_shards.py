@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
@@ -23,7 +22,7 @@ from paceline.model.serialization.optimizer_state import State, is_per_element
 from paceline.model.spec import FROZEN
 from paceline.model.weighted_sums import sum_dtype
 from paceline.parallel.shards import TensorShard, to_local
-from paceline.parallel.split_model import SplitModel
+from paceline.parallel.split_model import SplitModel, total_norm
 
 
 class RankShards:
@@ -161,8 +160,7 @@ class RankShards:
         if max_norm:
             counted = [g for index, g in gradients.items() if self.split.shards[index].is_primary]
             norms = [torch.linalg.vector_norm(g, dtype=sum_dtype(g.dtype)) for g in counted]
-            squared = float(torch.stack(norms).cpu().double().square().sum()) if norms else 0.0
-            norm = math.sqrt(self.mesh.sum([squared], "gradient norm")[0])
+            norm = total_norm(self.mesh.all_gather("gradient norm", torch.stack(norms).tolist() if norms else []), 2.0)
             if (scale := max_norm / (norm + 1e-6)) < 1:
                 for gradient in gradients.values():
                     gradient.mul_(scale)

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
@@ -73,7 +72,7 @@ class StateView:
             state, tensors = parse_header(header)
             for key, (dtype, shape) in tensors.items():
                 state[key] = states[index][key].contiguous() if mesh.is_leader else scratch.empty(shape, dtype)
-                dist.broadcast(state[key].view(-1).view(torch.uint8), 0, mesh.control_group)
+                mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8))
                 scratch.evict(state[key])
             self._split.optimizers[part].state[self._split.shards[index].parameter] = state
         self.parts.add(part)

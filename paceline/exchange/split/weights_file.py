@@ -6,9 +6,12 @@ import contextlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from torch import Tensor
+
 from paceline.errors import SaveError
 from paceline.exchange.split.commands import Commands
 from paceline.exchange.split.whole_model import WholeModel
+from paceline.model import scratch
 from paceline.model.serialization import tensor_writer
 from paceline.model.serialization.weights_file import bare_names, encode_header, save_weights
 from paceline.model.tensor_bytes import as_bytes
@@ -36,13 +39,22 @@ class WeightsFile:
     def _stream(self, path: Path, version: int, sources: Mapping[str, str]) -> None:
         specs, first = self._whole.specs, dict[str, str]()
         aliases = {key: first[name] for key, name in sources.items() if first.setdefault(name, key) != key}
-        items = [tensor_writer.Item(k, specs[n].dtype, specs[n].shape, self._bytes(n)) for k, n in sources.items()]
+        distant = {}
+        if self._split.mesh.spans_hosts:  # A request for each tensor would leave the link idle for a round trip.
+            distant = self._whole.empty(name for name in first if self._whole.shard(name).holders != [0])
+            self._whole.read_into(distant)
+        items = [
+            tensor_writer.Item(key, specs[name].dtype, specs[name].shape, self._bytes(name, distant.get(name)))
+            for key, name in sources.items()
+        ]
         pairs = [item.key for item in items if item.dtype == "complex128"]
         header = encode_header({"version": version, "aliases": aliases, "plain": {}, "complex128": pairs})
         tensor_writer.write(path, items, header, synced=True, checksum=False)
 
-    def _bytes(self, name: str) -> Iterator[memoryview]:
-        yield as_bytes(self._whole.read(name))
+    def _bytes(self, name: str, values: Tensor | None) -> Iterator[memoryview]:
+        yield as_bytes(self._whole.read(name) if values is None else values)
+        if values is not None:
+            scratch.evict(values)
 
     def _on_save_state_dict(self, path: str, version: int, archived: Mapping[str, str], upload: bool) -> None:
         if self._split.mesh.is_leader:

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from paceline.exchange.split.commands import Commands
 from paceline.exchange.split.rank_shards import RankShards
+from paceline.log import TransferProgress
 from paceline.model import scratch
 from paceline.model.replica.cpu import unversioned
 from paceline.model.serialization.optimizer_state import State, is_per_element, pack, unpack
@@ -18,6 +19,7 @@ from paceline.model.spec import BufferSpec, StateEntry, TensorSpec
 from paceline.model.tensor_bytes import dtype_name, dtype_of
 from paceline.parallel.region import Region
 from paceline.parallel.shards import TensorShard
+from paceline.parallel.spare_weights import SpareWeights
 
 StateHeader = tuple[tuple[StateEntry, ...], bytes, dict[str, tuple[str, tuple[int, ...]]]]
 """A parameter's packed scalar optimizer state, and the dtype and shape of its other tensors."""
@@ -49,8 +51,12 @@ class WholeModel:
         before = self.shards.placement
         if self.shards.refresh():
             self.moves += 1
+            own = [index for index in range(len(before)) if self.shards.state(index)]
+            with_state = {
+                index for indices in self._mesh.all_gather("moving optimizer state", own) for index in indices
+            }
             for index, (old, new) in enumerate(zip(before, self.shards.placement, strict=True)):
-                if old.regions != new.regions:
+                if old.regions != new.regions and index in with_state:
                     self._gather_state(index, old)
                     self._scatter_state(index)
 
@@ -78,21 +84,47 @@ class WholeModel:
             self._tensors = tensors
             self._write(list(tensors))
 
-    def _shard(self, name: str) -> TensorShard:
+    def shard(self, name: str) -> TensorShard:
+        """Return the shard of a parameter or buffer. Any rank may call this."""
         index, count = self._indices[name], len(self.spec.tensors)
         return self._split.shards[index] if index < count else self._split.buffers[index - count]
 
     def _on_read(self, names: Sequence[str], gradients: bool) -> None:
         tensors, self._tensors = self._tensors, {}
-        for name in names:
-            shard = self._shard(name)
-            local = self.shards.parameters[self._indices[name]].grad if gradients else shard.value
-            _gather(shard, local, tensors.get(name))
+        shards = [self.shard(name) for name in names]
+        if (spares := self._split.spares) is not None and not gradients:
+            shards = self._copy_spares(spares, shards, tensors)
+        distant = [shard for shard in shards if self._mesh.spans_hosts and self._mesh.is_leader and not shard.is_held]
+        progress = TransferProgress("collecting the weights", sum(each.numel * each.dtype.itemsize for each in distant))
+        for shard in shards:
+            local = self.shards.parameters[self._indices[shard.name]].grad if gradients else shard.value
+            _gather(shard, local, tensors.get(shard.name), progress if shard in distant else None)
+
+    def _copy_spares(
+        self, spares: SpareWeights, shards: list[TensorShard], tensors: Mapping[str, Tensor]
+    ) -> list[TensorShard]:
+        """Fill the tensors whose values the leader has as spares, and return the shards of the others."""
+        distant = [shard for shard in shards if 0 not in shard.holders]
+        holders = spares.compare("reading weights", [(each.name, each.value, each.holders[0]) for each in distant])
+        known = {shard for shard, ranks in zip(distant, holders, strict=True) if 0 in ranks}
+        for shard in known if self._mesh.is_leader else ():
+            scratch.evict(tensors[shard.name].detach().copy_(spares.copy(shard.name, shard.dtype, "cpu")))
+        return [shard for shard in shards if shard not in known]
+
+    def load_locally(self, name: str, values: Tensor, state: State | None) -> None:
+        """Overwrite this rank's copy of an unsplit tensor, and its optimizer state if one is given."""
+        index = self._indices[name]
+        is_parameter = index < len(self.spec.tensors)
+        local = self.shards.parameters[index] if is_parameter else unversioned(self.shard(name).value)
+        local.detach().copy_(values)
+        self.shards.mark_written([index] if is_parameter else [])
+        if state is not None:
+            self.shards.set_state(index, state)
 
     def _on_write(self, names: Collection[str]) -> None:
         tensors, self._tensors = self._tensors, {}
         for name in names:
-            shard, index = self._shard(name), self._indices[name]
+            shard, index = self.shard(name), self._indices[name]
             local = self.shards.parameters[index] if index < len(self.spec.tensors) else unversioned(shard.value)
             _scatter(shard, local, tensors.get(name))
         self.shards.mark_written([self._indices[name] for name in names if isinstance(self.specs[name], TensorSpec)])
@@ -153,9 +185,13 @@ def _state_shard(shard: TensorShard, dtype: torch.dtype, shape: tuple[int, ...])
     return replace(like, shape=shape, regions=tuple(region and Region.whole(shape) for region in shard.regions))
 
 
-def _gather(shard: TensorShard, local: Tensor | None, whole: Tensor | None) -> None:
+def _gather(
+    shard: TensorShard, local: Tensor | None, whole: Tensor | None, progress: TransferProgress | None = None
+) -> None:
     for start, stop in shard.chunks():
         values = shard.gather(local, start, stop)
+        if progress is not None:
+            progress.advance((stop - start) * shard.dtype.itemsize)
         if whole is not None and values is not None:
             whole.detach().view(-1)[start:stop] = values
             scratch.evict(whole)

@@ -25,6 +25,7 @@ from paceline.exchange.split.commands import Commands
 from paceline.exchange.split.local_sgd import SplitLocalSGD
 from paceline.exchange.split.mirror import Mirror
 from paceline.exchange.split.optimizer_placement import steps_on_servers
+from paceline.exchange.split.pooled import PooledExchange
 from paceline.exchange.split.rank_shards import RankShards
 from paceline.exchange.split.sharded import SingleWorkerExchange
 from paceline.exchange.split.state_view import StateView
@@ -38,6 +39,9 @@ from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 
 Result = TypeVar("Result")
+
+Inspection = tuple[float, str | None]
+"""A digest of a rank's hyperparameters, and the name of one of its gradients that is not finite."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,6 +63,8 @@ class SplitExchange(Exchange):
         self.steps_locally = job.steps_alone
         self._job, self._client, self._meter, self._commands = job, client, meter, commands
         self._is_leader = commands.mesh.is_leader
+        self.inspections: Sequence[Inspection] = ()
+        """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
         self._mirror: Mirror | None = None
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
         self._evaluations: list[contextlib.ExitStack] = []
@@ -83,6 +89,8 @@ class SplitExchange(Exchange):
             )
             if job.steps_alone:
                 self._inner = SplitLocalSGD(*context, self._inner, self._mirror)
+        elif job.is_pooled:
+            self._inner = PooledExchange(*context, whole, commands)
         elif job.places == 1:
             self._inner = SingleWorkerExchange(*context, whole, commands)
         else:
@@ -172,25 +180,31 @@ class SplitExchange(Exchange):
     def contribute(self, contribution: Contribution) -> StepResult:
         assert contribution.gradients is None
         assert not contribution.co_clipped
-        self._whole.refresh_locally()
+        if not self.inspections:
+            self._whole.refresh_locally()
         with self._shards.with_gradients(contribution.part):
-            found = self._commands.agree("optimizer.step()", lambda: self._inspect(contribution))
+            found, self.inspections = self.inspections, ()
+            found = found or self._commands.agree("optimizer.step()", lambda: self._inspect(contribution.part))
             if len({settings for settings, _ in found}) > 1:
                 raise OptimizerError(
                     f"the ranks of worker {self._client.rank} have different learning rates or other settings",
                     "derive them from values that all ranks share, such as a validation loss, not from a rank's batch",
                 )
-            bad = next((name for _, name in found if name is not None), None)
+            bad = next((name for _, name in found if name is not None and contribution.weight > 0), None)
             check_finite(self._job, self._client.rank, self.steps[contribution.part], bad)
             counted = contribution if bad is None else dataclasses.replace(contribution, weight=0.0)
             result = self._commands.lead(lambda: self._contribute(counted), StepResult, "optimizer.step()")
         return result if bad is None else dataclasses.replace(result, discarded=True)
 
-    def _inspect(self, contribution: Contribution) -> tuple[float, str | None]:
-        """Return a digest of this rank's hyperparameters, and the name of a gradient that is not finite."""
+    def inspect(self, part: int) -> Inspection:
+        """Do this rank's check of the next step early, so that the result can travel with another message."""
+        self._whole.refresh_locally()
+        with self._shards.with_gradients(part):
+            return self._inspect(part)
+
+    def _inspect(self, part: int) -> Inspection:
         self._shards.replica.check_identity()
-        bad = self._shards.first_nonfinite(contribution.part) if contribution.weight > 0 else None
-        return digest([encode_settings(self._shards.optimizers[contribution.part])]), bad
+        return digest([encode_settings(self._shards.optimizers[part])]), self._shards.first_nonfinite(part)
 
     def _contribute(self, contribution: Contribution) -> StepResult:
         self._collect_edits()
@@ -261,6 +275,11 @@ class SplitExchange(Exchange):
 
     def snapshot(self) -> tuple[ModelWriter | None, float]:
         return self._lead("checkpoint", self._inner.snapshot) or (None, 0.0)
+
+    def save_stages(self, number: int) -> m.CheckpointSaved | None:
+        if not isinstance(self._inner, PooledExchange):
+            return None
+        return self._lead("checkpoint", lambda: self._inner.save_stages(number), m.CheckpointSaved)
 
     def stateful(self) -> dict[str, Any]:
         return {name: self._led_state(name) for name in self._read_status()[2]}

@@ -6,6 +6,8 @@ Each saving process writes one file, and any number of processes can read them. 
 - `optimizer/FIELD/NAME`: its optimizer state.
 - `held/NAME`: the workers' copy, if `codec_down` makes it differ from the servers' weights.
 - `snapshots/N`: the remaining state of custom optimizer N.
+
+The stage file of a machine also has the pipeline's `cuts` in its metadata.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ class Span(Struct, frozen=True):
 class ModelWriter:
     """Collects one process's model file. Nothing is copied, so the data must not change until it is written."""
 
-    def __init__(self, spec: ModelSpec) -> None:
-        self._spec = spec
+    def __init__(self, spec: ModelSpec, cuts: Sequence[int] = ()) -> None:
+        self._spec, self._metadata = spec, {"cuts": json.dumps(list(cuts))} if cuts else {}
         self._items: list[Item] = []
         self._spans: list[Span] = []
 
@@ -115,7 +117,9 @@ class ModelWriter:
     def write(self, path: Path) -> tuple[int, int]:
         """Write the file, and return its size in bytes and its CRC-32. Raises SaveError."""
         items, self._items = self._items, []
-        return tensor_writer.write(path, items, {"spans": json.dumps(msgspec.to_builtins(self._spans))})
+        return tensor_writer.write(
+            path, items, self._metadata | {"spans": json.dumps(msgspec.to_builtins(self._spans))}
+        )
 
 
 class SavedModel:
@@ -136,6 +140,16 @@ class SavedModel:
                 self._spans[span.name, span.field].append((file, span))
                 if span.field and span.field != WORKER_COPY:
                     self._fields[span.name].add(span.field)
+
+    @property
+    def names(self) -> list[str]:
+        """The parameters and buffers that are stored outside the archive."""
+        return [name for (name, field), spans in self._spans.items() if spans and not field]
+
+    @property
+    def cuts(self) -> tuple[int, ...]:
+        """The pipeline's cuts, if a machine has saved its stage in these files."""
+        return tuple(json.loads(self._files[0].metadata().get("cuts", "[]"))) if self._files else ()
 
     def values(self, name: str, start: int, stop: int) -> Tensor:
         """Elements of a flattened parameter or buffer."""

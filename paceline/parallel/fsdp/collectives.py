@@ -10,7 +10,7 @@ from torch import Tensor
 
 from paceline.model.tensor_bytes import flat
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.mesh import RankMesh
+from paceline.parallel.torch_mesh import TorchMesh
 
 
 class Collectives:
@@ -19,7 +19,7 @@ class Collectives:
     Call `announce` or `agree` before a data collective, because mismatched ones hang or mix unrelated tensors.
     """
 
-    def __init__(self, mesh: RankMesh, weight: Callable[[], float]) -> None:
+    def __init__(self, mesh: TorchMesh, weight: Callable[[], float]) -> None:
         self.size, self.index, self.device = mesh.parallel.fsdp, mesh.index("fsdp"), mesh.device
         self._stage, self._weight = mesh.stage, weight
         self._group, self._ranks = mesh.group("fsdp"), mesh.ranks("fsdp")

@@ -19,8 +19,8 @@ from paceline.parallel.fsdp.block import ShardedBlock
 from paceline.parallel.fsdp.collectives import Collectives
 from paceline.parallel.fsdp.gathered import dense_gradient, tensors_in
 from paceline.parallel.fsdp.outer import OuterParameter
-from paceline.parallel.mesh import RankMesh
 from paceline.parallel.rebinding import Slot
+from paceline.parallel.torch_mesh import TorchMesh
 
 MAX_STANDALONE_ELEMENTS = 2**20
 """Scripts often use a parameter that is in no layer, such as a temperature, directly. A small one stays whole."""
@@ -43,7 +43,7 @@ class ShardedModel:
         model: nn.Module,
         blocks: Mapping[str, nn.Module],
         slots: Sequence[Slot],
-        mesh: RankMesh,
+        mesh: TorchMesh,
         weight: Callable[[], float],
     ) -> None:
         self._collectives = Collectives(mesh, weight)

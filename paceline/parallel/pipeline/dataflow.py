@@ -41,6 +41,7 @@ class Dataflow(TorchDispatchMode):
         reads: Pairs of a source and the index of a call that depends on it, or END.
         mutated: The calls whose output was changed in place.
         is_repeatable: False after a random draw that no constant can replace, such as a permutation.
+        last_value_read: The number of calls before outer code last turned a unit's result into a Python number.
     """
 
     def __init__(self, owned: Mapping[str, nn.Parameter], scalar_draw: float) -> None:
@@ -50,6 +51,7 @@ class Dataflow(TorchDispatchMode):
         self.mutated: set[int] = set()
         self.is_random = self.has_half_precision = False
         self.is_repeatable = True
+        self.last_value_read = -1
         self._owned = {id(parameter): name for name, parameter in owned.items()}
         self._scalar_draw = scalar_draw
         self._sources, self._producers = WeakIdKeyDictionary(), WeakIdKeyDictionary()
@@ -85,6 +87,10 @@ class Dataflow(TorchDispatchMode):
             elif source.call != reader:
                 raise side_channel_error(self.units[source.call].name)
 
+    def has_live_results(self) -> bool:
+        """Return whether any tensor that outer code has computed from a unit's output still exists."""
+        return any(source.kind == "output" for sources in list(self._sources.values()) for source in sources)
+
     def sources(self, tensors: Iterable[Tensor]) -> set[Source]:
         return {source for tensor in tensors for source in self._sources.get(_storage(tensor), ())}
 
@@ -111,6 +117,9 @@ class Dataflow(TorchDispatchMode):
         elif isinstance(result, bool | int | float) or name in ("nonzero", "masked_select"):
             # The values can steer Python code or decide a shape, so every later stage needs them.
             self.read((source for source in sources if source.kind != "random"), END)
+            self.last_value_read = (
+                len(self.units) if sources and not isinstance(result, Tensor) else self.last_value_read
+            )
         given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
         written = trees.tensors([given.get(each.name) for each in schema if each.is_write])
         self.mutated.update(self._producers[key] for key in map(_storage, written) if key in self._producers)

@@ -46,12 +46,27 @@ def _is_recorder(hook: Any) -> bool:
     return getattr(hook, "__name__", "") == "output_capturing_hook"
 
 
+class MissingCache:
+    """Stands for the cache of a pass that ran in micro-batches, and raises if the script continues from it."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_") or name in ("self_attention_cache", "to"):
+            raise AttributeError(name)
+        reject_cache()
+
+
+def without_caches(output: Any) -> Any:
+    """Replace the caches in a model's output."""
+    return trees.map_leaves(lambda leaf: MissingCache() if find_caches(leaf) else leaf, output)
+
+
 def find_caches(tree: Any) -> list[Any]:
     """Return the self-attention caches among the leaves of `tree`."""
     return [
         getattr(leaf, "self_attention_cache", leaf)
         for leaf in trees.leaves(tree)
-        if any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in type(leaf).__mro__)
+        if isinstance(leaf, MissingCache)
+        or any(base.__name__ == "Cache" and base.__module__.startswith("transformers.") for base in type(leaf).__mro__)
     ]
 
 
@@ -74,8 +89,8 @@ def mirror_cache(cache: Any, lengths: Mapping[int, int], rows: int, device: torc
 
 def reject_cache(*_: Any, **__: Any) -> NoReturn:
     raise ModelError(
-        "a pipeline keeps no key-value cache while gradients are enabled",
-        "make all calls that fill or use the cache under torch.no_grad()",
+        "a pipeline keeps no key-value cache while gradients are enabled, or while it runs micro-batches",
+        "make all calls that fill or use the cache under torch.no_grad(), and with use_cache=True",
     )
 
 

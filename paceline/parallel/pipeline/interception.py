@@ -74,7 +74,7 @@ class Interceptor:
                 with self.routed_to(lambda nested: nested.compute()):
                     return original.__call__(module, *args, **kwargs)
 
-            if module is not unit.module:  # A slice of an nn.Sequential has the same class.
+            if module is not unit.module or unit.is_dissolved:  # A slice of an nn.Sequential has the same class.
                 return original.__call__(module, *args, **kwargs)
             if self.handler is not None:
                 return self.handler(Invocation(unit, args, kwargs, compute))

@@ -18,7 +18,9 @@ from torch import Tensor
 from paceline.errors import ModelError
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, flat
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pipeline.huggingface import MissingCache
 from paceline.parallel.pipeline.trees import Placeholder
+from paceline.parallel.torch_mesh import TorchMesh
 
 FRAME_BYTES = 4096
 """A receiver must know a size in advance, so a header is padded to this size. A longer one takes a second transfer."""
@@ -30,7 +32,9 @@ class Channel:
     """Blocking transfers within this rank's pipeline group, which time out with the group. Ranks are its indices."""
 
     def __init__(self, mesh: RankMesh) -> None:
-        self.mesh, self.device = mesh, mesh.device
+        assert isinstance(mesh, TorchMesh)
+        self.mesh: RankMesh = mesh
+        self.device = mesh.device
         self.group, self.rank = mesh.group("pipeline"), mesh.index("pipeline")
 
     def send(self, tree: Any, peer: int) -> None:
@@ -49,7 +53,7 @@ class Channel:
 
     def _write(self, tree: Any, transfer: Callable[[Tensor], Any]) -> None:
         payload: list[Tensor] = []
-        body = msgspec.msgpack.encode(encode(tree, payload))
+        body = msgspec.msgpack.encode(encode(tree, payload, self.device))
         padded = (len(body).to_bytes(LENGTH_BYTES, "little") + body).ljust(FRAME_BYTES, b"\0")
         header = torch.frombuffer(bytearray(padded), dtype=torch.uint8)
         for tensor in (header[:FRAME_BYTES], header[FRAME_BYTES:], *payload):
@@ -108,24 +112,30 @@ class TransferQueue:
             del future, transfer  # They hold activations.
 
 
-def encode(tree: Any, payload: list[Tensor]) -> Any:
-    """Return `tree` as plain values, and append its tensors to `payload`. Raises ModelError for other objects."""
+def encode(tree: Any, payload: list[Tensor], device: torch.device | None = None) -> Any:
+    """Return `tree` as plain values, and append its tensors to `payload`. Raises ModelError for other objects.
+
+    Tensors arrive on the receiver's device, except those that the sender has kept off its own `device`.
+    """
     kind = type(tree)
     if tree is None or kind in (bool, int, float, str):
         return tree
     if isinstance(tree, Tensor) and tree.layout is torch.strided:
         if tree.is_nested:  # nn.TransformerEncoder removes padding in this way when it evaluates.
-            return ["nested", encode(list(tree.unbind()), payload)]
+            return ["nested", encode(list(tree.unbind()), payload, device)]
         payload.append(tree)
-        return ["tensor", list(tree.shape), dtype_name(tree.dtype), tree.requires_grad, tree.is_cpu]
+        stays_on_cpu = tree.is_cpu and device is not None and device.type != "cpu"
+        return ["tensor", list(tree.shape), dtype_name(tree.dtype), tree.requires_grad, stays_on_cpu]
+    if kind is MissingCache:
+        return ["cache"]
     if kind is Placeholder:
         return ["placeholder", tree.shape, dtype_name(tree.dtype)]
     if kind in (tuple, list, dict, torch.Size):
-        return [kind.__name__, *(encode(item, payload) for item in (tree.items() if kind is dict else tree))]
+        return [kind.__name__, *(encode(item, payload, device) for item in (tree.items() if kind is dict else tree))]
     if _is_record(kind):
         names = tree._fields if hasattr(tree, "_fields") else [field.name for field in dataclasses.fields(tree)]
         fields = {name: getattr(tree, name) for name in names}
-        return ["record", kind.__module__, kind.__qualname__, encode(fields, payload)]
+        return ["record", kind.__module__, kind.__qualname__, encode(fields, payload, device)]
     found = "sparse or jagged tensor" if isinstance(tree, Tensor) else kind.__name__
     raise ModelError(
         f"a {found} cannot be sent between pipeline stages",
@@ -139,6 +149,8 @@ def decode(header: Any, read: Callable[[list[int], torch.dtype], Tensor]) -> Any
         case ["tensor", shape, dtype, requires_grad, is_cpu]:
             tensor = read(shape, dtype_of(dtype))
             return (tensor.cpu() if is_cpu else tensor).requires_grad_(requires_grad)
+        case ["cache"]:
+            return MissingCache()
         case ["nested", rows]:
             return torch.nested.as_nested_tensor(decode(rows, read))
         case ["placeholder", shape, dtype]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
@@ -13,19 +14,34 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.config.parallel import Parallel
-from paceline.errors import ScriptError
+from paceline.errors import ModelError, ScriptError
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, randomness, replicated, trees
+from paceline.parallel.pipeline import (
+    huggingface,
+    micro_batches,
+    plain_loop,
+    randomness,
+    remote_outputs,
+    replicated,
+    trees,
+)
 from paceline.parallel.pipeline.balancing import Balancer
 from paceline.parallel.pipeline.dataflow import outside_use_error
 from paceline.parallel.pipeline.interception import Interceptor
+from paceline.parallel.pipeline.link_channel import LinkChannel
+from paceline.parallel.pipeline.link_stages import LinkStageRunner, Overlap
+from paceline.parallel.pipeline.memory import MemoryPlan
 from paceline.parallel.pipeline.messages import Channel
 from paceline.parallel.pipeline.placement import Placement
 from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import Probe
 from paceline.parallel.pipeline.relay import relay
+from paceline.parallel.pipeline.stage_assignment import StageAssignment
 from paceline.parallel.pipeline.stages import Span, StageRunner
+from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.pipeline.workload import Workload
+from paceline.parallel.spare_weights import SpareWeights
 
 MICRO_BATCHES_PER_RANK = 4
 """The default, which keeps the bubble below a fifth of a step."""
@@ -41,23 +57,51 @@ class Pipeline:
         blocks: The modules to divide into stages, in the order of their calls.
         mesh: The worker's ranks.
         parallel: The settings.
+        memory: The limits of joined machines.
+        uses_int8: Whether joined machines quantize activations and their gradients.
+        may_defer: Whether joined machines may defer weight gradients, which bypasses the hooks of loss scaling.
 
     Attributes:
         after_backward: Functions that every stage calls when a whole backward pass has ended.
+        spares: This rank's copies of the other stages' initial weights.
 
     Raises:
-        ModelError: The model has too few blocks, or does not fit `cuts` or `replicate`.
+        ModelError: The model has too few blocks, or does not fit `cuts`, `replicate` or the memory.
     """
 
-    def __init__(self, model: nn.Module, blocks: Sequence[nn.Module], mesh: RankMesh, parallel: Parallel) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        blocks: Sequence[nn.Module],
+        mesh: RankMesh,
+        parallel: Parallel,
+        memory: MemoryPlan | None = None,
+        uses_int8: bool = False,
+        may_defer: bool = True,
+    ) -> None:
         self.after_backward: list[Callable[[], None]] = []
-        self._mesh, self._parallel, self._channel = mesh, parallel, Channel(mesh)
-        self._placement = Placement(model, blocks, parallel)
-        self._placement.release_foreign_parameters(self._channel.rank)
-        self._interceptor = Interceptor(model, self._placement.units.values(), self._enter)
-        self._probe = Probe(self._placement, self._interceptor, self._channel)
-        self._balancer = Balancer(self._placement, self._interceptor, self._channel)
-        self._on_moved: Callable[[], None] | None = None
+        self.spares = SpareWeights(mesh)
+        self._mesh, self._parallel = mesh, parallel
+        self._channel = LinkChannel(mesh, uses_int8) if isinstance(mesh, LinkMesh) else Channel(mesh)
+        has_links = isinstance(mesh, LinkMesh)
+        rooms = memory.rooms if memory is not None else lambda _: ()
+        self._placement = placement = Placement(model, blocks, parallel, self.spares, has_links, rooms)
+        if memory is not None:
+            memory.check(placement, placement.cuts, bool(parallel.cuts))
+        placement.keeps_spares &= self.spares.are_lasting or not parallel.cuts
+        placement.release_foreign_parameters(self._channel.rank)
+        self._overlap: Overlap | None = None
+        if has_links:
+            layers = {module: None for unit in placement.units.values() for module in unit.module.modules()}
+            self._overlap = Overlap(WeightGradients(layers if may_defer else (), self._may_defer))
+        self._interceptor = Interceptor(model, placement.units.values(), self._enter)
+        can_send = remote_outputs.can_send if has_links else lambda _: False
+        self._probe = Probe(placement, self._interceptor, self._channel, can_send)
+        balancer = Balancer(placement, self._interceptor, self._channel, memory)
+        self._assignment = StageAssignment(placement, balancer, parallel, memory)
+        self._owned: set[Tensor] = set()
+        self._relayed: set[Hashable] = set()
+        """The kinds of calls without gradients that cannot run in micro-batches."""
         self._plans: dict[Hashable, dict[bool, Plan]] = {}
         self._spans: deque[Span] = deque(maxlen=MAX_SPANS)
         self._guarded = WeakIdKeyDictionary()
@@ -80,16 +124,20 @@ class Pipeline:
         return self._placement.holders(name)
 
     def enable_balancing(self, on_moved: Callable[[], None]) -> None:
-        """Let the first training pass move blocks by measured time, and then call `on_moved`. Optimizer state stays.
+        """Let the first training pass move blocks by measured time, and call `on_moved` afterwards.
 
         Explicit cuts stay, and so do blocks that FSDP or tensor parallelism has split.
         """
-        if not self._parallel.cuts and self._parallel.ranks == self._parallel.pipeline:
-            self._on_moved = on_moved
+        self._assignment.on_moved = on_moved
+        self._assignment.may_move = not self._parallel.cuts and self._parallel.ranks == self._parallel.pipeline
 
     def disable_balancing(self) -> None:
-        """Keep the current cuts, which depend only on the model and the settings."""
-        self._on_moved = None
+        """Keep the current cuts."""
+        self._assignment.may_move = False
+
+    def restore_cuts(self, cuts: tuple[int, ...]) -> bool:
+        """Return to the cuts of a checkpoint, and return whether the settings and the memory allow that."""
+        return self._assignment.restore_cuts(cuts)
 
     def take_spans(self) -> list[Span]:
         """Return this rank's latest computations since the previous call."""
@@ -137,7 +185,7 @@ class Pipeline:
         def objective(index: int, loss: Tensor) -> Tensor:
             return loss * shares[index] if scale is None else scale(loss * shares[index])
 
-        runner = StageRunner(work, plan, self._interceptor, self._channel, self._spans.append, objective)
+        runner = self._runner(work, plan, objective)
         inputs = trees.differentiable(work.batch)
         with self._summed_gradients(inputs):
             runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
@@ -153,27 +201,59 @@ class Pipeline:
     ) -> Any:
         """Handle the script's call of the model or of a part of it."""
         huggingface.check_requested_outputs(module, kwargs)
-        if not torch.is_grad_enabled():
-            self._mesh.barrier("a forward pass without gradients")
-            with self._interceptor.routed_to(functools.partial(relay, self._channel)):
-                return forward(*args, **kwargs)
-        if huggingface.find_caches((args, kwargs)):
-            huggingface.reject_cache()
         work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach((args, kwargs)))
-        plan = self._prepare(work, module, is_divided=module not in self._placement.units)
+        has_cache = bool(huggingface.find_caches((args, kwargs)))
+        if not torch.is_grad_enabled():
+            self._mesh.check_in("a forward pass without gradients")
+            plan = None if has_cache or kwargs.get("use_cache") else self._prepare_evaluation(work, module)
+            if plan is None:
+                with self._interceptor.routed_to(functools.partial(relay, self._channel)):
+                    return forward(*args, **kwargs)
+        elif has_cache:
+            huggingface.reject_cache()
+        else:
+            plan = self._prepare(work, module, is_divided=module not in self._placement.units)
         if not plan.calls:
             return forward(*args, **kwargs)
-        runner = StageRunner(work, plan, self._interceptor, self._channel, self._spans.append)
-        return plain_loop.run_forward(runner, (args, kwargs), functools.partial(self._plain_backward, module))
+        loop = remote_outputs if plan.has_self_contained_end else plain_loop
+        backward = functools.partial(self._plain_backward, module, plan)
+        return loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
+
+    def _runner(
+        self, work: Workload, plan: Plan, objective: Callable[[int, Tensor], Tensor] | None = None
+    ) -> StageRunner:
+        record = self._spans.append if torch.is_grad_enabled() else lambda _: None
+        arguments = work, plan, self._interceptor, self._channel, record, objective
+        if self._overlap is None:
+            return StageRunner(*arguments)
+        return LinkStageRunner(self._overlap, list(self._replicated_parameters()), *arguments)
+
+    def _prepare_evaluation(self, work: Workload, module: nn.Module) -> Plan | None:
+        """Return a plan if joined machines can run this call in micro-batches, instead of relaying every output."""
+        key = module, micro_batches.signature(work.batch), self._modes()
+        is_padded = any(isinstance(each, nn.TransformerEncoder) for each in module.modules())  # with nested tensors
+        if self._overlap is None or module in self._placement.units or is_padded or key in self._relayed:
+            return None
+        with contextlib.suppress(ModelError):
+            if (plan := self._prepare(work, module)).has_self_contained_end:
+                return plan
+        self._relayed.add(key)
+        return None
+
+    def _modes(self) -> bytes:
+        return bytes([torch.is_grad_enabled(), *(module.training for module in self._placement.model.modules())])
 
     def _prepare(self, work: Workload, caller: object, is_divided: bool = True) -> Plan:
         """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
-        modes = bytes(module.training for module in self._placement.model.modules())
-        plans = self._plans.setdefault((caller, micro_batches.signature(work.batch), modes), {})
+        key = caller, micro_batches.signature(work.batch), self._modes()
         batched = set(micro_batches.batched_leaves(work.batch))
-        usable = [has_parts for has_parts, plan in plans.items() if batched.issuperset(plan.batched)]
+        usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
         own = micro_batches.count_rows(work.batch), randomness.fingerprint(self._mesh.device), usable
-        rows, seeds, known = zip(*self._mesh.all_gather("a pipelined forward pass", own), strict=True)
+        if self._overlap is None:
+            calls = self._mesh.all_gather("a pipelined forward pass", own)
+        else:  # The first stage starts without waiting, and each of the others checks its own call.
+            calls = [self._mesh.broadcast(own, name="a pipelined forward pass"), *[own] * (self._mesh.size - 1)]
+        rows, seeds, known = zip(*calls, strict=True)
         peers = self._mesh.ranks("pipeline")
         if len(sizes := {rows[peer] for peer in peers}) > 1:
             raise ScriptError(f"pipeline stages got batches of {sorted(sizes)} rows", "give all stages the same batch")
@@ -182,10 +262,13 @@ class Pipeline:
         count = max(1, min(wanted, *rows)) if is_divided else 1
         work.parts, work.seed = micro_batches.divide(own[0], count), seeds[peers[0]]
         if not all((count > 1) in each for each in known):
-            plans[count > 1] = self._probe.plan(work)
-        plan = plans[count > 1]
-        self._balance_once(work, plan)
-        self._guard_parameters()
+            plan = self._find_plan(work)
+            self._plans.setdefault(key, {})[count > 1] = plan
+        plan = self._plans[key][count > 1]
+        if torch.is_grad_enabled():
+            if self._assignment.settle(work, plan) and self._overlap is not None and isinstance(self._mesh, LinkMesh):
+                self._assignment.spend_spare_memory(self._overlap, self._mesh)
+            self._guard_parameters()
         self._micro_batches_run += count
         if plan.is_random:
             randomness.draw_seed()
@@ -193,29 +276,40 @@ class Pipeline:
             work.seed += self._micro_batches_run
         return plan
 
-    def _balance_once(self, work: Workload, plan: Plan) -> None:
-        """Blocks can move only before they have graphs, and only if the pass has timed them all."""
-        called = {call.unit for call in plan.calls}
-        if self._on_moved is not None and not called.isdisjoint(self._placement.blocks):
-            on_moved, self._on_moved = self._on_moved, None
-            if called.issuperset(self._placement.blocks) and self._balancer.balance(work, plan):
-                on_moved()
+    def _find_plan(self, work: Workload) -> Plan:
+        """Probe a new kind of call. If it fails with medium layers on one rank, replicate those, and probe again."""
+        try:
+            return self._probe.plan(work)
+        except ModelError:
+            if not (self._placement.medium_layers and torch.is_grad_enabled()):
+                raise
+        self._assignment.move(self._placement.replicate_medium_layers)
+        self._plans.clear()
+        return self._probe.plan(work)
+
+    def _may_defer(self, weight: Tensor) -> bool:
+        return weight in self._owned and len(weight._backward_hooks or ()) == 1
 
     def _guard_parameters(self) -> None:
+        if self._overlap is not None:
+            self._owned = set(self._placement.parameters(replicated=False).values())
         for name, parameter in self._placement.model.named_parameters():
             if parameter.requires_grad and parameter not in self._guarded:
                 self._guarded[parameter] = parameter.register_hook(functools.partial(self._on_gradient, name))
 
-    def _on_gradient(self, name: str, gradient: Tensor) -> None:
+    def _on_gradient(self, name: str, gradient: Tensor | None) -> None:
         """Reject a gradient that bypasses its unit's stage, because it comes from a loss that differs by rank."""
         holders = self.holders(name)
         if self._channel.rank not in holders or (len(holders) == 1 and not self._is_in_backward):
             raise outside_use_error(name)
         if not self._is_in_backward:
             self._await_end_of_backward()
+        elif gradient is not None and self._overlap is not None and len(holders) == 1 and gradient.ndim == 2:
+            self._overlap.weights.before_gradient(self._placement.model.get_parameter(name))
 
-    def _await_end_of_backward(self) -> None:
-        self._has_new_gradients = True
+    def _await_end_of_backward(self, has_own_gradients: bool = True) -> None:
+        """With `has_own_gradients`, each rank computes gradients of replicated parameters outside the schedule."""
+        self._has_new_gradients |= has_own_gradients
         if (task := torch._C._current_graph_task_id()) != self._awaited_task:
             self._awaited_task = task
             torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
@@ -224,24 +318,35 @@ class Pipeline:
         for callback in self.after_backward:
             callback()
 
-    def _plain_backward(self, module: nn.Module, inputs: list[Tensor]) -> contextlib.AbstractContextManager[None]:
+    def _plain_backward(
+        self, module: nn.Module, plan: Plan, inputs: list[Tensor]
+    ) -> contextlib.AbstractContextManager[None]:
         if self._parallel.schedule == "1f1b" and module not in self._placement.units:
             raise ScriptError(
                 'parallel.schedule = "1f1b" needs the loss of each micro-batch, which loss.backward() does not provide',
                 'call worker.backward(loss_fn, batch), or use schedule = "gpipe"',
             )
-        self._mesh.barrier("a pipelined backward pass")
-        self._await_end_of_backward()
+        self._mesh.check_in("a pipelined backward pass")
+        self._await_end_of_backward(not plan.has_self_contained_end)
         return self._summed_gradients(inputs)
 
     @contextlib.contextmanager
     def _summed_gradients(self, inputs: list[Tensor]) -> Iterator[None]:
         self._is_in_backward = True
         try:
-            with replicated.summed_over_stages([*self._replicated_parameters(), *inputs], self._channel):
+            leaves = [*self._replicated_parameters(), *inputs]
+            with replicated.summed_over_stages(leaves, self._channel, self._finish_weight_gradients):
                 yield
         finally:
             self._is_in_backward = False
+            if self._overlap is not None:
+                self._overlap.weights.discard()
+
+    def _finish_weight_gradients(self) -> None:
+        if self._overlap is not None:
+            start_s = time.time()
+            self._overlap.weights.finish()
+            self._spans.append(Span(self._channel.rank, self._channel.rank, -1, "weights", start_s, time.time()))
 
     def _replicated_parameters(self) -> list[nn.Parameter]:
         return [each for each in self._placement.parameters(replicated=True).values() if each.requires_grad]

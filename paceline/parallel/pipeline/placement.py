@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -15,10 +17,14 @@ from torch.nn.modules.dropout import _DropoutNd
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
 from paceline.parallel.pipeline.foreign_parameters import watch_exports
-from paceline.parallel.pipeline.partition import best_cuts
+from paceline.parallel.pipeline.partition import Room, best_cuts
+from paceline.parallel.spare_weights import SpareWeights
 
 LARGE_LAYER_ELEMENTS = 2**20
 """An embedding or linear layer of this size outside the blocks is not replicated."""
+
+MEDIUM_LAYER_ELEMENTS = 2**14
+"""The same limit between machines, where summing a replicated layer's gradient is slow. It covers convolutions too."""
 
 INTERLEAVED_STAGES = 2
 """The number of stages per rank under the interleaved schedule, unless `cuts` gives more."""
@@ -34,13 +40,30 @@ class Unit:
     """The pipeline index of its owner. None runs a stateless module on the rank of the preceding unit."""
     cost: float
     """The time of one call relative to other units: a parameter count until it has been measured."""
+    is_dissolved: bool = False
+    """Whether the module has become outer code again."""
 
 
 class Placement:
-    """The units of a model and their ranks. Raises ModelError if the blocks do not fit the settings."""
+    """The units of a model and their ranks. Raises ModelError if the blocks do not fit the settings.
 
-    def __init__(self, model: nn.Module, blocks: Sequence[nn.Module], parallel: Parallel) -> None:
-        self.model, self.size = model, parallel.pipeline
+    Args:
+        spares: Receives the parameters of other ranks while `keeps_spares` is set.
+        owns_medium_layers: Whether to make units of smaller layers too, until `replicate_medium_layers`.
+        rooms: Returns the memory limits for the first cuts.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        blocks: Sequence[nn.Module],
+        parallel: Parallel,
+        spares: SpareWeights,
+        owns_medium_layers: bool = False,
+        rooms: Callable[[Placement], Sequence[Room]] = lambda _: (),
+    ) -> None:
+        self.model, self.size, self.spares = model, parallel.pipeline, spares
+        self.keeps_spares = parallel.ranks == parallel.pipeline
         # In a flat nn.Sequential, the embedding and the head are blocks. A tied head must still join its embedding.
         self.has_tied_ends = _has_tied_ends(blocks)
         head, blocks = (blocks[-1:], blocks[:-1]) if self.has_tied_ends else ((), blocks)
@@ -51,20 +74,54 @@ class Placement:
         ranks |= {each: None for each in names if isinstance(each, _DropoutNd) and each.p and each not in in_blocks}
         ranks |= {block: None for block in blocks if blocks.count(block) > 1 and not block.state_dict()}
         outer_layers = _place_outer_layers(model, in_blocks, parallel) | dict.fromkeys(head, 0)
+        medium = _place_outer_layers(model, in_blocks, parallel, is_medium=True) if owns_medium_layers else {}
+        self.medium_layers = [layer for layer in medium if layer not in outer_layers]
+        outer_layers = medium | outer_layers
         ranks |= outer_layers
         self.units = {each: Unit(names[each], each, rank, _estimate_cost(each)) for each, rank in ranks.items()}
         self.blocks = [self.units[block] for block in blocks]
         self._named_owners = self._name_owners()
         fixed = [sum(self.units[m].cost for m in outer_layers if ranks[m] == rank) for rank in range(self.size)]
         stages = _count_stages(len(blocks), parallel)
-        self.assign(parallel.cuts or best_cuts([unit.cost for unit in self.blocks], stages, fixed, [1] * self.size))
+        costs = [unit.cost for unit in self.blocks]
+        self.assign(parallel.cuts or best_cuts(costs, stages, fixed, [1] * self.size, rooms(self)))
 
     def assign(self, cuts: tuple[int, ...]) -> None:
         """Give the blocks their ranks. This moves no tensors."""
         self.cuts = cuts
-        for index, unit in enumerate(self.blocks):
-            if unit.rank is not None:
-                unit.rank = bisect_right(cuts, index) % self.size
+        for unit, rank in self.ranks_under(cuts).items():
+            unit.rank = rank
+
+    def ranks_under(self, cuts: tuple[int, ...]) -> dict[Unit, int | None]:
+        """Return the rank that each unit would have."""
+        ranks = {unit: unit.rank for unit in self.units.values()}
+        placed = [(index, unit) for index, unit in enumerate(self.blocks) if unit.rank is not None]
+        return ranks | {unit: bisect_right(cuts, index) % self.size for index, unit in placed}
+
+    def replicate_medium_layers(self) -> None:
+        """Let all ranks hold these layers, because the model needs that. This moves no tensors."""
+        while self.medium_layers:
+            self.units.pop(self.medium_layers.pop()).is_dissolved = True
+        self._named_owners = self._name_owners()
+
+    def owner(self, name: str) -> Unit | None:
+        """Return the unit that the parameter or buffer called `name` belongs to, or None if it is replicated."""
+        return self._named_owners.get(name)
+
+    @contextlib.contextmanager
+    def borrowed(self, unit: Unit, device: torch.device) -> Iterator[None]:
+        """Fill another rank's unit with copies of the spare weights, for a trial on this rank."""
+        own = set(unit.module.parameters())
+        named = [(name, each) for name, each in self.model.named_parameters() if each in own and not each.numel()]
+        empty = {each: each.data for name, each in named if name in self.spares}
+        try:
+            for name, parameter in named:
+                if parameter in empty:
+                    parameter.data = self.spares.copy(name, parameter.dtype, device)
+            yield
+        finally:
+            for parameter, data in empty.items():
+                parameter.data = data
 
     def holders(self, name: str) -> tuple[int, ...]:
         """Return the pipeline indices that hold the parameter or buffer called `name`."""
@@ -84,6 +141,8 @@ class Placement:
                 empty = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
                 parameter.grad = None
                 if type(parameter.data) is Tensor:
+                    if self.keeps_spares and parameter.numel():
+                        self.spares.keep(name, parameter.data)
                     parameter.data = empty
                 else:  # A DTensor cannot be emptied. `SplitModel` binds the optimizers to its replacement.
                     path, _, attribute = name.rpartition(".")
@@ -116,7 +175,9 @@ class Placement:
         return {name: owners[tensor] for name, tensor in named if tensor in owners}
 
 
-def _place_outer_layers(model: nn.Module, in_blocks: set[nn.Module], parallel: Parallel) -> dict[nn.Module, int]:
+def _place_outer_layers(
+    model: nn.Module, in_blocks: set[nn.Module], parallel: Parallel, is_medium: bool = False
+) -> dict[nn.Module, int]:
     """Put embeddings on the first rank and heads on the last. A tied head joins its embedding."""
     modules = dict(model.named_modules(remove_duplicate=False))
     outer = [name for name, module in modules.items() if name and module not in in_blocks]
@@ -130,12 +191,14 @@ def _place_outer_layers(model: nn.Module, in_blocks: set[nn.Module], parallel: P
     linears = [each for each in ordered if type(each) is nn.Linear and each not in excluded]
     vocabularies = {each.num_embeddings for each in embeddings} & {each.out_features for each in linears}
     stem = ordered[: next((index for index, each in enumerate(ordered) if each in in_blocks), 0)]
-    layers: list[nn.Embedding | nn.Linear] = [*embeddings, *linears]
+    convolutions = [each for each in ordered if type(each) in (nn.Conv1d, nn.Conv2d) and each not in excluded]
+    layers: list[Any] = [*embeddings, *linears, *(convolutions if is_medium else ())]
+    min_elements = MEDIUM_LAYER_ELEMENTS if is_medium else LARGE_LAYER_ELEMENTS
     weight_ranks: dict[Tensor, int] = {}
     return {
         layer: weight_ranks.setdefault(layer.weight, 0 if layer in (*embeddings, *stem) else parallel.pipeline - 1)
         for layer in layers
-        if len(layer.weight) in vocabularies or layer.weight.numel() >= LARGE_LAYER_ELEMENTS
+        if len(layer.weight) in vocabularies or layer.weight.numel() >= min_elements
     }
 
 

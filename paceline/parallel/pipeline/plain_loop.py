@@ -18,6 +18,8 @@ from paceline.parallel.pipeline import huggingface, randomness, trees
 from paceline.parallel.pipeline.stages import StageRunner
 
 GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
+Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
+Layout = list[tuple[int | None, list[int]]]
 
 
 def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientScope) -> Any:
@@ -29,33 +31,45 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientS
         summed_gradients: Surrounds the backward schedule, and sums the given leaves' gradients over the stages.
     """
     runner.run("forward")
-    layout = _gradient_layout(runner)
-    columns = zip(runner.plan.calls, zip(*runner.results, strict=True), strict=False)
-    joined = trees.detach([call.join(outputs) for call, outputs in columns])
-    runner.results.clear()
-    joined = runner.channel.broadcast(joined, runner.stages[-1].rank)
+    layout = gradient_layout(runner)
+    joined = runner.channel.broadcast(join_results(runner), runner.stages[-1].rank)
 
     def backward(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-        # All ranks have computed the same gradients, so the last stage uses its own.
-        count = len(runner.work.parts)
-        parts = [_divide(gradient, *entry) for gradient, entry in zip(gradients, layout, strict=False)]
-        runner.gradients = {index: [part[index] for part in parts] for index in range(count)}
+        set_gradients(runner, layout, gradients)  # All ranks have computed the same, so the last stage uses its own.
         inputs = trees.differentiable(runner.work.batch)
         with summed_gradients(inputs):
             runner.run("backward")
         return [tensor.grad for tensor in inputs]
 
-    if outputs := trees.differentiable(joined):
-        anchor = torch.empty(0, requires_grad=True)
-        attached = iter(_PipelineBackward.apply(backward, outputs, anchor, *trees.differentiable(arguments)))
-        joined = trees.map_tensors(lambda tensor: next(attached) if tensor.requires_grad else tensor, joined)
+    attached = iter(attach(backward, [tensor.detach for tensor in trees.differentiable(joined)], arguments))
+    joined = trees.map_tensors(lambda tensor: next(attached) if tensor.requires_grad else tensor, joined)
     with randomness.preserved(runner.channel.device):
         output = runner.replay(arguments, 0, joined, None)
     huggingface.invalidate_caches(output)
     return output
 
 
-def _gradient_layout(runner: StageRunner) -> list[tuple[int | None, list[int]]]:
+def attach(backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any) -> Sequence[Tensor]:
+    """Return the tensors that `makers` create, with a graph that calls `backward` and continues into `arguments`."""
+    anchor = torch.empty(0, requires_grad=True)
+    return _PipelineBackward.apply(backward, makers, anchor, *trees.differentiable(arguments)) if makers else ()
+
+
+def join_results(runner: StageRunner) -> list[Any]:
+    """Take the units' outputs for the whole batch, as leaves of a new graph. Only the last stage has any."""
+    columns = zip(runner.plan.calls, zip(*runner.results, strict=True), strict=False)
+    joined: list[Any] = trees.detach([call.join(outputs) for call, outputs in columns])
+    runner.results.clear()
+    return joined
+
+
+def set_gradients(runner: StageRunner, layout: Layout, gradients: Sequence[Tensor | None]) -> None:
+    """Divide the gradients of the joined outputs among the micro-batches."""
+    parts = [_divide(gradient, *entry) for gradient, entry in zip(gradients, layout, strict=False)]
+    runner.gradients = {index: [part[index] for part in parts] for index in range(len(runner.work.parts))}
+
+
+def gradient_layout(runner: StageRunner) -> Layout:
     """Return each differentiable result's batch dimension and sizes. Only the last stage has results."""
     layout = []
     for call, outputs in zip(runner.plan.calls, zip(*runner.results, strict=True), strict=False):
@@ -75,10 +89,10 @@ class _PipelineBackward(torch.autograd.Function):
     """Represents all stages in the script's graph. `anchor` makes the outputs differentiable."""
 
     @staticmethod
-    def forward(ctx: Any, backward: Any, outputs: list[Tensor], anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, backward: Any, makers: Any, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
         ctx.run_backward = backward
         ctx.set_materialize_grads(False)
-        return tuple(tensor.detach() for tensor in outputs)
+        return tuple(make() for make in makers)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:

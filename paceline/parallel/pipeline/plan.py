@@ -82,6 +82,8 @@ class Plan:
     batched: list[int]
     """The leaves of the input that are divided into micro-batches."""
     is_random: bool
+    has_self_contained_end: bool = False
+    """Whether the code after the last unit only computes the returned value, so that one rank alone can run it."""
 
     def stages(self) -> list[Stage]:
         stages: list[Stage] = []

@@ -20,7 +20,7 @@ from paceline.parallel.pipeline.dataflow import Dataflow, Source, side_channel_e
 from paceline.parallel.pipeline.interception import Interceptor, Invocation, StageFinished
 from paceline.parallel.pipeline.messages import Channel, encode
 from paceline.parallel.pipeline.micro_batches import batched_leaves, take_rows
-from paceline.parallel.pipeline.placement import Placement
+from paceline.parallel.pipeline.placement import Placement, Unit
 from paceline.parallel.pipeline.plan import END, WHOLE_BATCHES, Call, Plan
 from paceline.parallel.pipeline.workload import Workload
 
@@ -32,9 +32,16 @@ OUTPUT_TOLERANCE, LOSS_TOLERANCE, HALF_TOLERANCE = 1e-3, 2e-5, 5e-2
 
 
 class Probe:
-    """Runs trial passes without gradients. All ranks of the worker take part, and all raise the same ModelError."""
+    """Runs trial passes without gradients. All ranks of the worker take part, and all raise the same ModelError.
 
-    def __init__(self, placement: Placement, interceptor: Interceptor, channel: Channel) -> None:
+    Between hosts, each rank runs the whole model with its spare weights, so that no activations travel. `can_send`
+    returns whether a model's output could be sent to other ranks.
+    """
+
+    def __init__(
+        self, placement: Placement, interceptor: Interceptor, channel: Channel, can_send: Callable[[Any], bool]
+    ) -> None:
+        self._can_send = can_send
         self._placement, self._interceptor, self._channel = placement, interceptor, channel
         self._consensus = _Consensus(channel.mesh)
 
@@ -58,6 +65,7 @@ class Probe:
         plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
         if not plan.calls:
             return plan
+        plan.has_self_contained_end = all(self._channel.mesh.all_gather("pipeline outputs", whole.is_self_contained()))
         parts = []
         for rows in samples:
             parts.append(self._run(work, batched, rows, stop=None if work.is_loss else len(plan.calls)))
@@ -83,12 +91,14 @@ class Probe:
         scalar_draw = 0.25 if rows.start and not work.is_loss else 0.75
         flow = Dataflow(self._placement.parameters(replicated=False), scalar_draw)
         trial = _Trial(flow, self._channel, self._consensus, stop, keeps_outputs=not work.is_loss)
+        if self._placement.keeps_spares and self._placement.spares.are_lasting:
+            trial.borrow = self._placement.borrowed
         with (
             without_side_effects(self._placement.model, self._channel.device) as trial.changed_buffers,
             self._interceptor.routed_to(trial),
             contextlib.suppress(StageFinished),
         ):
-            trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss)
+            trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss, self._can_send)
         trial.check_outputs_released()
         return trial
 
@@ -125,7 +135,7 @@ class Probe:
 
 
 class _Trial:
-    """One observed pass, in which every rank receives every unit's output."""
+    """One observed pass, in which every rank receives every unit's output, or computes it if `borrow` is set."""
 
     def __init__(
         self, flow: Dataflow, channel: Channel, consensus: _Consensus, stop: int | None, keeps_outputs: bool
@@ -135,12 +145,15 @@ class _Trial:
         self.changed_buffers: list[str] = []
         self.loss = math.nan
         self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
-        self._owner = 0
+        self.borrow: Callable[[Unit, torch.device], contextlib.AbstractContextManager[None]] | None = None
+        self._owner, self._is_sendable = 0, False
         self._hooked_outputs: list[tuple[str, weakref.ref[Any]]] = []
 
-    def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool) -> None:
+    def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool, can_send: Callable[[Any], bool]) -> None:
+        versions = _versions(batch)
         with self.flow:
             result = function(batch)
+        self._is_sendable = not is_loss and _versions(batch) == versions and can_send(result)
         if is_loss:
             if not isinstance(result, Tensor) or result.numel() != 1:
                 found = f"shape {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
@@ -155,16 +168,17 @@ class _Trial:
         unit, flow, output = invocation.unit, self.flow, None
         flow.units.append(unit)
         self._owner = self._owner if unit.rank is None else unit.rank
-        if self._owner == self._channel.rank:
-            with flow.inside_unit(), huggingface.without_recording(unit.module):
+        if self._owner == self._channel.rank or self.borrow is not None:
+            with self._with_weights(unit), flow.inside_unit(), huggingface.without_recording(unit.module):
                 computed = invocation.compute()
                 encode(computed, [])  # An unsupported output must fail before the other ranks wait for it.
                 output = trees.map_tensors(Tensor.clone, computed)
             if unit.module._forward_hooks:
                 self._hooked_outputs += [(unit.name, weakref.ref(each)) for each in flow.internal_storages(computed)]
         with _disable_current_modes():
-            self._consensus.check(unit.name)
-            output = self._channel.broadcast(output, self._owner)
+            if self.borrow is None:
+                self._consensus.check(unit.name)
+                output = self._channel.broadcast(output, self._owner)
             if self._keeps_outputs:
                 self.outputs.append(trees.map_tensors(Tensor.clone, output))
         flow.label_output(output)
@@ -172,6 +186,26 @@ class _Trial:
         if len(flow.units) == self._stop:
             raise StageFinished
         return output
+
+    @contextlib.contextmanager
+    def _with_weights(self, unit: Unit) -> Iterator[None]:
+        """Borrow and return the weights unobserved, since that would count as a use outside the unit."""
+        stack = contextlib.ExitStack()
+        with _disable_current_modes():
+            stack.enter_context(self.borrow(unit, self._channel.device) if self.borrow else contextlib.nullcontext())
+        try:
+            yield
+        finally:
+            with _disable_current_modes():
+                stack.close()
+
+    def is_self_contained(self) -> bool:
+        """Return whether the pass has left no trace but its result, which could be sent."""
+        if not self._is_sendable or self.changed_buffers or self.flow.last_value_read == len(self.flow.units):
+            return False
+        if self.flow.has_live_results():
+            gc.collect()
+        return not self.flow.has_live_results()
 
     def check_outputs_released(self) -> None:
         """Raise ModelError if a hook has stored a unit's output, of which it would see only micro-batches."""
@@ -236,6 +270,10 @@ def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[lis
                     path, _, attribute = name.rpartition(".")
                     buffer.data.copy_(value)
                     setattr(model.get_submodule(path), attribute, buffer)
+
+
+def _versions(batch: Any) -> list[int]:
+    return [tensor._version for tensor in trees.tensors(batch) if not tensor.is_inference()]
 
 
 def changed_path_error() -> ModelError:

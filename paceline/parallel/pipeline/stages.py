@@ -7,7 +7,7 @@ import functools
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,7 +19,7 @@ from paceline.parallel.pipeline.messages import Channel, TransferQueue
 from paceline.parallel.pipeline.micro_batches import take_rows
 from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.replay import Replay, recompute
-from paceline.parallel.pipeline.schedule import Direction, Order, Task, build_schedule
+from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
 from paceline.parallel.pipeline.workload import Workload
 
 THREADED_DEVICES = ("cpu",)
@@ -32,7 +32,7 @@ class Span(NamedTuple):
     rank: int
     stage: int
     micro_batch: int
-    kind: Direction
+    kind: Literal["forward", "backward", "weights"]
     start_s: float
     end_s: float
 

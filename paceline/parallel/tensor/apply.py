@@ -10,14 +10,14 @@ from paceline import log
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
 from paceline.parallel.fast_path import avoid_fast_path
-from paceline.parallel.mesh import RankMesh
 from paceline.parallel.tensor.layers import TensorSplit
 from paceline.parallel.tensor.plan import block_name, make_plan
 from paceline.parallel.tensor.splitting import split_layers
 from paceline.parallel.tensor.verification import verify_on_first_call
+from paceline.parallel.torch_mesh import TorchMesh
 
 
-def apply_tensor_parallel(model: nn.Module, mesh: RankMesh, parallel: Parallel) -> dict[str, TensorSplit]:
+def apply_tensor_parallel(model: nn.Module, mesh: TorchMesh, parallel: Parallel) -> dict[str, TensorSplit]:
     """Split the model's layers in place over the tensor ranks, before any other kind of parallelism.
 
     Split parameters become new DTensors with the same names and shapes, so optimizers must be rebound. The others

@@ -14,7 +14,7 @@ import msgspec
 
 from paceline.model.spec import ModelSpec
 from paceline.protocol import messages as m
-from paceline.protocol.manifest import FORMAT, DataPosition, Manifest
+from paceline.protocol.manifest import FORMAT, STAGE_PREFIX, STAGES_FORMAT, DataPosition, Manifest
 from paceline.protocol.membership.leases import Member
 
 MAX_RETRIES = 3
@@ -108,7 +108,8 @@ class CheckpointTracker:
             return False
         self.missing.discard(member)
         parts = (*self.saving.parts, *message.parts)
-        self.saving = None if message.problem else msgspec.structs.replace(self.saving, parts=parts)
+        version = STAGES_FORMAT if any(part.file.startswith(STAGE_PREFIX) for part in parts) else FORMAT
+        self.saving = None if message.problem else msgspec.structs.replace(self.saving, parts=parts, format=version)
         return True
 
     def on_join(self) -> None:

@@ -37,6 +37,10 @@ class Preemption:
         checkpoints.is_due = checkpoints.needs_fsync = True
         return broadcast(run.training.updates.workers, m.CheckpointDue(checkpoints.number, last=True))
 
+    def awaits(self, number: int) -> bool:
+        """Return whether a preempted worker would leave after checkpoint `number`."""
+        return any(awaited <= number for awaited in self._leaving.values())
+
     def release_workers(self, number: int, problem: str) -> list[Action]:
         """Dismiss the workers that waited for checkpoint `number`, unless the final checkpoint still needs them."""
         run, out = self.run, list[Action]()

@@ -9,6 +9,7 @@ from paceline.protocol.messages.base import *
 from paceline.protocol.messages.connection import *
 from paceline.protocol.messages.from_worker import *
 from paceline.protocol.messages.gather import *
+from paceline.protocol.messages.machines import *
 from paceline.protocol.messages.progress import *
 from paceline.protocol.messages.relay import *
 from paceline.protocol.messages.shard_control import *
@@ -27,7 +28,7 @@ MESSAGES = (
     | SaveCheckpoint | CheckpointSaved | AwaitingRelease | AverageModels | Halt | Halted | SnapshotTaken | WriteArchive
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader
-    | Progress | FetchProgress | RunProgress | SendLargeState | LargeState
+    | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

@@ -7,7 +7,7 @@ from typing import Any, Literal
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 2
+PROTOCOL = 3
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 
@@ -36,6 +36,8 @@ class Hello(Message, frozen=True, tag="Hello"):
     """Set by a joining worker. Peers of protocol 1 omit it."""
     session: str = ""
     """A random ID of the server process, by which a reconnecting worker detects a restart."""
+    leads_machines: bool = False
+    """Whether the joining process leads a complete group of `machines`."""
 
 
 class Welcome(Message, frozen=True, tag="Welcome"):
@@ -53,6 +55,8 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     protocol: int = 1
     session: str = ""
     """As in `Hello`, for a worker that must rejoin before it has been greeted."""
+    run: str = ""
+    """Set, with an `index` of -1, if the process must first meet other `machines`. It is an id of the run folder."""
 
 
 class Rejoin(Message, frozen=True, tag="Rejoin"):

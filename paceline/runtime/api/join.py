@@ -10,10 +10,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline import job as jobs
-from paceline.errors import JobError, ScriptError, ServerLost
+from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Suspended
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import external_launcher
+from paceline.runtime.launch.joined_machine import MachineOptions
 from paceline.runtime.launch.joined_worker import Joined, begin
 from paceline.runtime.launch.script_restart import RestartableJoin
 from paceline.runtime.process.interpreter import LAUNCHED
@@ -23,7 +24,9 @@ from paceline.runtime.script.loading import load, parse, stop_loading, verify
 logger = logging.getLogger(__name__)
 
 
-def join(where: str = "", *, rank: int = -1, **settings: Any) -> Joined:
+def join(
+    where: str = "", *, rank: int = -1, memory: int | str | None = None, stage_folder: str = "", **settings: Any
+) -> Joined:
     """Make this process a worker of a served run, or of a run under torchrun, srun or mpirun.
 
     Call it before using any random numbers. The worker leaves the run when the script ends, fails or is interrupted.
@@ -34,6 +37,8 @@ def join(where: str = "", *, rank: int = -1, **settings: Any) -> Joined:
         where: HOST:PORT, an invitation from `paceline invite`, or a file that holds one. A missing invitation is read
             from `PACELINE_INVITATION` or prompted for. Omit this under torchrun, srun or mpirun.
         rank: The rank to take, replacing any worker that holds it. By default, any free rank.
+        memory: With `machines`, the memory that the model may use here, such as "8GB". By default, what is free.
+        stage_folder: With `machines`, where this machine saves its stage. The default is `runs/.stages`.
         **settings: Fields of `Job`, such as `when="ssp:3"`. A served run accepts only `parallel` and its keys, such as
             `fsdp=2`, which split this worker's model. Without a launcher, each further rank reruns the script.
 
@@ -56,13 +61,15 @@ def join(where: str = "", *, rank: int = -1, **settings: Any) -> Joined:
     if others := [key for key in jobs.canonical_keys(settings) if key != "parallel" and not jobs.is_parallel_key(key)]:
         what = f"join() got {', '.join(others)} for a run that is served elsewhere"
         raise JobError(what, f"pass settings to `paceline serve`, or {invitation.TORCHRUN_HINT}")
-    joining = RestartableJoin(where, rank, settings)
+    joining = RestartableJoin(where, rank, settings, MachineOptions.parse(memory, stage_folder))
     joining.restart_at_exit()
     _announce(joining.joined.slot.spec)
     return begin(joining.joined, on_exit_error=joining.restart_after)
 
 
-def run(words: Sequence[str], rank: int = -1, split: Mapping[str, Any] | None = None) -> int:
+def run(
+    words: Sequence[str], rank: int = -1, split: Mapping[str, Any] | None = None, options: MachineOptions | None = None
+) -> int:
     """Run `paceline join [WHERE] [SCRIPT:FUNCTION] [ARGUMENT...]`, and return its exit code."""
     rest = list(words)
     where = rest.pop(0) if rest and invitation.is_run_location(rest[0]) else ""
@@ -70,7 +77,7 @@ def run(words: Sequence[str], rank: int = -1, split: Mapping[str, Any] | None = 
     script = parse(target) if target else None
     if script is not None:
         verify(script)
-    joining = RestartableJoin(where, rank, split or {})
+    joining = RestartableJoin(where, rank, split or {}, options or MachineOptions())
     spec = joining.joined.slot.spec
     _announce(spec)
     job = spec.to_job()
@@ -79,7 +86,7 @@ def run(words: Sequence[str], rank: int = -1, split: Mapping[str, Any] | None = 
     interrupts = Interrupts()
     try:
         joining.joined.run(lambda: load(script), interrupts)
-    except ServerLost as lost:
+    except (ServerLost, Suspended, Interrupted) as lost:
         if not interrupts.was_received:
             joining.restart_after(lost)
         raise
@@ -96,8 +103,11 @@ def _reject_child_process() -> None:
 
 
 def _announce(spec: ProcessSpec) -> None:
-    if spec.rank:
+    job = spec.to_job()
+    if job.machines > 1:
+        logger.info("joined %s as machine %d of worker %d", spec.folder, spec.rank, spec.index)
+    if spec.rank or job.machines > 1:
         return
-    least = spec.to_job().workers
+    least = job.workers
     workers = f"{least} worker{'s' * (least > 1)}"
     logger.info("joined %s as worker %d; training begins with %s", spec.folder, spec.index, workers)

@@ -129,6 +129,8 @@ def print_join_command(launcher: Launcher) -> None:
     """Show how to join. The invitation is printed only to a terminal, to keep it out of logs."""
     job = launcher.job
     count = f"{job.workers} workers" if job.places == job.workers else f"{job.workers} to {job.places} workers"
+    if job.machines > 1:
+        count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
     script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
     command = f"paceline join {script}:{launcher.script.name or 'train'}"
     if sys.stderr.isatty():

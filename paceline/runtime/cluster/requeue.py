@@ -73,11 +73,13 @@ def identify(job: Job, variables: Mapping[str, str], ranks: RankInfo | None = No
 
 
 @contextlib.contextmanager
-def open_folder(job: Job, resume: Path | None, attempt: Attempt | None) -> Iterator[tuple[Path, str]]:
+def open_folder(
+    job: Job, resume: Path | None, attempt: Attempt | None, is_served: bool = False
+) -> Iterator[tuple[Path, str]]:
     """Like `make_or_reopen`, but without `resume`, continue in the folder of an earlier attempt if there is one."""
     if attempt is not None and resume is None:
         job, resume, attempt = _locate(job, attempt)
-    with make_or_reopen(job, resume) as (folder, checkpoint):
+    with make_or_reopen(job, resume, is_served) as (folder, checkpoint):
         if attempt is not None:
             _record(folder, attempt)
         yield folder, checkpoint
@@ -95,7 +97,7 @@ def _locate(job: Job, attempt: Attempt) -> tuple[Job, Path | None, Attempt]:
         return jobs.job(job, name=job.name or attempt.run_id), None, attempt
     job = jobs.job(job, name=folder.name)
     attempt = msgspec.structs.replace(attempt, first_started_s=_read(folder).first_started_s)
-    if checkpoint_folder.committed(folder):  # A damaged one counts, so that resuming reports it.
+    if checkpoint_folder.any_saved(folder):  # A damaged one counts, so that resuming reports it.
         logger.warning("resuming %s, which an earlier attempt at this job saved", folder)
         return job, folder, attempt
     logger.warning("an earlier attempt saved no checkpoint: starting again, with its files in %s", _move_aside(folder))

@@ -13,7 +13,7 @@ LABEL = "one worker"
 
 RESET = (
     "most_workers", "servers", "assignment", "on_loss", "slow", "piece_bytes", "link", "link_bits_per_s", "network",
-    "lanes", "listen", "host", "port", "tls", "replicas",
+    "lanes", "listen", "host", "port", "tls", "replicas", "machines",
 )  # fmt: skip
 """Settings beyond the algorithm that only a distributed run needs."""
 
@@ -37,6 +37,8 @@ def baseline_job(job: Job, reference: Path) -> tuple[Job, bool]:
         batch_size, accumulate = batch_size // job.workers, accumulate * job.workers
     defaults = Job()
     settings = presets.PLAIN | {key: getattr(defaults, key) for key in RESET}
+    if job.machines > 1:  # One machine runs the model whole.
+        settings["parallel"] = {"blocks": job.parallel.blocks}
     if not ("model" in first and first["model"]["spec"].get("tables")):  # sparse tables exist only on servers
         settings |= {"via": "allreduce", "overlap": "none"}  # The optimizer steps in place, and nothing is sent.
     if (job.network or job.link_bits_per_s) and "start" in first:  # each worker stood for a whole machine

@@ -61,7 +61,7 @@ def _bind(host: str, port: int, tls: str, earlier: Credentials | None) -> tuple[
 @contextlib.contextmanager
 def hosts_of(job: Job, say: Callable[[str], object]) -> Iterator[Hosts]:
     """Create temporary emulated hosts, or fall back to throttled connections. Raises JobError if neither works."""
-    if not job.network:
+    if not job.network or job.machines > 1:  # Machines slow down their own links.
         yield Hosts(job)
         return
     processes = [("worker", rank) for rank in range(job.workers)]

@@ -63,7 +63,7 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
     elif isinstance(error, Suspended):
         error.fix = f"continue with --resume {folder}"
         return
-    elif any((folder / "cuts").glob(f"*/{checkpoint_folder.MANIFEST}")):
+    elif checkpoint_folder.any_saved(folder):
         hint = f"continue from the last checkpoint with --resume {folder}"
     else:
         return

@@ -8,7 +8,6 @@ import hmac
 import os
 import secrets
 import signal
-import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -29,9 +28,11 @@ from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot
+from paceline.runtime.process.machines.links import reachable_host
 from paceline.runtime.process.preemption import deferring_sigterm
 from paceline.runtime.process.ranks.checkpoint_copy import copy_to_followers
 from paceline.runtime.process.ranks.group import RankGroup, follower_log
+from paceline.runtime.process.ranks.lifetime import GroupLifetime
 from paceline.runtime.process.ranks.links import Preempted
 from paceline.runtime.process.setup import configure_process, share_cores
 from paceline.runtime.process.spec import ProcessSpec
@@ -63,6 +64,9 @@ def with_own_split(job: Job, settings: Mapping[str, Any]) -> Job:
 def count_workers(job: Job, place: RankInfo) -> int:
     """Return the number of workers that an external launcher's processes form. Raises JobError if some remain."""
     size = job.parallel.ranks
+    if job.machines > 1:
+        what = f"machines = {job.machines} under {place.launcher}, which connects the processes itself"
+        raise JobError(what, f"set only pipeline = {size}, or use `paceline serve` and `paceline join`")
     if place.world % size:
         what = f"the world size of {place.launcher} is {place.world}, but parallel = {job.parallel} needs {size} ranks"
         raise JobError(
@@ -102,12 +106,12 @@ def lead(
     with slot.released_on_error():
         group = _create_group(job, spec.index, 0, place)
         with group.starting():
-            host = _reachable_host(slot.link, job) if may_span_hosts else "127.0.0.1"
+            host = reachable_host(slot.link, job) if may_span_hosts else "127.0.0.1"
             listener, address = transport.bind(transport.network_address(host, 0, job.tls))
             with holding_slot(slot.link, m.Leader(key, address, spec.index, spec.job), job.lease_s / 4):
                 check = start_followers(key, group) if start_followers is not None else lambda: None
                 group.lead(listener, _token(spec.token, key), check)
-                spec = _share_spec(group, spec, spec.token, place)
+                spec = share_spec(group, spec, spec.token, place)
     return JoinedRank(slot._replace(spec=spec), group)
 
 
@@ -116,7 +120,7 @@ def follow(invited: str, key: str, rank: int, place: RankInfo | None = None) -> 
     run = Invitation.read(invited)
     group, job = _reach_leader(run, key, rank, place)
     with group.starting():
-        spec = _share_spec(group, None, run.token, place)
+        spec = share_spec(group, None, run.token, place)
     if threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGINT, signal.SIG_IGN)
     if any(job.saves):
@@ -155,7 +159,7 @@ def _create_group(job: Job, worker: int, rank: int, place: RankInfo | None) -> R
     return RankGroup(job, worker, rank, worker * job.parallel.ranks + rank if place is None else place.local_rank)
 
 
-def _share_spec(group: RankGroup, spec: ProcessSpec | None, token: bytes, place: RankInfo | None) -> ProcessSpec:
+def share_spec(group: GroupLifetime, spec: ProcessSpec | None, token: bytes, place: RankInfo | None) -> ProcessSpec:
     """Give all ranks the leader's spec and their share of the cores. The token stays off the unencrypted mesh."""
     mesh = group.mesh
     shared = mesh.broadcast(spec and msgspec.structs.replace(spec, token=b""), name="spec", kind=ProcessSpec)
@@ -164,7 +168,8 @@ def _share_spec(group: RankGroup, spec: ProcessSpec | None, token: bytes, place:
     if shared.checkpoint and neighbours < mesh.size:
         checkpoint = copy_to_followers(mesh, shared.checkpoint, shared.index, group.cleanup)
         shared = msgspec.structs.replace(shared, checkpoint=checkpoint)
-    atexit.register(_close_mesh, group, os.getpid())
+    if isinstance(group, RankGroup):
+        atexit.register(_close_mesh, group, os.getpid())
     return msgspec.structs.replace(shared, rank=mesh.rank, token=token, threads=torch.get_num_threads())
 
 
@@ -172,13 +177,6 @@ def _close_mesh(group: RankGroup, owner: int) -> None:
     """Stop the backends' threads before the interpreter ends. After a failure, NCCL could block in this call."""
     if os.getpid() == owner and (group.mesh.failure() is None or group.mesh.device.type == "cpu"):
         group.mesh.close()
-
-
-def _reachable_host(link: socket.socket, job: Job) -> str:
-    """Return this host's address. A link to a server on the same host may use loopback although peers are remote."""
-    host = transport.own_host(link)
-    is_hidden = transport.is_loopback(host) and job.place(0)[0] in transport.WILDCARD_HOSTS
-    return transport.own_address() if is_hidden else host
 
 
 def _token(run_token: bytes, key: str) -> bytes:

@@ -16,14 +16,16 @@ from typing import Any, NamedTuple
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
-from paceline.errors import PacelineError, Stopped, Suspended
+from paceline.errors import JobError, PacelineError, Stopped, Suspended
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.join_handshake import download_checkpoint, request_slot
 from paceline.exchange.client.run_files import RemoteRunFolder, RunFolder
 from paceline.parallel.mesh import RankMesh
+from paceline.protocol import messages as m
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.runtime.cluster import invitation
-from paceline.runtime.process.ranks.group import RankGroup
+from paceline.runtime.process.machines.group import MachineGroup
+from paceline.runtime.process.ranks.lifetime import GroupLifetime
 from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.runtime.process.worker_session import Session, run_worker
@@ -63,7 +65,8 @@ def begin(
     """Turn the running script into the joined worker. `then` is called once it has finished or was suspended, and
     `on_exit_error` if leaving fails at interpreter exit."""
     spec, link, folder, log = joined.slot
-    session = Session(spec, log, interrupts or Interrupts(), folder, link, Joined, is_guest, joined.mesh)
+    interrupts = joined.connect(interrupts or Interrupts())
+    session = Session(spec, log, interrupts, folder, link, Joined, is_guest, joined.mesh)
     worker = session.worker
     assert isinstance(worker, Joined)
     lifetime = _ScriptLifetime(session, joined, then, on_exit_error)
@@ -104,17 +107,23 @@ class JoinedRank(NamedTuple):
     """This process's part in a joined worker: the slot, and the `group` if the worker has several ranks."""
 
     slot: Slot
-    group: RankGroup | None = None
+    group: GroupLifetime | None = None
 
     @property
     def mesh(self) -> RankMesh | None:
         return None if self.group is None else self.group.mesh
 
+    def connect(self, interrupts: Interrupts) -> Interrupts:
+        """Let the SIGTERM of any of the worker's machines reach `interrupts`, and return that."""
+        if isinstance(self.group, MachineGroup):
+            self.group.on_preempted = lambda: interrupts.on_suspend()
+        return interrupts
+
     def run(self, find: Callable[[], Callable[[Any], Any]], interrupts: Interrupts, in_script: bool = False) -> None:
         """Call `run_worker`, and close."""
         spec, link, folder, log = self.slot
         with contextlib.closing(self):
-            run_worker(spec, find, log, interrupts, folder, link, in_script, self.mesh)
+            run_worker(spec, find, log, self.connect(interrupts), folder, link, in_script, self.mesh)
 
     def close(self) -> None:
         self.slot.log.close()
@@ -122,13 +131,29 @@ class JoinedRank(NamedTuple):
             self.group.close()
 
 
-def acquire_slot(where: str, rank: int = -1) -> Slot:
-    """Perform the join handshake, and fetch the checkpoint if a remote run is resuming."""
+class MachinesRequired(JobError):
+    """The run's workers consist of several `machines`, which must meet before they take a slot."""
+
+    welcome: m.Welcome
+
+
+def has_run_folder(welcome: m.Welcome) -> bool:
+    """Return whether this process can write to the run's folder."""
+    return welcome.host == transport.host() and os.access(f"{welcome.folder}/events", os.W_OK)
+
+
+def acquire_slot(where: str, rank: int = -1, link: socket.socket | None = None, leads_machines: bool = False) -> Slot:
+    """Perform the join handshake, and fetch the checkpoint if a remote run is resuming. Raises MachinesRequired."""
     found = invitation.find(where)
     asked_s = time.time()
-    link, welcome = request_slot(found.address, found.token, rank)
+    link, welcome = request_slot(found.address, found.token, rank, link, leads_machines)
+    if welcome.run:
+        link.close()
+        required = MachinesRequired(f"the run has machines = {welcome.job['machines']}", "use `paceline join`")
+        required.welcome = welcome
+        raise required
     skew_s = welcome.time_s - (asked_s + time.time()) / 2
-    is_local = welcome.host == transport.host() and os.access(f"{welcome.folder}/events", os.W_OK)
+    is_local = has_run_folder(welcome)
     folder = RunFolder(Path(welcome.folder)) if is_local else RemoteRunFolder()
     checkpoint = ""
     if welcome.cut >= 0:

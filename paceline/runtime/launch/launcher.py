@@ -116,16 +116,16 @@ class Launcher:
             raise
 
     def _run(self) -> Run:
-        began_s, stolen = time.monotonic(), StealCounter()
+        began_s, stolen, is_served = time.monotonic(), StealCounter(), not self._local_workers
         with (
             hosts_of(self.job, self.say) as self._hosts,
             self._hosts.listeners(self._earlier) as (listeners, addresses),
             socket_folder() if self.job.parallel.ranks > 1 else contextlib.nullcontext() as self._rank_sockets,
-            requeue.open_folder(self.job, self._resume, self._attempt) as (self.folder, checkpoint),
+            requeue.open_folder(self.job, self._resume, self._attempt, is_served) as (self.folder, checkpoint),
             tracking(self.job.log_with, self.folder / "job.toml"),
         ):
             folder, self._addresses, self._sockets = self.folder, addresses, listeners
-            self._recovery = ServerRecovery(folder, checkpoint)
+            self._recovery = ServerRecovery(folder, checkpoint, is_served)
             ensure_fork_server()
             self._log = EventLog(folder / "events" / "launcher.jsonl")
             self._log.write("job", **jobs.to_table(self.job))
@@ -151,7 +151,7 @@ class Launcher:
             finally:
                 (folder / invitation.FILE).unlink(missing_ok=True)
                 self._processes.stop()
-                if status == "ok" or not checkpoint_folder.committed(folder):
+                if status == "ok" or not checkpoint_folder.any_saved(folder):
                     (folder / credentials.FILE).unlink(missing_ok=True)
                 if error is not None:
                     add_recovery_hint(error, folder)
@@ -326,7 +326,7 @@ class Launcher:
         error = run_error(self.job, self.folder, self._processes.ended)
         if error is not None and self._is_preempted and not self._has_begun():
             error = Interrupted("the run was ended by SIGTERM before training began")
-        if isinstance(error, Interrupted) and checkpoint_folder.committed(self.folder):
+        if isinstance(error, Interrupted) and checkpoint_folder.any_saved(self.folder):
             return Suspended(f"{error.what}, and keeps its earlier checkpoint")
         return error
 

@@ -14,12 +14,16 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.comm import transport
-from paceline.errors import NoPlace
+from paceline.errors import Interrupted, JobError, NoPlace, Suspended
+from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import UNREACHABLE, Backoff, RankTaken, RestartRequired
+from paceline.protocol import messages as m
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import joined_ranks
 from paceline.runtime.launch.follower_processes import FollowerProcesses, follow_parent, runs_from_file
-from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot
+from paceline.runtime.launch.joined_machine import MachineOptions, join_machine
+from paceline.runtime.launch.joined_worker import JoinedRank, MachinesRequired, Slot, acquire_slot
+from paceline.runtime.process.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
 
@@ -32,13 +36,16 @@ REJOINING = "PACELINE_AGAIN"
 class RestartableJoin:
     """Joins a run, and remembers how this process was started. `split` holds the worker's own `parallel` settings."""
 
-    def __init__(self, where: str, rank: int, split: Mapping[str, Any]) -> None:
+    def __init__(self, where: str, rank: int, split: Mapping[str, Any], options: MachineOptions) -> None:
+        self._options = options
         wait_s = float(os.environ.pop(REJOINING, 0))
         self._environment, self._folder, self._pid = dict(os.environ), os.getcwd(), os.getpid()
         self._has_fixed_rank = rank >= 0
         self._invitation = ""
         """Stays empty in a follower that its leader starts and restarts."""
         self.joined = follow_parent() or self._join("" if wait_s else where, rank, split, wait_s)
+        if isinstance(self.joined.group, MachineGroup) and runs_from_file():
+            self.joined.group.before_exit = self.restart_after
 
     def _join(self, where: str, rank: int, split: Mapping[str, Any], wait_s: float) -> JoinedRank:
         self._invitation = invited = str(invitation.find(where))
@@ -48,16 +55,52 @@ class RestartableJoin:
             return slot._replace(spec=msgspec.structs.replace(slot.spec, job=jobs.to_table(job))) if split else slot
 
         place = launcher_environment.find(os.environ)
-        if split or place is not None:
-            job = joined_ranks.with_own_split(_retry(lambda: joined_ranks.served_job(invited), wait_s), split)
+        if split or place is not None or self._options != MachineOptions():
+            job = _retry(lambda: joined_ranks.served_job(invited), wait_s)
+            if job.machines > 1:
+                return self._join_machine(rank, split, wait_s)
+            if self._options != MachineOptions():
+                what = "memory or stage_folder for a run without `machines`, which would ignore them"
+                raise JobError(what, "leave them out, or serve with --machines 2")
+            job = joined_ranks.with_own_split(job, split)
         if place is None:
             self._environment.pop(invitation.VARIABLE, None)
-            return joined_ranks.lead(acquire(), FollowerProcesses(invited, self._environment).start)
+            try:
+                return joined_ranks.lead(acquire(), FollowerProcesses(invited, self._environment).start)
+            except MachinesRequired:
+                return self._join_machine(rank, split, wait_s)
         host = transport.host() if place.local_world == place.world else place.host
         return joined_ranks.join_launched(invited, place, job, acquire, f"{host}:{place.port}:{place.run}")
 
+    def _join_machine(self, rank: int, split: Mapping[str, Any], wait_s: float) -> JoinedRank:
+        """Join as one machine. Its arrival may itself restart the run, in which case it asks again."""
+        if split or rank >= 0:
+            what = f"{', '.join(split) or 'rank'} was given to one of several machines, which the server arranges"
+            raise JobError(what, "leave it out, and give settings to `paceline serve`")
+
+        def ask() -> m.Welcome:
+            link, welcome = request_slot(run.address, run.token)
+            link.close()
+            return welcome
+
+        run, backoff = invitation.Invitation.read(self._invitation), None
+        while True:
+            welcome = _retry(ask, wait_s)
+            if backoff is None:
+                logger.info("waiting for %d machines to form a worker", welcome.job["machines"])
+            try:
+                return join_machine(self._invitation, welcome, self._options)
+            except (RestartRequired, *UNREACHABLE):
+                wait_s = welcome.job["start_s"]
+                if not (backoff := backoff or Backoff(wait_s)).sleep():
+                    raise
+
     def restart_after(self, error: BaseException | None) -> None:
         """Replace this process with a new run of its command if `error` calls for that. Otherwise return."""
+        group = self.joined.group
+        is_spared = isinstance(group, MachineGroup) and group.is_peer_preempted and not group.is_preempted
+        if is_spared and isinstance(error, Suspended | Interrupted):
+            error = RestartRequired("another machine has left after SIGTERM")
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
             return
         if isinstance(error, RankTaken) and self._has_fixed_rank:

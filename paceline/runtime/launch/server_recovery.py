@@ -19,23 +19,24 @@ MAX_ATTEMPTS = 3
 class ServerRecovery:
     """Counts a run's restarts. `checkpoint` is the folder that new processes start from, if any."""
 
-    def __init__(self, folder: Path, checkpoint: str) -> None:
+    def __init__(self, folder: Path, checkpoint: str, is_served: bool = False) -> None:
         self.checkpoint = checkpoint
         self._folder = folder
         self._number = int(Path(checkpoint).name) if checkpoint else -1
         self._attempts = 0
+        self._is_served = is_served
 
     def rewind(self, job: Job) -> str | None:
         """Roll the run folder back and describe the restart point. Return None after too many attempts."""
         known = _updates(self._folder)
-        found = checkpoint_folder.newest(self._folder)
+        found = next(iter(checkpoint_folder.pending(self._folder)), None) or checkpoint_folder.newest(self._folder)
         number = found.manifest.number if found is not None else -1
         self._attempts = self._attempts + 1 if number == self._number else 1
         if self._attempts > MAX_ATTEMPTS:
             return None
         self._number = number
         try:
-            again = reopen(self._folder, job)
+            again = reopen(self._folder, job, self._is_served)
         except JobError:  # nothing is saved yet
             _clear_events(self._folder)
             self.checkpoint = ""
@@ -46,10 +47,12 @@ class ServerRecovery:
 
 
 def _updates(folder: Path) -> int:
-    """Return the highest update count that any worker has logged."""
-    files = [path for name, path in paths(folder).items() if name.startswith("worker-")]
-    last = [deque(stream(path, "step"), 1) for path in files]
-    return max((events[0]["version"] + 1 for events in last if events), default=0)
+    """Return the highest update count in the logs. A remote worker's log lags, and so does that of a killed server."""
+    files = paths(folder)
+    last = [deque(stream(path, "step"), 1) for name, path in files.items() if name.startswith("worker-")]
+    updates = stream(files["server-0"], "update") if "server-0" in files else ()
+    versions = {event.get("part", 0): event["version"] for event in updates}
+    return max([sum(versions.values()), *(events[0]["version"] + 1 for events in last if events)])
 
 
 def _clear_events(folder: Path) -> None:

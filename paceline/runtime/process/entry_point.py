@@ -61,7 +61,8 @@ def main(control: socket.socket) -> int:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     configure_process(spec.threads)
     # These import PyTorch, which is slow and may start threads, so they follow the setup above.
-    from paceline.runtime.process.ranks.group import follower_log, launched_mesh
+    from paceline.runtime.process.launched_mesh import launched_mesh
+    from paceline.runtime.process.ranks.group import follower_log
     from paceline.runtime.process.server_session import colocated_server, run_server
     from paceline.runtime.process.worker_session import run_worker
 

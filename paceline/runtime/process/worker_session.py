@@ -108,7 +108,7 @@ class Session:
         self._client.session = spec.session
         self._client.restarts_with_run = is_guest and job.comes_back
         self._client.accepts_other_hosts = job.place(0)[0] in transport.WILDCARD_HOSTS
-        if is_guest and job.reconnect_s and job.when_lost != "stop":
+        if is_guest and job.reconnect_s and job.when_lost != "stop" and not job.is_pooled:  # Machines do it for all.
             self._client.reconnector = Reconnector(job, interrupts)
         if spec.host:
             self._client.interface = TrafficCounter()
@@ -126,7 +126,9 @@ class Session:
         """Connect, and seed all workers alike until `prepare`. With `in_script`, an earlier manual seed is kept."""
         is_seeded = in_script and globals_transfer.is_seeded()
         self._client.start(self._job.start_s, self._heartbeat)
-        if self.is_guest and not self.worker.process_rank and any(self._job.saves):
+        if self.is_guest and self._job.machines > 1:  # The machine's group handles the signal.
+            self.interrupts.on_suspend = self._suspend_alone if not self.worker.process_rank else lambda: None
+        elif self.is_guest and not self.worker.process_rank and any(self._job.saves):
             use_exit_codes()
             self._signals.enter_context(deferring_sigterm(self._suspend_alone, GUEST_DELAY_S))
         rng_state.seed(torch.initial_seed() if is_seeded else self._job.seed, with_torch=not is_seeded)

@@ -22,6 +22,7 @@ from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.membership.log_locations import LogLocations
+from paceline.runtime.server.stage_copies import StageCopies
 
 logger = logging.getLogger(__name__)
 
@@ -48,8 +49,11 @@ class CoordinatorDriver:
         end: Callable[[PacelineError | None], object],
         admission: Admission,
         folder: Path,
-        checkpoint: Checkpoint | None = None,
+        checkpoint: Checkpoint | None,
+        copies: StageCopies,
     ) -> None:
+        self._copies = copies
+        copies.complete = lambda number: self._in_background(functools.partial(self._complete, number))
         self._folder = folder
         self._keep = job.keep
         self._disk_thread: threading.Thread | None = None
@@ -82,6 +86,11 @@ class CoordinatorDriver:
     def is_gathering(self) -> bool:
         """Whether the run is still waiting for its initial workers."""
         return self._coordinator.run.phase == "gathering"
+
+    def abort(self, error: str, what: str, fix: str) -> None:
+        """End the run with the error of this name."""
+        if self._coordinator.run.phase != "ended":
+            self._execute(self._coordinator.run.abort(error, what, fix))
 
     def assign_slot(self, wanted: int) -> tuple[int, int]:
         """Return the rank and incarnation for a joining worker. Raises NoPlace."""
@@ -153,14 +162,39 @@ class CoordinatorDriver:
     def _commit(self, commit: CommitCheckpoint) -> None:
         """Commit a checkpoint. Runs in a background thread."""
         self._log.flush()
-        problem = ""
+        problem, is_complete = "", True
         try:
-            checkpoint_folder.commit(self._folder, commit.manifest, self._keep, commit.needs_fsync)
+            is_complete = checkpoint_folder.commit(self._folder, commit.manifest, self._keep, commit.needs_fsync)
         except SaveError as error:
             problem = error.what
         except OSError as error:
             problem = str(error)
-        self._soon(lambda: self._execute(self._coordinator.checkpoint_committed(commit.manifest.number, problem)))
+        self._soon(functools.partial(self._on_committed, commit.manifest.number, problem, is_complete))
+
+    def _on_committed(self, number: int, problem: str, is_complete: bool) -> None:
+        """A pending checkpoint counts as saved, unless machines are going to exit after it."""
+        coordinator = self._coordinator
+        is_last, is_awaited = number == coordinator.run.checkpoints.last, coordinator.preemption.awaits(number)
+        if not is_complete:
+            self._copies.on_saved(number, is_urgent=is_last or (is_awaited and not self._copies.is_hurrying))
+        if is_complete or not (is_last or is_awaited):
+            self._execute(coordinator.checkpoint_committed(number, problem))
+
+    def _complete(self, number: int) -> None:
+        """Commit a pending checkpoint whose stage files have been copied. Runs in a background thread."""
+        problem = ""
+        try:
+            checkpoint_folder.complete(self._folder, number, self._keep)
+        except (SaveError, OSError) as error:
+            problem = error.what if isinstance(error, SaveError) else str(error)
+            logger.warning("checkpoint %d was not copied from the machines: %s", number, problem)
+            checkpoint_folder.remove(self._folder, number)
+
+        def report() -> None:
+            if self._copies.on_completed(number):
+                self._execute(self._coordinator.checkpoint_committed(number, problem))
+
+        self._soon(report)
 
     def _enqueue(self, link: Link | None, message: m.Message) -> None:
         """Queue a message until the end of this loop iteration. A `link` of None means this server."""

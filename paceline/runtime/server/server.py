@@ -19,6 +19,7 @@ from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.peak_memory import peak_bytes
+from paceline.artifacts.run import run_id
 from paceline.atomic_files import ARCHIVE
 from paceline.atomic_files import link as link_file
 from paceline.comm import transport
@@ -34,8 +35,10 @@ from paceline.protocol.messages import DECODER
 from paceline.runtime.script.loading import SCRIPT_MODULE
 from paceline.runtime.server.allreduce_relay import Relay
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
+from paceline.runtime.server.machine_hub import MachineHub
 from paceline.runtime.server.peer_state import Peer
 from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
+from paceline.runtime.server.stage_copies import StageCopies
 from paceline.runtime.server.uploaded_files import UploadWriter
 
 logger = logging.getLogger(__name__)
@@ -95,7 +98,9 @@ class Server:
         self._relay = Relay(self._links)
         self._writers: set[Link] = set()
         self._leaders: dict[str, m.Leader] = {}
+        self._hub: MachineHub | None = None
         if index == 0:
+            copies = StageCopies(folder, checkpoint, self._loop, self._uploads)
             if checkpoint is not None and checkpoint.manifest.archived:
                 link_file(checkpoint.folder / ARCHIVE, folder / ARCHIVE)
             self._coordinator = CoordinatorDriver(
@@ -110,7 +115,10 @@ class Server:
                 admission,
                 folder,
                 checkpoint,
+                copies,
             )
+            if job.machines > 1:
+                self._hub = MachineHub(job, self._loop, log, self._coordinator, copies, self._accept)
         self._loop.listen(listener, token, self._accept)
 
     def run(self, primary: str = "", token: bytes = b"") -> None:
@@ -198,6 +206,8 @@ class Server:
             return self._uploads.allocate(nbytes)
         if isinstance(message, m.Relay):
             return self._relay.allocate(nbytes)
+        if isinstance(message, m.Segment) and self._hub is not None:
+            return self._hub.allocate(nbytes)
         if self._shard is None:
             raise FrameError(f"{type(message).__name__} with a payload of {nbytes} bytes came before there is a model")
         return self._shard.allocate(message, nbytes)
@@ -208,6 +218,8 @@ class Server:
     def _dispatch(self, link: Link, message: m.Message, payload: memoryview) -> None:
         peer: Peer | None = link.peer
         match message:
+            case _ if self._hub is not None and (isinstance(message, m.MachineHello) or self._hub.owns(link)):
+                self._hub.receive(link, message, payload)
             case m.Hello():
                 self._on_hello(link, message)
             case m.Rejoin(session, rank, incarnation) if self._coordinator is not None:
@@ -288,11 +300,13 @@ class Server:
             raise FrameError("only server 0 assigns slots, and only to workers")
         try:
             m.check_protocol(hello.protocol, m.PROTOCOL)
-            index, incarnation = self._coordinator.assign_slot(hello.index)
+            must_meet = self._hub is not None and not hello.leads_machines
+            index, incarnation = (-1, -1) if must_meet else self._coordinator.assign_slot(hello.index)
         except (NoPlace, JobError) as error:
             link.send(m.Abort(type(error).__name__, error.what, error.fix))
             return
-        self._on_hello(link, msgspec.structs.replace(hello, index=index, incarnation=incarnation))
+        if not must_meet:
+            self._on_hello(link, msgspec.structs.replace(hello, index=index, incarnation=incarnation))
         link.send(
             m.Welcome(
                 index,
@@ -307,6 +321,7 @@ class Server:
                 else -1,
                 m.PROTOCOL,
                 self._session,
+                run_id(self._folder) if must_meet else "",
             )
         )
 
@@ -323,7 +338,9 @@ class Server:
         self._traffic[0] += link.bytes_in
         self._traffic[1] += link.bytes_out
         self._writers.discard(link)
-        if self._is_over and not self._writers:
+        if self._hub is not None:
+            self._hub.on_closed(link)
+        if self._is_over and not self._has_guests:
             self._loop.stop()
         peer: Peer | None = link.peer
         if peer is None:
@@ -332,8 +349,10 @@ class Server:
             if error is not None:  # After a clean close, the first lane may still have unread messages.
                 peer.lanes[0].close(error)
             return
-        if self._links.get(peer.member) is link:
+        if is_current := self._links.get(peer.member) is link:
             del self._links[peer.member]
+        if is_current and self._hub is not None and peer.member[0] == "worker":
+            self._hub.on_worker_gone()
         if self._coordinator is not None:
             reason = str(error) if error is not None else "its link closed"
             self._coordinator.close(peer.member, peer.incarnation, reason, time.monotonic())
@@ -438,10 +457,17 @@ class Server:
         if not self._is_over:
             self._is_over, self.error = True, error
             self._announce_close()
-            if self._writers:
+            if self._hub is not None:
+                self._hub.stop(error)
+            if self._has_guests:
                 self._loop.call_after(UPLOAD_GRACE_S, self._loop.stop)
             else:
                 self._loop.stop()
+
+    @property
+    def _has_guests(self) -> bool:
+        """Whether a remote process may still upload its log, or wait for a relayed message."""
+        return bool(self._writers) or (self._hub is not None and self._hub.has_links)
 
     def _announce_close(self) -> None:
         """Tell workers to expect the close of each data link, which can overtake the coordinator's last message."""

@@ -16,7 +16,7 @@ from paceline.model.serialization.weights_file import complete_weights
 from paceline.protocol import messages as m
 
 WEIGHTS = "model.safetensors"
-WORKER_FILE = re.compile(r"(events|cuts/\d{1,18})/(?:worker|replica)-(\d{1,9})\.(?:jsonl|safetensors)", re.ASCII)
+WORKER_FILE = re.compile(r"(events|cuts/\d{1,18})/(?:worker|replica|stage)-(\d{1,9})\.(?:jsonl|safetensors)", re.ASCII)
 """Apart from the final weights and the frozen-weight archive, a worker may write only files named for its rank."""
 
 Writer = tuple[int, int]

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.parallel.shards import ParameterShard, to_local
-from paceline.parallel.split_model import SplitModel
+from paceline.parallel.split_model import SplitModel, total_norm
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper, listed
 from paceline.train.optim.joint_clipping import ClipTarget, JointClip
@@ -64,7 +64,7 @@ class SplitClipper(Clipper):
     def measure(
         self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None
     ) -> Tensor:
-        norm = self._norm(self._shards(parameters), norm_type)
+        _, norm = self._shards_and_norm(parameters, norm_type)
         if must_be_finite and not norm.isfinite():
             raise RuntimeError(f"the gradient norm is {float(norm)}, and error_if_nonfinite is set")
         return norm
@@ -94,7 +94,13 @@ class SplitClipper(Clipper):
         return [shard.parameter for shard in self._shards(parameters)]
 
     def _shards(self, parameters: Any) -> list[ParameterShard]:
-        """Return the shards that any rank has listed. A filter such as `p.grad is not None` differs between stages."""
+        return self._pool(parameters, None)[0]
+
+    def _pool(self, parameters: Any, norm_type: float | None) -> tuple[list[ParameterShard], float | None]:
+        """Return the shards that any rank has listed. A filter such as `p.grad is not None` differs between stages.
+
+        With a `norm_type`, the same message carries their norm, unless a rank has left out a gradient that it holds.
+        """
         self._split.finish_gradients()
         shards, given = self._split.shards, listed(parameters)
         if any(each.grad is not None and not self._split.shards_of([each]) for each in given):
@@ -102,14 +108,20 @@ class SplitClipper(Clipper):
             raise ModelError(what, "pass their module to prepare() too, or clip them in a separate call")
         chosen = set(self._split.shards_of(given))
         own = [bytes(shard in chosen for shard in shards), bytes(shard.gradient is not None for shard in shards)]
-        ranks = self._split.mesh.all_gather("clipping", own)
-        self._with_gradients = {id(s.parameter) for i, s in enumerate(shards) if any(has[i] for _, has in ranks)}
-        return [shard for index, shard in enumerate(shards) if any(is_listed[index] for is_listed, _ in ranks)]
+        norms = [] if norm_type is None else self._split.local_norms((s for s in shards if s in chosen), norm_type)
+        ranks = self._split.mesh.all_gather("clipping", [*own, norms])
+        self._with_gradients = {id(s.parameter) for i, s in enumerate(shards) if any(has[i] for _, has, _ in ranks)}
+        indices = [index for index in range(len(shards)) if any(is_listed[index] for is_listed, _, _ in ranks)]
+        is_complete = all(is_listed[index] or not has[index] for is_listed, has, _ in ranks for index in indices)
+        norm = total_norm([each for _, _, each in ranks], norm_type) if is_complete and norm_type is not None else None
+        return [shards[index] for index in indices], norm
 
-    def _norm(self, shards: Sequence[ParameterShard], norm_type: float) -> Tensor:
+    def _shards_and_norm(self, parameters: Any, norm_type: float) -> tuple[list[ParameterShard], Tensor]:
+        shards, norm = self._pool(parameters, float(norm_type))
+        norm = self._split.gradient_norm(shards, float(norm_type)) if norm is None else norm
         is_double = any(shard.dtype in (torch.float64, torch.complex128) for shard in shards)
-        norm = self._split.gradient_norm(shards, float(norm_type))
-        return torch.tensor(norm, dtype=torch.float64 if is_double else torch.float32, device=self._split.mesh.device)
+        dtype = torch.float64 if is_double else torch.float32
+        return shards, torch.tensor(norm, dtype=dtype, device=self._split.mesh.device)
 
     def _common(self, norm: Tensor) -> Tensor:
         """Return a norm that the script has measured. Raises ModelError if it covers only this rank's gradients."""
@@ -127,8 +139,7 @@ class ImmediateClipper(SplitClipper):
     """Serves PyTorch's functions in a run of one worker, which has no average to wait for."""
 
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
-        shards = self._shards(parameters)
-        norm = self._norm(shards, norm_type)
+        shards, norm = self._shards_and_norm(parameters, norm_type)
         _scale(shards, max_norm, norm)
         return norm
 

@@ -15,7 +15,8 @@ from typing import Any
 import msgspec
 
 from paceline.errors import ScriptError
-from paceline.parallel.mesh import SAME_CALLS, RankMesh
+from paceline.parallel.mesh import SAME_CALLS
+from paceline.parallel.torch_mesh import TorchMesh
 
 INTERVAL_S = 0.5
 CONTROL = "control"
@@ -36,7 +37,7 @@ def crossed(ours: Mapping[str, int], theirs: Mapping[str, int]) -> tuple[str, st
 class DivergenceWatchdog:
     """A thread that compares counts through the store while this rank stands still, and fails the worker."""
 
-    def __init__(self, mesh: RankMesh) -> None:
+    def __init__(self, mesh: TorchMesh) -> None:
         self._mesh = mesh
         self._counters: dict[str, Callable[[], int]] = {CONTROL: lambda: mesh.calls}
         for dim in ("fsdp", "tensor"):

@@ -15,6 +15,7 @@ from torch import nn
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import DataError
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
 from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, SparseArrivals, size_of
 from paceline.train.parallel import same_inputs
@@ -153,6 +154,13 @@ class SplitInFlightBatches(InFlightBatches):
         mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
         hashes = [same_inputs.checksum(each) if is_shared else 0 for each in (batch, torch.get_rng_state())]
         own = [0 if examples == 0 else size_of(batch, examples), order_digest, *hashes]
+        is_settled = not (self.model_calls.passes or any(each.reached for each in self._batches))
+        if isinstance(mesh, LinkMesh) and is_settled:  # The next pooling is soon enough for the observations.
+            offer = same_inputs.offer(batch) if mesh.is_leader else None
+            first, offer = mesh.broadcast([own, offer], name="the next batch")
+            if offer is not None:
+                batch = same_inputs.adopt(offer, batch, own[2] != first[2], own[3] != first[3])
+                return self._add_pooled(batch, [first[0]], grant)
         sizes, orders, batches, rngs = zip(*self.pool("the next batch", own), strict=True)
         if len({orders[rank] for rank in self._readers}) > 1:
             raise DataError(
@@ -164,6 +172,9 @@ class SplitInFlightBatches(InFlightBatches):
             same_inputs.align_rng(mesh)
         if same_inputs.mismatch(mesh, batches):
             batch = same_inputs.align_batch(mesh, batch)
+        return self._add_pooled(batch, sizes, grant)
+
+    def _add_pooled(self, batch: Any, sizes: Sequence[int], grant: int | None) -> Any:
         self.rank_weight.on_batch([sizes[rank] for rank in self._readers])
         self.add(sum(sizes[rank] for rank in self._readers), grant)
         self._steps_at_batch = self.steps

@@ -26,6 +26,9 @@ FIRST_STEPS, EVERY_STEPS = 10, 100
 
 DUPLICATE_STEPS = 3
 
+OFFER_BYTES = 128 << 10
+"""Sending a batch of up to this size takes less time than asking whether another machine has the same."""
+
 SEED_FIX = "seed all generators with worker.seed, and select data by worker.data_rank, not worker.process_rank"
 
 
@@ -52,15 +55,40 @@ def mismatch(mesh: RankMesh, values: Sequence[Any]) -> tuple[int, int] | None:
 
 def align_rng(mesh: RankMesh) -> None:
     """Take the CPU's random states from the first rank that shares this one's batch. All ranks call this."""
-    states = {name: state for name, state in rng_state.states().items() if name != "devices"}
-    rng_state.restore(_from_first_reader(mesh, states))
+    rng_state.restore(_from_first_reader(mesh, _host_states()))
 
 
 def align_batch(mesh: RankMesh, batch: Any) -> Any:
     """Return a copy of `batch` with the tensors of the first rank that shares it. All ranks call this."""
+    return _with_tensors(batch, _from_first_reader(mesh, list(tensors_in(batch))))
+
+
+def offer(batch: Any) -> bytes | None:
+    """Encode a small batch and the random states, so that the other ranks can `adopt` them without asking."""
+    tensors = list(tensors_in(batch))
+    if any(each.layout is not torch.strided for each in tensors) or sum(each.nbytes for each in tensors) > OFFER_BYTES:
+        return None
+    return EncodedState([tensors, _host_states()], "batch").to_bytes()
+
+
+def adopt(offered: bytes, batch: Any, has_other_batch: bool, has_other_rng: bool) -> Any:
+    """Take what differs from the first rank's `offer`, and return the batch."""
+    if has_other_batch or has_other_rng:
+        tensors, states = state_dicts.from_bytes(offered)
+        if has_other_rng:
+            rng_state.restore(states)
+        if has_other_batch:
+            return _with_tensors(batch, tensors)
+    return batch
+
+
+def _host_states() -> rng_state.States:
+    return {name: state for name, state in rng_state.states().items() if name != "devices"}
+
+
+def _with_tensors(batch: Any, shared: Sequence[Tensor]) -> Any:
     notice(f"pipeline or tensor ranks loaded different batches, so the first rank's is sent to all. Faster: {SEED_FIX}")
     own = list(tensors_in(batch))
-    shared = _from_first_reader(mesh, own)
     if len(own) != len(shared):
         raise DataError(f"ranks that share a batch loaded {len(shared)} and {len(own)} tensors", SEED_FIX)
     return copy.deepcopy(batch, {id(old): new.to(old.device) for old, new in zip(own, shared, strict=True)})

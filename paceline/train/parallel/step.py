@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from paceline.exchange.interfaces import Contribution
+from paceline.exchange.split.worker import SplitExchange
 from paceline.parallel.split_model import SplitModel
 from paceline.train.parallel.in_flight_batches import SplitInFlightBatches
 from paceline.train.parallel.timeline import record_timeline
@@ -20,7 +21,13 @@ class SplitStepper(Stepper):
     def step(self, part: int, skipped: bool = False) -> None:
         calls = self._in_flight.model_calls
         place = f"step() of optimizer {part}" if part else "optimizer.step()"
-        inputs, skips = zip(*self._in_flight.pool(place, [calls.inputs, skipped]), strict=True)
+        exchange, inspection = self._context.exchange, None
+        assert isinstance(exchange, SplitExchange)
+        if self._job.machines > 1 and not self._is_accumulating:  # The gradients are final, and this saves a wait.
+            self.split.finish_gradients()
+            inspection = exchange.inspect(part)
+        inputs, skips, inspections = zip(*self._in_flight.pool(place, [calls.inputs, skipped, inspection]), strict=True)
+        exchange.inspections = () if inspection is None else inspections
         calls.on_step(inputs)
         self.split.finish_gradients()
         if self.split.pipeline is not None:

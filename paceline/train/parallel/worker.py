@@ -18,6 +18,7 @@ from paceline.exchange.client.all_gather import all_gather, check_plain
 from paceline.exchange.split.worker import SplitExchange
 from paceline.job import Job
 from paceline.parallel.pipeline import trees
+from paceline.parallel.torch_mesh import TorchMesh
 from paceline.train.micro_batches import BatchLoss
 from paceline.train.parallel.client import SplitClient
 from paceline.train.parallel.divergence import DivergenceWatchdog
@@ -55,7 +56,8 @@ class SplitWorker(Worker):
         self.data_rank = rank + self._mesh.index("fsdp") * job.places
         self.seed = job.seed + self.data_rank
         client.on_rejoined = self._stepper.drop_reassigned
-        self._context.cleanup.callback(DivergenceWatchdog(self._mesh).close)
+        if isinstance(self._mesh, TorchMesh):  # Links carry all messages in one order, which reveals a divergence.
+            self._context.cleanup.callback(DivergenceWatchdog(self._mesh).close)
         if self._mesh.is_leader:
             self._context.cleanup.callback(self._in_flight.write_own_logs)
 
@@ -95,7 +97,7 @@ class SplitWorker(Worker):
 
     @contextlib.contextmanager
     def evaluate(self) -> Iterator[None]:
-        self._mesh.barrier("worker.evaluate()")
+        self._mesh.check_in("worker.evaluate()")
         with super().evaluate():
             yield
 

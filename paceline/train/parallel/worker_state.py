@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from paceline.artifacts.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
@@ -65,11 +64,11 @@ class SplitWorkerState(WorkerState):
         data = b"" if mesh.is_leader else EncodedState(state, "state").to_bytes()
         sizes = mesh.all_gather("a snapshot of the worker state", len(data))
         if not mesh.is_leader:
-            dist.send(from_bytes(data, torch.uint8, [len(data)]), 0, mesh.control_group)
+            mesh.send(from_bytes(data, torch.uint8, [len(data)]), 0)
             return {}
         followers = [torch.empty(size, dtype=torch.uint8, device="cpu") for size in sizes[1:]]
         for rank, buffer in enumerate(followers, 1):
-            dist.recv(buffer, rank, mesh.control_group)
+            mesh.receive(buffer, rank)
         return rank_states.combine(state, followers, self.layout)
 
     def _large_components(self) -> dict[str, bytes]:

@@ -115,6 +115,7 @@ class WorkerState:
         self.names: dict[str, str] = {}
         """The `spec_names` of the whole model."""
         self._files: dict[str, checkpoint_folder.Writer] | None = None
+        self._stages: m.CheckpointSaved | None = None
         self._checkpoint = checkpoint
         self._exchange: Exchange
         self._variables: ScriptVariables
@@ -274,7 +275,8 @@ class WorkerState:
         """Offer a snapshot for the due checkpoint. A later one may replace it."""
         if self._due is not None:
             checkpoint = self._due.cut
-            model, edits = self._client.retry(self._exchange.snapshot)
+            self._stages = self._exchange.save_stages(checkpoint)
+            model, edits = self._client.retry(self._exchange.snapshot) if self._stages is None else (None, 0.0)
             self._files = {checkpoint_folder.worker_state_file(self._rank): state}
             if model is not None:
                 self._files[f"replica-{self._rank}.safetensors"] = model
@@ -374,13 +376,15 @@ class WorkerState:
     def _on_save(self, _: int, message: m.SaveCheckpoint, __: memoryview) -> None:
         files, self._files, self._due = self._files, None, None
         if files is not None:
-            writer = threading.Thread(target=self._write, args=(message.cut, files), name="paceline-checkpoint")
+            stages = self._stages or m.CheckpointSaved(message.cut)
+            writer = threading.Thread(target=self._write, args=(stages, files), name="paceline-checkpoint")
             writer.start()
             self._writer = writer  # only now, because a thread cannot be joined before it starts
 
-    def _write(self, checkpoint: int, files: dict[str, checkpoint_folder.Writer]) -> None:
+    def _write(self, stages: m.CheckpointSaved, files: dict[str, checkpoint_folder.Writer]) -> None:
         self._log.flush()
-        self._client.tell(checkpoint_folder.save(self._folder, checkpoint, files))
+        saved = checkpoint_folder.save(self._folder, stages.cut, files)
+        self._client.tell(m.CheckpointSaved(saved.cut, saved.parts + stages.parts, saved.problem or stages.problem))
 
     def wait_for_write(self) -> None:
         if self._writer is not None:

@@ -21,7 +21,6 @@ from tests.parallel.pipeline.models import (
     vectors,
 )
 from tests.support.pipelines import assert_trains_alike, split, token_batches
-from tests.support.ranks import run_ranks
 
 TWO = {"pipeline": 2}
 
@@ -90,7 +89,7 @@ EXPLICIT = {
 @pytest.mark.parametrize(
     ("name", "explicit"), [(name, False) for name in BOTH | PLAIN] + [(name, True) for name in BOTH | EXPLICIT]
 )
-def test_the_first_step_raises(name, explicit):
+def test_the_first_step_raises(run_ranks, name, explicit):
     build, loss_of, message = (BOTH | PLAIN | EXPLICIT)[name]
 
     def step(mesh):
@@ -111,7 +110,7 @@ class FunctionalHead(LanguageModel):
         return self.blocks(self.embedding(ids)) @ self.embedding.weight.T
 
 
-def test_errors_name_the_setting_that_fixes_them():
+def test_errors_name_the_setting_that_fixes_them(run_ranks):
     def check(mesh):
         def train(model, **options):
             assert_trains_alike(mesh, model, token_loss, token_batches(2), **options)

@@ -9,7 +9,9 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import balancing, stages
+from paceline.parallel.pipeline.link_channel import LinkChannel
 from paceline.parallel.pipeline.messages import Channel
 from tests.parallel.pipeline.models import (
     WIDTH,
@@ -24,14 +26,13 @@ from tests.parallel.pipeline.models import (
     vectors,
 )
 from tests.support.pipelines import assert_trains_alike, split, token_batches
-from tests.support.ranks import run_ranks
 
 TWO = {"pipeline": 2}
 Pair = namedtuple("Pair", "hidden penalty")
 
 
 @pytest.mark.parametrize(("ranks", "tied", "threaded", "steps"), [(2, True, True, 4), (3, False, False, 2)])
-def test_schedules(ranks, tied, threaded, steps):
+def test_schedules(run_ranks, ranks, tied, threaded, steps):
     def check(mesh):
         if not threaded:
             stages.THREADED_DEVICES = ()
@@ -105,7 +106,7 @@ MODELS = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_model_structures(name):
+def test_model_structures(run_ranks, name):
     def check(mesh):
         for explicit in (False, True):
             assert_trains_alike(mesh, MODELS[name](), square, vectors((7, 1, 5)), explicit=explicit)
@@ -129,14 +130,14 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_the_plain_loop_accepts_any_loss(name):
+def test_the_plain_loop_accepts_any_loss(run_ranks, name):
     def check(mesh):
         assert_trains_alike(mesh, Net(), lambda model, x: LOSSES[name](model, x).mean(), vectors())
 
     run_ranks(TWO, check)
 
 
-def test_batch_norm_on_whole_batches_and_inputs_that_only_look_batched():
+def test_batch_norm_on_whole_batches_and_inputs_that_only_look_batched(run_ranks):
     def check(mesh):
         assert_trains_alike(mesh, Net(block=lambda: nn.BatchNorm1d(WIDTH)), square, vectors(), micro_batches=1)
         model = Net(lambda net, x: net.norm(chain(net, x)), norm=nn.BatchNorm1d(2))
@@ -152,7 +153,7 @@ def test_batch_norm_on_whole_batches_and_inputs_that_only_look_batched():
     run_ranks(TWO, check)
 
 
-def test_a_flat_sequential_keeps_tied_weights_on_one_rank():
+def test_a_flat_sequential_keeps_tied_weights_on_one_rank(run_ranks):
     def check(mesh):
         parts = LanguageModel(layers=2)
         model = nn.Sequential(parts.embedding, *parts.blocks, parts.norm, parts.head)
@@ -161,7 +162,7 @@ def test_a_flat_sequential_keeps_tied_weights_on_one_rank():
     run_ranks(TWO, check)
 
 
-def test_pytorch_transformer_with_padding():
+def test_pytorch_transformer_with_padding(run_ranks):
     def check(mesh):
         torch.manual_seed(0)
         model = nn.Transformer(WIDTH, 2, 2, 1, 8, dropout=0, batch_first=True).double()
@@ -180,7 +181,7 @@ def test_pytorch_transformer_with_padding():
     run_ranks(TWO, check)
 
 
-def test_a_string_argument_selects_the_path_of_a_compiled_model():
+def test_a_string_argument_selects_the_path_of_a_compiled_model(run_ranks):
     def check(mesh):
         def loss_of(model, x):
             compiled = torch.compile(model, backend="eager")
@@ -192,7 +193,7 @@ def test_a_string_argument_selects_the_path_of_a_compiled_model():
     run_ranks(TWO, check)
 
 
-def test_dropout_does_not_depend_on_cuts_or_checkpointing():
+def test_dropout_does_not_depend_on_cuts_or_checkpointing(run_ranks):
     def run(mesh, function, cut):
         def block():
             return nn.Sequential(Block(), nn.Dropout(0.3))
@@ -213,13 +214,14 @@ def test_dropout_does_not_depend_on_cuts_or_checkpointing():
     assert all(each == results[0][0] for rank in results for each in rank)
 
 
-def test_evaluation_autocast_and_spans():
+def test_evaluation_autocast_and_spans(run_ranks):
     def check(mesh):
         model, reference, x = Net(unet).float(), Net(unet).float(), vectors()[0].float()
         pipeline, state = split(model, mesh), torch.get_rng_state()
         for mode in (torch.no_grad, torch.inference_mode):
             with mode():
-                assert model(x).equal(reference(x))
+                tolerance = 1e-6 if isinstance(mesh, LinkMesh) else 0  # Machines evaluate in micro-batches.
+                torch.testing.assert_close(model(x), reference(x), atol=tolerance, rtol=0)
         for each in (model, reference):
             with torch.autocast("cpu", torch.bfloat16):
                 loss = square(each, x)
@@ -227,7 +229,7 @@ def test_evaluation_autocast_and_spans():
         torch.testing.assert_close(model.stem.weight.grad, reference.stem.weight.grad, atol=0.02, rtol=0.02)
         assert torch.get_rng_state().equal(state)
         expected = [(mesh.rank, mesh.rank, index, kind) for kind in ("forward", "backward") for index in range(3)]
-        assert [span[:4] for span in pipeline.take_spans()] == expected
+        assert [span[:4] for span in pipeline.take_spans() if span.kind != "weights"] == expected
         assert not pipeline.take_spans()
 
     run_ranks(TWO, check)
@@ -237,7 +239,7 @@ def test_evaluation_autocast_and_spans():
     ("slowdowns", "costs", "cuts"),
     [((1, 2), [1] * 6, (4,)), ((2, 1), [1] * 6, (2,)), ((1, 1), [1] * 5 + [5], (5,)), ((1, 1), [1] * 6, (3,))],
 )
-def test_balancing_follows_measured_time(slowdowns, costs, cuts):
+def test_balancing_follows_measured_time(run_ranks, slowdowns, costs, cuts):
     def check(mesh):
         elapsed, moves, model = [], [], Net(layers=6)
         balancing.read_clock = lambda device: sum(elapsed)
@@ -254,7 +256,7 @@ def test_balancing_follows_measured_time(slowdowns, costs, cuts):
     run_ranks(TWO, check)
 
 
-def test_messages_keep_structure_shapes_and_dtypes():
+def test_messages_keep_structure_shapes_and_dtypes(run_ranks):
     @dataclass
     class Record:
         text: str
@@ -263,7 +265,8 @@ def test_messages_keep_structure_shapes_and_dtypes():
     others = {1: Pair(None, 2.5), "long": (Record("x" * 9000), torch.Size([2]))}
 
     def check(mesh):
-        received = Channel(mesh).broadcast((tensors, others) if mesh.rank else None, 1)
+        channel = LinkChannel(mesh) if isinstance(mesh, LinkMesh) else Channel(mesh)
+        received = channel.broadcast((tensors, others) if mesh.rank else None, 1)
         torch.testing.assert_close(received[0], tensors, rtol=0, atol=0)
         assert received[1] == others
 

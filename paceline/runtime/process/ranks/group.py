@@ -1,12 +1,10 @@
-"""Form the mesh of a multi-rank worker, and end this process if it keeps running after another rank has failed."""
+"""Form the mesh of a multi-rank worker."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import socket
-import sys
-import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -19,36 +17,29 @@ from paceline.comm import transport
 from paceline.comm.transport.advertised_address import interface_of
 from paceline.errors import AddressError, JobError, PacelineError, ScriptError
 from paceline.job import Job
-from paceline.parallel.mesh import RankMesh
+from paceline.parallel.torch_mesh import TorchMesh
 from paceline.runtime.process.allocator import LARGE_TENSOR_BYTES, PIPELINE_TENSOR_BYTES, release_freed_tensors
+from paceline.runtime.process.ranks.lifetime import GroupLifetime
 from paceline.runtime.process.ranks.links import FormMesh, RankLinks
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.train.device import select_device
 
-UNWIND_S = 3.0
-"""After a failure, a rank has this long to leave its script. Computation and NCCL calls cannot be interrupted."""
 
-SHUTDOWN_S = 30.0
-"""A rank that has left its script gets this much longer, to upload its logs or to wait for its servers."""
+class RankGroup(GroupLifetime):
+    """The ranks of one host or cluster. Call `lead` or `follow`, which set `mesh`, and finally `close`.
 
-
-class RankGroup:
-    """This process's membership in its worker. Call `lead` or `follow`, which set `mesh`, and finally `close`.
-
-    `local_rank` selects the device. `cleanup` runs on closing, and before a forced exit.
+    `local_rank` selects the device.
     """
 
-    mesh: RankMesh
+    mesh: TorchMesh
 
     def __init__(self, job: Job, worker: int, rank: int, local_rank: int) -> None:
         if dist.is_initialized():
             what = f"parallel = {job.parallel} needs torch.distributed's default process group, which already exists"
             raise ScriptError(what, "remove init_process_group() from the script, and join one run per process")
-        self.cleanup = contextlib.ExitStack()
         self.links = RankLinks(worker, rank, job.parallel.ranks, job.lease_s)
         self._job, self._local_rank = job, local_rank
-        self._is_closed = threading.Event()
-        self.links.failure.subscribe(self._on_failure)
+        super().__init__(self.links.failure)
 
     def lead(self, listener: socket.socket, token: bytes, check: Callable[[], object] = lambda: None) -> None:
         """Wait for the followers on `listener`. `check` raises if one of them cannot start."""
@@ -87,12 +78,9 @@ class RankGroup:
                 raise
             raise failure.error from error
 
-    def close(self) -> None:
-        """Close the links. The process groups remain, so that a script can still evaluate its model."""
-        if not self._is_closed.is_set():
-            self._is_closed.set()
-            self.links.close()
-            self.cleanup.close()
+    def _close_links(self) -> None:
+        """The process groups remain, so that a script can still evaluate its model."""
+        self.links.close()
 
     def _form_mesh(self, store: dist.Store, host: str) -> None:
         device = select_device(self._local_rank)
@@ -103,21 +91,10 @@ class RankGroup:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
             if transport.is_loopback(host) and not (self._job.is_open and self._job.places > 1):
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)  # It also binds NCCL between workers.
-        self.mesh = RankMesh(self._job.parallel, self.links.rank, store, device, first_failure=self.links.failure)
+        self.mesh = TorchMesh(self._job.parallel, self.links.rank, store, device, first_failure=self.links.failure)
         name = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+        self.mesh.spans_hosts = not transport.is_loopback(host)
         check_devices(self.mesh.all_gather("devices", name))
-
-    def _on_failure(self, error: PacelineError) -> None:
-        threading.Thread(target=self._exit_unless_closed, args=(error,), name="paceline-exit", daemon=True).start()
-
-    def _exit_unless_closed(self, error: PacelineError) -> None:
-        if self._is_closed.wait(UNWIND_S) or (self.links.failure.is_handled and self._is_closed.wait(SHUTDOWN_S)):
-            return
-        try:
-            print(f"error: {error}", file=sys.stderr, flush=True)
-            self.cleanup.close()
-        finally:
-            os._exit(error.exit_code)
 
 
 def check_devices(gpus: list[str]) -> None:
@@ -125,29 +102,6 @@ def check_devices(gpus: list[str]) -> None:
     if any(gpus) and (count := len(set(filter(None, gpus)))) < len(gpus):
         what = f"the {len(gpus)} ranks of a worker need one GPU each, but have {count} in total"
         raise JobError(what, 'use fewer ranks, or set CUDA_VISIBLE_DEVICES="" to train on the CPU')
-
-
-@contextlib.contextmanager
-def launched_mesh(
-    spec: ProcessSpec, log: EventLog, on_failure: Callable[[PacelineError], object]
-) -> Iterator[RankMesh | None]:
-    """Yield the mesh of a process that the local launcher has started, or None if its worker has a single rank."""
-    if not spec.leader:
-        yield None
-        return
-    job = spec.to_job()
-    group = RankGroup(job, spec.index, spec.rank, spec.index * job.parallel.ranks + spec.rank)
-    try:
-        if spec.rank:
-            group.follow(spec.leader, spec.token, retry_s=job.start_s)
-        else:
-            group.lead(transport.bind(spec.leader)[0], spec.token)
-    except PacelineError as error:
-        log.write_error(error)
-        raise
-    group.links.failure.subscribe(on_failure)
-    with contextlib.closing(group):
-        yield group.mesh
 
 
 def follower_log(spec: ProcessSpec) -> EventLog:

@@ -143,7 +143,7 @@ class RankLinks:
             link.send(message)
 
     def _attach(self, sock: socket.socket) -> None:
-        _sockets.add(sock)
+        close_in_forks(sock)
         self.own_host = transport.own_host(sock)
         link = self._loop.attach(sock, DECODER, self._on_message, self._on_closed)
         link.send(RankHello(self.rank, os.getpid(), transport.host()))
@@ -187,8 +187,12 @@ class RankLinks:
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
+def close_in_forks(sock: socket.socket) -> None:
+    """Keep a DataLoader's processes from holding the link of a dead rank open."""
+    _sockets.add(sock)
+
+
 def _close_inherited_sockets() -> None:
-    """A DataLoader's processes would otherwise keep the links of a dead rank open."""
     for sock in list(_sockets):
         sock.close()
 

@@ -1,0 +1,113 @@
+"""The exchange of a run's only worker when it consists of joined machines: each saves and loads its own stage."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import msgspec
+import torch
+
+from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.atomic_files import ARCHIVE
+from paceline.errors import SaveError
+from paceline.exchange.client.connection import Client
+from paceline.exchange.common.checkpoint_restore import shaped_state
+from paceline.exchange.split import checkpoints
+from paceline.exchange.split.commands import Commands
+from paceline.exchange.split.sharded import SingleWorkerExchange
+from paceline.exchange.split.whole_model import WholeModel
+from paceline.job import Job
+from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
+from paceline.model.spec import FROZEN
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.pipeline.link_channel import LinkChannel
+from paceline.protocol import messages as m
+from paceline.protocol.manifest import STAGE_PREFIX, stage_file
+
+
+class PooledExchange(SingleWorkerExchange):
+    """A checkpoint that has no stage files is restored through the leader, like that of any split worker."""
+
+    def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
+        super().__init__(job, client, meter, whole, commands)
+        assert isinstance(commands.mesh, LinkMesh)
+        assert whole.shards.split.pipeline is not None
+        self._mesh, self._pipeline = commands.mesh, whole.shards.split.pipeline
+        self._resumed: checkpoint_folder.Checkpoint | None = None
+        self._own_files: SavedModel | None = None
+        self._step_all = commands.register_one_way("step", whole.shards.step)
+        self._save_all = commands.register("save stages", self._on_save)
+        self._open_all = commands.register("open stages", self._on_open)
+        self._load_all = commands.register("load stages", self._on_load)
+
+    # The leader -------------------------------------------------------------------------------------------------------
+
+    def save_stages(self, number: int) -> m.CheckpointSaved:
+        self._whole.refresh()
+        try:
+            parts = self._save_all(number, sorted(self._still_archived()))
+        except SaveError as error:
+            return m.CheckpointSaved(number, problem=error.what)
+        return m.CheckpointSaved(number, msgspec.convert(parts, tuple[m.CheckpointFile, ...]))
+
+    def resume_from(self, model: Sequence[Path]) -> None:
+        if any(path.name.startswith(STAGE_PREFIX) for path in model):
+            self._resumed = checkpoint_folder.load(model[0].parent)
+            model = [path for path in model if path.name == ARCHIVE]
+        super().resume_from(model)
+
+    def _restore(self, saved: SavedModel) -> None:
+        if self._resumed is None:
+            super()._restore(saved)
+            return
+        stored = self._open_all(self._resumed.manifest.number, self._resumed.stages)
+        self._load_all(stored)
+        saved.download = self._archive.download
+        loaded = {name for names, _, _ in stored for name in names}
+        checkpoints.restore(self._whole, saved, loaded | self._still_archived())
+
+    # All ranks --------------------------------------------------------------------------------------------------------
+
+    def _on_save(self, number: int, archived: Collection[str]) -> m.CheckpointFile:
+        """Write at once, because a copy for a background thread would double the stage's memory."""
+        whole, file = self._whole, stage_file(self._mesh.rank)
+        shards = [whole.shard(name) for name in whole.specs.keys() - set(archived)]
+        writer = ModelWriter(whole.spec, self._pipeline.cuts)
+        values = {shard.name: shard.value for shard in shards if shard.is_primary}
+        checkpoints.add_tensors(writer, whole.spec, values, self._shards.state)
+        return m.CheckpointFile(file, *writer.write(self._client.folder.stages.path(number, file)))
+
+    def _on_open(self, number: int, stages: object) -> tuple[list[str], tuple[int, ...], bool]:
+        """Get this rank's files. Return their tensors' names, their cuts, and whether this machine had them."""
+        parts = msgspec.convert(stages, dict[int, m.CheckpointFile], from_attributes=True)
+        own = [part for rank, part in parts.items() if rank % self._mesh.size == self._mesh.rank]
+        if self._own_files is None:
+            fetched = [self._client.folder.stages.fetch(number, part) for part in own]
+            self._own_files = SavedModel([path for path, _ in fetched])
+            self._had_files = all(had_file for _, had_file in fetched)
+        return self._own_files.names, self._own_files.cuts, self._had_files
+
+    @torch.no_grad()
+    def _on_load(self, stored: Sequence[tuple[list[str], Sequence[int], bool]]) -> None:
+        """Return to the saved cuts, so that few tensors travel. A new machine may differ, so it is timed again."""
+        whole, saved, channel = self._whole, self._own_files, LinkChannel(self._mesh)
+        assert saved is not None
+        if self._pipeline.restore_cuts(tuple(stored[0][1])) and all(had_files for _, _, had_files in stored):
+            self._pipeline.disable_balancing()
+        whole.refresh_locally()
+        parts = {tensor.name: tensor.part for tensor in whole.spec.tensors if tensor.group != FROZEN}
+        for source, (names, _, _) in enumerate(stored):
+            for name in (name for name in names if name in whole.specs):
+                shard, message = whole.shard(name), None
+                if source == channel.rank:
+                    values, state = saved.values(name, 0, shard.numel).view(shard.shape), None
+                    if name in parts:
+                        is_elementwise = whole.spec.optimizers[parts[name]].elementwise
+                        state = shaped_state(saved.state(name, 0, shard.numel), values, is_elementwise)
+                    message = values, state
+                    for holder in set(shard.holders) - {source}:
+                        channel.send(message, holder)
+                if shard.is_held:
+                    whole.load_locally(name, *message or channel.receive(source))

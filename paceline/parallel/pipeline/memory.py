@@ -1,0 +1,156 @@
+"""Estimate the memory that each machine needs for its stages, and refuse a placement that cannot fit.
+
+The estimate counts weights, gradients, optimizer state and the activations that autograd keeps. It leaves out
+temporary tensors, so it is a lower bound, and placement leaves a margin where it can.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import inspect
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from paceline.comm import transport
+from paceline.costs.units import Bytes
+from paceline.errors import ModelError
+from paceline.parallel.free_memory import free_bytes
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.pipeline.partition import Room, overflow_bytes
+from paceline.parallel.pipeline.placement import Placement, Unit
+
+MARGINS = (0.85, 1.0)
+"""Placement first tries to use only this share of each machine's memory."""
+
+ADAM_STATE = 2.0
+"""The assumed size of an optimizer's state, relative to the weights, if a trial step cannot tell it."""
+
+
+class MemoryPlan:
+    """All ranks construct it together, before the model is split.
+
+    Attributes:
+        limits: The bytes that each rank may use for the model.
+        activations: The bytes that each unit keeps for one micro-batch. It is empty until they are measured.
+        in_flight: The number of micro-batches whose activations each rank must hold at once.
+        loss_bytes: What the code after the last unit needs on each rank.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], dtypes: Mapping[str, torch.dtype], mesh: LinkMesh
+    ) -> None:
+        self.activations: dict[Unit, float] = {}
+        self.in_flight, self.loss_bytes = [0] * mesh.size, [0.0] * mesh.size
+        self._mesh = mesh
+        copies = {
+            parameter: parameter.requires_grad * (1 + state)
+            for optimizer in optimizers
+            for state in [_state_ratio(optimizer)]
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        }
+        self._weights = {
+            name: each.numel() * dtypes.get(name, each.dtype).itemsize * (1 + copies.get(each, each.requires_grad))
+            for name, each in model.named_parameters()
+        }
+        loaded = [each for each in model.parameters() if each.device == mesh.device]
+        own_bytes = sum(each.nbytes for each in loaded if each.untyped_storage().resizable())
+        own = transport.host() + str(mesh.device), mesh.memory_bytes, free_bytes(mesh.device), own_bytes
+        rows = mesh.all_gather("free memory", own)
+        places = [place for place, *_ in rows]
+        self.limits: list[float] = [given or free / places.count(place) + held for place, given, free, held in rows]
+
+    def rooms(self, placement: Placement) -> list[Room]:
+        """Return what `best_cuts` needs to know about memory, with and then without a margin."""
+        weights: defaultdict[Unit | None, float] = defaultdict(float)
+        for name, nbytes in self._weights.items():
+            weights[placement.owner(name)] += nbytes
+        sizes, fixed = [], []
+        for rank, count in enumerate(self.in_flight):
+            need = {unit: weights[unit] + count * self.activations.get(unit, 0) for unit in placement.units.values()}
+            sizes.append([need[unit] / placement.blocks.count(unit) for unit in placement.blocks])
+            outer = [unit for unit in need if unit.rank == rank and unit not in placement.blocks]
+            fixed.append(weights[None] + self.loss_bytes[rank] + sum(need[unit] for unit in outer))
+        return [
+            Room(sizes, [margin * limit - used for limit, used in zip(self.limits, fixed, strict=True)])
+            for margin in MARGINS
+        ]
+
+    def needs(self, placement: Placement, cuts: Sequence[int]) -> list[float]:
+        """Return the bytes that each rank needs under these cuts."""
+        excess = overflow_bytes(cuts, self.rooms(placement)[-1])
+        return [0.0 if math.isinf(limit) else limit + over for limit, over in zip(self.limits, excess, strict=True)]
+
+    def fits(self, placement: Placement, cuts: Sequence[int]) -> bool:
+        return max(overflow_bytes(cuts, self.rooms(placement)[-1])) <= 0
+
+    def check(self, placement: Placement, cuts: Sequence[int], has_own_cuts: bool) -> None:
+        """Raise ModelError, with the missing amount and what would help, unless these cuts fit."""
+        if self.fits(placement, cuts):
+            return
+        pairs = list(zip(self.needs(placement, cuts), self.limits, strict=True))
+        missing = sum(max(0.0, need - limit) for need, limit in pairs)
+        shares = "; ".join(
+            f"machine {rank} needs {Bytes(need)} and has {Bytes(limit)}" for rank, (need, limit) in enumerate(pairs)
+        )
+        remedies = ["leave `cuts` out"] if has_own_cuts else []
+        kept = sum(self.activations.values()) * max(self.in_flight) + sum(self.loss_bytes)
+        if kept > missing:
+            remedies += [
+                f"shrink the {Bytes(kept)} of activations with recompute = true, worker.backward(), or smaller batches "
+                "and `accumulate`"
+            ]
+        remedies += ["add a machine", "train fewer weights, as with LoRA", "free memory, or raise `join --memory`"]
+        parts = (
+            "weights, gradients, optimizer state and activations" if kept else "weights, gradients and optimizer state"
+        )
+        raise ModelError(
+            f"the machines lack {Bytes(missing)} of memory for the {parts}: {shares}", "; or ".join(remedies)
+        )
+
+    def spare_bytes(self, placement: Placement) -> float:
+        """Return the memory that this rank can spend on hiding the link."""
+        rank = self._mesh.rank
+        return max(0.0, -overflow_bytes(placement.cuts, self.rooms(placement)[0])[rank])
+
+    def micro_batch_bytes(self) -> float:
+        """Return the activations of one micro-batch on this rank."""
+        return sum(nbytes for unit, nbytes in self.activations.items() if unit.rank == self._mesh.rank)
+
+
+def describe_machines(
+    placement: Placement, memory: MemoryPlan, slowdowns: Sequence[float], mesh: LinkMesh
+) -> list[str]:
+    """Return a line for each machine, with its blocks, memory, speed and route from this one."""
+    lines, edges = [], list(pairwise([0, *placement.cuts, len(placement.blocks)]))
+    for rank, need in enumerate(memory.needs(placement, placement.cuts)):
+        ranges = " and ".join(f"{start} to {end - 1}" for start, end in edges[rank :: mesh.size])
+        facts = [f"blocks {ranges} of {len(placement.blocks)}"]
+        facts += [f"about {Bytes(need)} of its {Bytes(memory.limits[rank])}"] if need else []
+        facts += [f"{1 / slowdowns[rank]:.2f} times the speed of machine 0"] if slowdowns and rank else []
+        if rank != mesh.rank:
+            facts.append("reached directly" if mesh.links.is_direct(rank) else "reached through the server")
+        lines.append(f"machine {rank}: {', '.join(facts)}")
+    return lines if mesh.is_leader else []
+
+
+def _state_ratio(optimizer: Optimizer) -> float:
+    """Step a copy of a standard optimizer on one small matrix, and return the size of its state relative to that."""
+    if type(optimizer).__module__.startswith("torch.optim."):
+        with contextlib.suppress(Exception), torch.no_grad():
+            weight = nn.Parameter(torch.zeros(64, 64, device="cpu"))
+            weight.grad = torch.ones_like(weight)
+            trial = cast(Any, type(optimizer))([weight])
+            settings = copy.deepcopy({k: v for k, v in optimizer.param_groups[0].items() if k != "params"})
+            trial.param_groups[0].update(settings, fused=None, capturable=False)
+            inspect.unwrap(type(trial).step)(trial)  # The script's step hooks must not see this.
+            return sum(each.nbytes for each in trial.state[weight].values() if isinstance(each, Tensor)) / weight.nbytes
+    return ADAM_STATE

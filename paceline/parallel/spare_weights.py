@@ -1,0 +1,74 @@
+"""A rank's copies of weights that another pipeline stage holds, so that equal weights need not cross the network."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from paceline.model import scratch
+from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.mesh import RankMesh
+
+
+class SpareWeights:
+    """Whole tensors by name. They may be out of date, so `compare` hashes them before they replace a transfer.
+
+    Between hosts they stay for the whole run, in files that the kernel can evict. On one host they stay in memory, and
+    only until `release`.
+    """
+
+    def __init__(self, mesh: RankMesh) -> None:
+        self._mesh = mesh
+        self._tensors: dict[str, Tensor] = {}
+
+    @property
+    def are_lasting(self) -> bool:
+        """Whether every rank has a copy of every parameter for the whole run."""
+        return self._mesh.spans_hosts
+
+    def keep(self, name: str, tensor: Tensor) -> None:
+        """Keep a tensor that this rank no longer uses. Raises SaveError if the temporary folder is full."""
+        is_mapped = tensor.is_cpu and not tensor.untyped_storage().resizable()
+        if self.are_lasting and not is_mapped:
+            tensor = scratch.evict(scratch.empty(tensor.shape, tensor.dtype).copy_(tensor))
+        self._tensors[name] = tensor
+
+    def copy(self, name: str, dtype: torch.dtype, device: torch.device | str) -> Tensor:
+        """Return a copy in ordinary memory."""
+        with torch.inference_mode(False):
+            copied = self._tensors[name].to(device, dtype, copy=True)
+        scratch.evict(self._tensors[name])
+        return copied
+
+    def compare(self, call: str, tensors: Sequence[tuple[str, Tensor, int]]) -> list[set[int]]:
+        """Return for each tensor the ranks that have its current values. All ranks call this.
+
+        Args:
+            call: Identifies the call.
+            tensors: Each one's name, this rank's version, which may be empty, and the rank that holds it.
+        """
+        own = [self._digest(name, value, holder == self._mesh.rank) for name, value, holder in tensors]
+        by_tensor = zip(*self._mesh.all_gather(call, own), strict=True)
+        return [
+            {rank for rank, digest in enumerate(digests) if digest == digests[holder]}
+            for digests, (_, _, holder) in zip(by_tensor, tensors, strict=True)
+        ]
+
+    def release(self) -> None:
+        """Free the copies, unless they are lasting."""
+        if not self.are_lasting:
+            self._tensors.clear()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._tensors
+
+    def _digest(self, name: str, value: Tensor, is_held: bool) -> str:
+        if is_held:
+            return digest_of(value)
+        if (spare := self._tensors.get(name)) is None:
+            return ""
+        digest = digest_of(spare.to(value.dtype))
+        scratch.evict(spare)
+        return digest

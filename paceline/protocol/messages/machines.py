@@ -1,0 +1,60 @@
+"""Messages between the machines that form a worker, and server 0, where they meet."""
+
+from __future__ import annotations
+
+from paceline.protocol.messages.base import Message
+
+SERVER = -1
+"""Stands for server 0 where a machine's rank is expected."""
+
+TUNNEL, FILES = "tunnel", "files"
+"""The topics between a machine and server 0: the leader's connection to the coordinator, and checkpoint files."""
+
+StoredStage = tuple[int, str, int]
+"""A stage file on a machine's own disk: its checkpoint's number, its name and its CRC-32."""
+
+
+class MachineHello(Message, frozen=True, tag="MachineHello"):
+    """The first message on each of a machine's connections to server 0.
+
+    `machine` is a random id of the process, and `address` is where other machines can try to reach it. A machine that
+    belongs to a `group` already names it. A launched machine also brings its `rank`.
+    """
+
+    machine: str
+    host: str
+    address: str
+    stages: tuple[StoredStage, ...] = ()
+    group: str = ""
+    rank: int = -1
+
+
+class Roster(Message, frozen=True, tag="Roster"):
+    """Tells a machine its group and its `rank` there. Server 0 sends it again whenever a member has reconnected."""
+
+    group: str
+    rank: int
+    hosts: tuple[str, ...]
+    addresses: tuple[str, ...]
+
+
+class Segment(Message, frozen=True, tag="Segment"):
+    """Piece `number` of the stream from `source` to `target` (payload: its bytes). `more` continues in the next piece.
+
+    `received` acknowledges that many pieces of the opposite stream. A segment without a number does only that.
+    """
+
+    source: int
+    target: int
+    received: int
+    number: int = -1
+    topic: str = ""
+    more: bool = False
+
+
+class CopyStage(Message, frozen=True, tag="CopyStage"):
+    """Asks a machine to upload its file of checkpoint `cut`, or none if that is -1, and to `keep` only these."""
+
+    cut: int
+    is_urgent: bool
+    keep: tuple[int, ...]

@@ -1,0 +1,114 @@
+"""Join a served run as one of the `machines` that form a worker."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+from paceline import job as jobs
+from paceline.costs.units import Bytes, UnitError
+from paceline.errors import JobError, PacelineError
+from paceline.exchange.client.join_handshake import holding_slot
+from paceline.exchange.client.reconnection import RestartRequired
+from paceline.exchange.client.run_files import RunFolder, StageFolder
+from paceline.protocol import messages as m
+from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.launch.joined_ranks import share_spec
+from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot, has_run_folder
+from paceline.runtime.process.machines.group import MachineGroup
+from paceline.runtime.process.machines.stage_store import StageStore, stored_stages
+from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
+from paceline.runtime.process.ranks.group import follower_log
+from paceline.runtime.process.setup import configure_process
+from paceline.runtime.process.worker_session import GUEST_DELAY_S
+
+STAGE_FOLDER = "runs/.stages"
+
+MIN_MEMORY_BYTES = 10_000
+"""A smaller number has probably lost its unit."""
+
+_until_exit = contextlib.ExitStack()
+"""Never closed, so that a late SIGTERM does not change the exit code."""
+
+
+@dataclass(frozen=True)
+class MachineOptions:
+    """What a machine decides for itself: the memory that the model may use, and where its stage is saved."""
+
+    memory_bytes: int | None = None
+    stage_folder: str = ""
+
+    @classmethod
+    def parse(cls, memory: int | str | None, stage_folder: str) -> MachineOptions:
+        """Read the values as a user gives them. Raises JobError."""
+        if memory is None:
+            return cls(None, stage_folder)
+        try:
+            memory_bytes = int(Bytes(memory))
+        except UnitError as error:
+            raise JobError(f"memory: {error.what}", error.fix) from None
+        if memory_bytes < MIN_MEMORY_BYTES:
+            raise JobError(
+                f"memory = {memory!r} is only {memory_bytes} bytes", "give a size with its unit, such as 8GB"
+            )
+        return cls(memory_bytes, stage_folder)
+
+
+def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> JoinedRank:
+    """Wait for the other machines, and return this one's part in their worker.
+
+    Raises:
+        RestartRequired: The run is restarting. Repeat the handshake that returned `welcome`.
+        PacelineError: The run is unreachable, full or over.
+    """
+    run, job = Invitation.read(invited), jobs.job(**welcome.job)
+    own_folder = Path(options.stage_folder or STAGE_FOLDER, welcome.run).absolute()
+    configure_process(job.threads)
+    group = MachineGroup(job, run.address, run.token, stored_stages(own_folder))
+    try:
+        group.gather()
+        group.mesh.memory_bytes = options.memory_bytes
+        slot = _lead(group, invited, job.is_pooled) if group.mesh.is_leader else _follow(group, run.token)
+    except BaseException as error:
+        is_known = isinstance(error, PacelineError)
+        group.failure.report(error if is_known else RestartRequired(f"a machine has left: {error!r}"))  # type: ignore[arg-type]
+        group.close()
+        if is_known and group.failure.error is not error:
+            raise group.failure.error or error from None
+        raise
+    is_local = has_run_folder(welcome)
+    slot.folder.stages = StageFolder(Path(welcome.folder, "cuts")) if is_local else StageStore(own_folder, group)
+    _forward_signals(group, any(job.saves))
+    return JoinedRank(slot, group)
+
+
+def _lead(group: MachineGroup, invited: str, is_only_worker: bool) -> Slot:
+    slot = acquire_slot(invited, link=group.open_tunnel() if is_only_worker else None, leads_machines=True)
+    assert slot.link is not None
+    lease_s = slot.spec.to_job().lease_s
+    with slot.released_on_error(), holding_slot(slot.link, m.Heartbeat(), lease_s / 4):
+        return slot._replace(spec=share_spec(group, slot.spec, slot.spec.token, None))
+
+
+def _follow(group: MachineGroup, token: bytes) -> Slot:
+    spec = share_spec(group, None, token, None)
+    return Slot(spec, None, RunFolder(Path(spec.folder)), follower_log(spec))
+
+
+def _forward_signals(group: MachineGroup, saves: bool) -> None:
+    """Let SIGTERM and Ctrl-C on any machine act on the whole worker. A second Ctrl-C ends a follower at once."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+
+    def on_interrupt(*_: object) -> None:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        group.report_interrupt()
+
+    if not group.mesh.is_leader:
+        signal.signal(signal.SIGINT, on_interrupt)
+    if saves:
+        use_exit_codes()
+        _until_exit.enter_context(deferring_sigterm(group.report_sigterm, GUEST_DELAY_S))

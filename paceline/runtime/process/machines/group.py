@@ -1,0 +1,198 @@
+"""A machine's membership in its worker: wait for the other machines, and share failures and signals with them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import secrets
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from paceline.comm import transport
+from paceline.comm.transport.tunnel import Tunnel
+from paceline.errors import PacelineError, ServerLost, TimedOut, by_name
+from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired
+from paceline.job import Job
+from paceline.parallel.failure import FirstFailure
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.protocol import messages as m
+from paceline.runtime.process.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
+from paceline.runtime.process.machines.links import POLL_S, MachineLinks
+from paceline.runtime.process.ranks.lifetime import GroupLifetime
+from paceline.train.device import select_device
+
+FAILED, PREEMPTED, INTERRUPTED, LEAVING = "failed", "preempted", "interrupted", "leaving"
+"""The topics that the group handles itself, while the script may be busy."""
+
+LEAVE_S = 5.0
+"""A machine that has failed waits this long for the others to confirm its last messages."""
+
+
+class MachineGroup(GroupLifetime):
+    """Connects to server 0 at `address`. Call `gather`, which sets `mesh`, and finally `close`.
+
+    Args:
+        stages: The stage files on this machine's disk.
+        key: For a launched machine, a name that all machines of its worker share.
+        rank: For a launched machine, its rank.
+
+    Attributes:
+        on_files: Receives server 0's messages about checkpoint files, in the links' thread.
+        on_preempted: Is called on the leader when any machine has received SIGTERM.
+        is_preempted: Whether this machine has received SIGTERM.
+        is_peer_preempted: Whether another one has.
+        has_finished: Whether server 0 has reported that the run has ended without an error.
+    """
+
+    mesh: LinkMesh
+
+    def __init__(
+        self,
+        job: Job,
+        address: str,
+        token: bytes,
+        stages: tuple[m.StoredStage, ...] = (),
+        key: str = "",
+        rank: int = -1,
+    ) -> None:
+        hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank)
+        self.links = links = MachineLinks(job, transport.connect(address, token, ATTEMPT_S), address, token, hello)
+        super().__init__(FirstFailure())
+        self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
+        self.on_preempted: Callable[[], object] = lambda: None
+        self.is_preempted = self.is_peer_preempted = self.has_finished = False
+        self._job, self._is_launched = job, rank >= 0
+        self._early: list[tuple[int, str, bytes]] = []
+        self._early_files: list[bytes] = []
+        self._deliver: Callable[[int, str, bytes], object] = lambda *message: self._early.append(message)
+        self._left: set[int] = set()
+        self._tunnel: Tunnel | None = None
+        self._heard: PacelineError | None = None
+        """An error that came from another process, and need not be passed on."""
+        links.on_message, links.on_server, links.on_lost = self._on_message, self._on_server, self.failure.report
+        links.on_tick = self._on_tick
+        self.failure.subscribe(self._spread)
+        links.start()
+
+    def gather(self, timeout_s: float | None = None) -> None:
+        """Wait until all machines have arrived. Without a timeout, wait for as long as server 0 does.
+
+        Raises:
+            RestartRequired: The run is restarting, so this machine must connect again.
+            PacelineError: The run is full or has ended, or the time is up.
+        """
+        began_s = time.monotonic()
+        while (roster := self.links.roster) is None:
+            if (error := self.failure.wait(POLL_S)) is not None:
+                raise error
+            if timeout_s is not None and time.monotonic() - began_s > timeout_s:
+                what = f"the {self._job.machines} machines of a worker did not all start within {timeout_s:g} s"
+                raise TimedOut(what, "check their output, or raise start_s")
+        device = select_device(roster.hosts[: roster.rank].count(transport.host()))
+        self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
+        self.links.loop.call(self._attach_mesh)
+        if device.type == "cpu":
+            release_freed_tensors(PIPELINE_TENSOR_BYTES)
+            self.mesh.on_ample_memory = keep_freed_memory
+
+    def _attach_mesh(self) -> None:
+        self._deliver = self.mesh.deliver
+        self.cleanup.callback(self.mesh.close)
+        for message in self._early:
+            self._deliver(*message)
+
+    def route_files(self, handler: Callable[[bytes], object]) -> None:
+        """Set `on_files`, and pass it the messages that have arrived so far."""
+
+        def route() -> None:
+            self.on_files = handler
+            for body in self._early_files:
+                handler(body)
+
+        self.links.loop.call(route)
+
+    def open_tunnel(self) -> socket.socket:
+        """Return the leader's connection to the coordinator. It survives for as long as the group does."""
+
+        def create() -> None:
+            self._tunnel = Tunnel(self.links.loop, functools.partial(self.links.post, m.SERVER, m.TUNNEL))
+
+        self.links.loop.call(create)
+        self.links.loop.call_soon(lambda: None)  # The loop must start watching the new socket.
+        assert self._tunnel is not None
+        return self._tunnel.socket
+
+    def report_sigterm(self) -> None:
+        """Ask for a checkpoint, after which the worker ends."""
+        self.is_preempted = True
+        self._tell_peers(PREEMPTED)
+        if self.mesh.is_leader:
+            self.on_preempted()
+
+    def report_interrupt(self) -> None:
+        """Pass a follower's Ctrl-C to the leader. A signal handler may call this."""
+        self.links.loop.call_soon(self.links.post, 0, INTERRUPTED, b"")
+
+    def _tell_peers(self, topic: str, payload: bytes = b"") -> None:
+        for peer in self.links.streams.keys() - {m.SERVER}:
+            self.links.post(peer, topic, payload)
+
+    def _spread(self, error: PacelineError) -> None:
+        if error is not self._heard:
+            name = next(kind for kind in type(error).__mro__ if kind in (RestartRequired, by_name(kind.__name__)))
+            failed = m.Failed(name.__name__, error.what.encode(errors="backslashreplace").decode(), error.fix)
+            self.links.loop.call_soon(self._tell_peers, FAILED, msgspec.msgpack.encode(failed))
+
+    def _close_links(self) -> None:
+        """Wait until the other machines and server 0 have this machine's messages, since they may still need them."""
+        self._tell_peers(LEAVING)
+        began_s, streams = time.monotonic(), self.links.streams
+        while any(not streams[peer].is_flushed for peer in streams.keys() - self._left):
+            is_over = self.failure.error is not None or self.has_finished
+            if time.monotonic() - began_s > (LEAVE_S if is_over else self._job.reconnect_s):
+                break
+            time.sleep(POLL_S)
+        self.links.close()
+
+    # The links' thread ------------------------------------------------------------------------------------------------
+
+    def _on_message(self, peer: int, topic: str, payload: bytes) -> None:
+        if topic == m.TUNNEL and self._tunnel is not None:
+            self._tunnel.deliver(payload)
+        elif topic == m.FILES:
+            self.on_files(payload)
+        elif topic == FAILED:
+            failed = msgspec.msgpack.decode(payload, type=m.Failed)
+            self._fail(failed.error, failed.what, failed.fix)
+        elif topic == PREEMPTED:
+            self.is_peer_preempted = True
+            threading.Thread(target=self.on_preempted, name="paceline-preempted", daemon=True).start()
+        elif topic == INTERRUPTED:
+            os.kill(os.getpid(), signal.SIGINT)
+        elif topic == LEAVING:
+            self._left.add(peer)
+            self.links.acknowledge(peer)
+        else:
+            self._deliver(peer, topic, payload)
+
+    def _on_server(self, message: m.Message) -> None:
+        if isinstance(message, m.Abort):
+            self._left.update(self.links.streams.keys() - {m.SERVER})  # They are told the same.
+            self._fail(message.error, message.what, message.fix)
+        self.has_finished |= isinstance(message, m.Shutdown)
+
+    def _on_tick(self) -> None:
+        if self._tunnel is not None:  # The links decide when server 0 is lost, so the worker's client must not.
+            self._tunnel.inject(m.Heartbeat())
+
+    def _fail(self, name: str, what: str, fix: str) -> None:
+        restarts = name == ServerLost.__name__ and self._job.comes_back and not self._is_launched
+        if self.failure.error is None:
+            is_restart = restarts or name == RestartRequired.__name__
+            self._heard = RestartRequired(what, RESTART_FIX) if is_restart else by_name(name)(what, fix)
+            self.failure.report(self._heard)

@@ -1,0 +1,243 @@
+"""One machine's connections: to server 0, and directly to each other machine that it can reach.
+
+Every message goes through a `MachineStream`, so a connection may drop and the route may change at any moment.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import logging
+import math
+import socket
+import threading
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from paceline.comm import transport
+from paceline.comm.transport import Link
+from paceline.errors import FrameError, PacelineError, ServerLost
+from paceline.exchange.client.reconnection import ATTEMPT_S, REFUSED_S, UNREACHABLE, Backoff
+from paceline.job import Job
+from paceline.protocol import messages as m
+from paceline.protocol.machine_stream import WINDOW_BYTES, MachineStream
+from paceline.runtime.process.ranks.links import close_in_forks
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.005
+
+REDIAL_S = 60.0
+"""The interval at which a machine tries again to reach another one directly."""
+
+
+class MachineLinks:
+    """Served by a thread, which also makes the callbacks. Set those, and then call `start`.
+
+    Args:
+        sock: An authenticated connection to server 0 at `address`.
+        hello: Describes this machine. Its address is filled in here.
+
+    Attributes:
+        on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
+        on_server: Receives server 0's `Roster`, `Abort` and `Shutdown`.
+        on_lost: Receives the error if server 0 stays unreachable.
+        on_tick: Is called at every heartbeat.
+    """
+
+    def __init__(self, job: Job, sock: socket.socket, address: str, token: bytes, hello: m.MachineHello) -> None:
+        self.on_message: Callable[[int, str, bytes], object] = lambda *_: None
+        self.on_server: Callable[[m.Message], object] = lambda _: None
+        self.on_lost: Callable[[PacelineError], object] = lambda _: None
+        self.on_tick: Callable[[], object] = lambda: None
+        self.loop = transport.EventLoop()
+        self.roster: m.Roster | None = None
+        self.streams: dict[int, MachineStream] = {}
+        self._job, self._first_socket, self._address, self._token = job, sock, address, token
+        self._listener, own_address = transport.bind(transport.network_address(reachable_host(sock, job), 0, job.tls))
+        close_in_forks(self._listener)
+        self._hello = msgspec.structs.replace(hello, address=own_address)
+        self._server: Link | None = None
+        self._direct: dict[int, list[Link]] = {}
+        self._free_s: dict[int, float] = {}
+        """When each emulated link has finished its transfers so far."""
+        self._ticked_s = time.monotonic()
+        self._is_ending = threading.Event()
+        self._thread = threading.Thread(target=self.loop.run, name="paceline-machines", daemon=True)
+
+    def start(self) -> None:
+        """Greet server 0."""
+        self._attach_server(self._first_socket)
+        self.loop.call_every(self._job.lease_s / 4, self._tick)
+        self.loop.call_every(REDIAL_S, self._dial_peers)
+        self._thread.start()
+
+    def post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
+        """Queue a message for a machine or for `SERVER`. Any thread may call this."""
+        self.loop.call(self._post, peer, topic, payload)
+
+    def wait_for_room(self, peer: int, limit_bytes: int = 2 * WINDOW_BYTES) -> None:
+        """Wait until less than `limit_bytes` is queued for `peer`, or until this machine is leaving."""
+        while self.streams[peer].queued_bytes >= limit_bytes and not self._is_ending.wait(POLL_S):
+            pass
+
+    def is_direct(self, peer: int) -> bool:
+        return bool(self._direct.get(peer))
+
+    def stop_reconnecting(self) -> None:
+        """Accept that connections close from now on."""
+        self._is_ending.set()
+
+    def close(self) -> None:
+        """Tell server 0 that this machine leaves, and close all connections."""
+        self._is_ending.set()
+        self.loop.call_soon(lambda: None if self._server is None else self._server.send(m.Shutdown()))
+        self.loop.stop()
+        self._thread.join(ATTEMPT_S)
+        self._listener.close()
+
+    # Streams ----------------------------------------------------------------------------------------------------------
+
+    def _post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
+        self.streams[peer].push(topic, payload)
+        self._flush(peer)
+
+    def _flush(self, peer: int, must_rewind: bool = False) -> None:
+        if must_rewind:
+            self.streams[peer].rewind()
+        if (route := next(iter(self._direct.get(peer, ())), self._server)) is not None:
+            for segment, payload in self.streams[peer].outgoing():
+                route.send(segment, [payload])
+
+    def acknowledge(self, peer: int) -> None:
+        """Confirm the messages of `peer` at once. Call this in the loop's thread."""
+        self.streams[peer].acknowledge()
+        self._flush(peer)
+
+    def _on_frame(self, link: Link, message: m.Message, payload: memoryview | None) -> None:
+        if isinstance(message, m.Segment):
+            if message.source not in self.streams:
+                raise FrameError(f"a segment came from the unknown machine {message.source}")
+            if link is not self._server and link.peer is None:
+                self._add_direct(link, message.source)
+            data = payload or memoryview(b"")
+            if self._job.network and message.source != m.SERVER:
+                self.loop.call_after(self._emulated_s(message.source, len(data)), lambda: self._receive(message, data))
+            else:
+                self._receive(message, data)
+        elif isinstance(message, m.Roster):
+            self._on_roster(message)
+        elif not isinstance(message, m.Heartbeat):
+            self._is_ending.set()
+            self.on_server(message)
+
+    def _receive(self, segment: m.Segment, payload: memoryview) -> None:
+        if (message := self.streams[segment.source].receive(segment, payload)) is not None:
+            self.on_message(segment.source, *message)
+        self._flush(segment.source)
+
+    def _emulated_s(self, peer: int, nbytes: int) -> float:
+        """Return how much later a segment would arrive over the job's `network`."""
+        assert self.roster is not None
+        ends, now_s = [self._job.paths.of("worker", rank) for rank in (peer, self.roster.rank)], time.monotonic()
+        transfer_s = 8 * nbytes / min(end.bits_per_s for end in ends)
+        self._free_s[peer] = max(self._free_s.get(peer, 0.0), now_s) + transfer_s + 1e-5  # Segments keep their order.
+        return self._free_s[peer] + max(end.delay_s for end in ends) - now_s
+
+    def _tick(self) -> None:
+        """Send heartbeats, and close silent connections. After a suspend of this process, they get one more period."""
+        now_s, lease_s = time.monotonic(), self._job.lease_s
+        was_awake, self._ticked_s = now_s - self._ticked_s < lease_s / 2, now_s
+        for link in [*filter(None, [self._server]), *(link for links in self._direct.values() for link in links)]:
+            link.send(m.Heartbeat())
+            if was_awake and now_s - link.last_received > lease_s:
+                link.close(TimeoutError(f"it was silent for {now_s - link.last_received:.1f} s"))
+        for peer in self.streams:
+            self.acknowledge(peer)
+        self.on_tick()
+
+    # The connection to server 0 ---------------------------------------------------------------------------------------
+
+    def _attach(self, sock: socket.socket) -> Link:
+        close_in_forks(sock)
+        return self.loop.attach(sock, m.DECODER, self._on_frame, self._on_closed)
+
+    def _attach_server(self, sock: socket.socket) -> None:
+        self._server = self._attach(sock)
+        self._server.send(self._hello)
+
+    def _on_roster(self, roster: m.Roster) -> None:
+        if self.roster is None:
+            self.roster, self._hello = roster, msgspec.structs.replace(self._hello, group=roster.group)
+            peers = [m.SERVER, *(peer for peer in range(len(roster.hosts)) if peer != roster.rank)]
+            self.streams = {peer: MachineStream(roster.rank, peer) for peer in peers}
+            self._peer_token = hmac.digest(self._token, roster.group.encode(), "sha256")
+            self.loop.listen(self._listener, self._peer_token, self._attach)
+            self.on_server(roster)
+        for peer in self.streams:  # Server 0 drops what it cannot forward.
+            if not self.is_direct(peer):
+                self._flush(peer, must_rewind=True)
+        self._dial_peers()
+
+    def _on_closed(self, link: Link, error: Exception | None) -> None:
+        if link is self._server:
+            self._server = None
+            if not self._is_ending.is_set():
+                reason = f"the link to server 0 was lost: {error or 'it closed'}"
+                threading.Thread(target=self._reconnect, args=(reason,), name="paceline-redial", daemon=True).start()
+        elif link.peer is not None:
+            was_route = self._direct[link.peer][0] is link
+            self._direct[link.peer].remove(link)
+            self._flush(link.peer, must_rewind=was_route)
+
+    def _reconnect(self, reason: str) -> None:
+        """Dial server 0 until it answers. Runs in a thread of its own."""
+        limit_s = self._job.reconnect_s
+        logger.warning("%s; reconnecting for up to %g s (reconnect_s)", reason, limit_s)
+        backoff, refused_since_s = Backoff(limit_s), math.inf
+        while backoff.sleep() and not self._is_ending.is_set():
+            try:
+                self.loop.call_soon(self._attach_server, transport.connect(self._address, self._token, ATTEMPT_S))
+            except UNREACHABLE as error:
+                reason = error.what
+            else:
+                logger.info("reconnected to server 0")
+                return
+            refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in reason else math.inf
+            if not any(self._job.saves) and time.monotonic() - refused_since_s > REFUSED_S:
+                break
+        if not self._is_ending.is_set():
+            fix = "join again if the run is still served; a larger reconnect_s waits longer"
+            self.on_lost(ServerLost(f"this machine could not reconnect: {reason}", fix))
+
+    # Direct connections -----------------------------------------------------------------------------------------------
+
+    def _dial_peers(self) -> None:
+        """Both ends dial, because a firewall may admit only one direction."""
+        if (roster := self.roster) is None:
+            return
+        for peer, (host, address) in enumerate(zip(roster.hosts, roster.addresses, strict=True)):
+            is_hidden = transport.is_loopback(transport.host_of(address).strip("[]")) and host != transport.host()
+            if peer != roster.rank and not self.is_direct(peer) and not is_hidden:
+                threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
+
+    def _dial(self, peer: int, address: str) -> None:
+        with contextlib.suppress(*UNREACHABLE):  # The route through server 0 remains.
+            sock = transport.connect(address, self._peer_token, ATTEMPT_S)
+            self.loop.call_soon(lambda: self._add_direct(self._attach(sock), peer))
+
+    def _add_direct(self, link: Link, peer: int) -> None:
+        assert self.roster is not None
+        link.peer = peer
+        link.send(m.Segment(self.roster.rank, peer, 0))  # It tells the other end who has dialled.
+        self._direct.setdefault(peer, []).append(link)
+        self._flush(peer, must_rewind=self._direct[peer] == [link])
+
+
+def reachable_host(link: socket.socket, job: Job) -> str:
+    """Return this host's address. A link to a server on the same host may use loopback although peers are remote."""
+    host = transport.own_host(link)
+    is_hidden = transport.is_loopback(host) and job.place(0)[0] in transport.WILDCARD_HOSTS
+    return transport.own_address() if is_hidden else host
