@@ -1,0 +1,77 @@
+"""Serve a run of `machines`, and start, hold and break the processes that join it."""
+
+import contextlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import torch
+
+import paceline
+from paceline.artifacts import checkpoint_folder
+from tests.machines import script
+from tests.support.deployment import wait_for
+
+TARGET = f"{script.__file__}:train"
+
+
+class Pool(contextlib.ExitStack):
+    """Each machine has a folder of its own, which stands for its disk. Training waits at the steps in `holds`."""
+
+    def __init__(self, root, holds=()):
+        super().__init__()
+        self.root, self.folder = root, root / "run"
+        for step in holds:
+            (root / f"hold-{step}").touch()
+
+    def serve(self, args=None, **settings):
+        settings = {"machines": 2, "threads": 1, "runs": self.root, "name": "run", "script": TARGET} | settings
+        args = {"gates": str(self.root)} | (args or {})
+        self.serving = self.enter_context(paceline.serve(progress=False, args=args, **settings))
+        self.invitation = self.serving.invitation
+        return self.serving
+
+    def join(self, disk, *flags, is_far=True, invitation=None, prefix=()):
+        (folder := self.root / disk).mkdir(exist_ok=True)
+        command = [script.__file__] if is_far else ["-m", "paceline", "join"]
+        env = os.environ | {"PACELINE_INVITATION": invitation or self.invitation}
+        with (folder / "output").open("ab") as output:
+            process = subprocess.Popen(
+                [*prefix, sys.executable, *command, *flags], cwd=folder, env=env, stdout=output, stderr=output
+            )
+        self.callback(lambda: print(f"--- {disk}\n{self.output(disk)}"))
+        self.callback(process.wait, 30)
+        self.callback(process.kill)
+        return process
+
+    def output(self, disk):
+        return (self.root / disk / "output").read_text()
+
+    def wait_at(self, step, machines=2):
+        """Wait until all machines are held at this step, and return their process ids by rank."""
+        files = [self.root / f"at-{step}-{rank}" for rank in range(machines)]
+        wait_for(lambda: all(file.exists() and file.read_text() for file in files))
+        return [int(file.read_text()) for file in files]
+
+    def release(self, step):
+        (self.root / f"hold-{step}").unlink()
+
+    def saved_steps(self, is_complete):
+        """Return the update of the newest complete or pending checkpoint, or 0."""
+        numbers = checkpoint_folder.committed(self.folder)[:1]
+        found = checkpoint_folder.pending(self.folder)
+        with contextlib.suppress(paceline.errors.SaveError):
+            if is_complete or not found:
+                found = [checkpoint_folder.load(checkpoint_folder.folder_of(self.folder, each)) for each in numbers]
+            return sum(found[0].manifest.versions) if found else 0
+        return 0
+
+
+def launch(folder: Path, args=None, **settings):
+    settings = {"machines": 2, "threads": 1, "runs": folder} | settings
+    return paceline.launch(TARGET, progress=False, args=args or {}, **settings)
+
+
+def assert_weights(found, expected, tolerance=0.0):
+    torch.testing.assert_close(dict(found), dict(expected), atol=tolerance, rtol=0)

@@ -1,0 +1,144 @@
+"""Whatever happens to a machine or its link, a pooled run ends with the bits of the uninterrupted one."""
+
+import contextlib
+import shutil
+import signal
+
+import pytest
+from safetensors.torch import load_file
+
+import paceline
+from paceline.artifacts.events.event_log import stream
+from paceline.artifacts.export import export
+from paceline.errors import Interrupted, Suspended, WorkerLost
+from paceline.protocol import messages as m
+from tests.machines import script
+from tests.machines.pool import TARGET, Pool, assert_weights, launch
+from tests.support.deployment import wait_for
+from tests.support.flaky_relay import FlakyRelay
+
+RANDOM = {"dropout": 0.2, "frozen": True}
+
+
+@pytest.fixture(scope="module")
+def uninterrupted(tmp_path_factory):
+    return launch(tmp_path_factory.mktemp("uninterrupted"), RANDOM).weights()
+
+
+def restarts(pool):
+    return [event["how"] for event in stream(pool.folder / "events" / "launcher.jsonl", "again")]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_killed_machine_resumes_from_its_own_disk(tmp_path, uninterrupted, rank):
+    with Pool(tmp_path, holds=[7]) as pool:
+        pool.serve(RANDOM, save_every=2)
+        machines = {disk: pool.join(disk, is_far=disk == "far" or rank == 0) for disk in ("near", "far")}
+        pid = pool.wait_at(7)[rank]
+        wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
+        disk = next(disk for disk, process in machines.items() if process.pid == pid)
+        machines[disk].kill()
+        pool.release(7)
+        machines[disk] = pool.join(disk, is_far=disk == "far" or rank == 0)
+        assert_weights(pool.serving.wait().weights(), uninterrupted)
+        assert [process.wait(60) for process in machines.values()] == [0, 0]
+        assert restarts(pool) == ["from checkpoint 2 at update 6, repeating 1 updates"]
+        assert not list(tmp_path.glob("*/runs/.stages/*"))
+
+
+def test_dropped_links_only_pause_training(tmp_path, uninterrupted):
+    with Pool(tmp_path) as pool:
+        pool.serve(RANDOM)
+        with FlakyRelay(pool.invitation, [(m.Segment, count) for count in (10, 40, 60, 80, 100)]) as relay:
+            machines = [pool.join(disk, invitation=relay.invitation) for disk in "ab"]
+            run = pool.serving.wait()
+            assert [process.wait(60) for process in machines] == [0, 0]
+        assert not relay.faults
+        assert_weights(run.weights(), uninterrupted)
+        assert run.metrics["updates"] == script.STEPS
+        assert not restarts(pool)
+        assert "reconnected to server 0" in pool.output("a")
+
+
+def test_a_replacement_starts_from_the_newest_complete_copy(tmp_path, uninterrupted):
+    with Pool(tmp_path, holds=[3, 7]) as pool:
+        pool.serve(RANDOM, save_every=2)
+        near, far = pool.join("near", is_far=False), pool.join("far")
+        pool.wait_at(3)
+        wait_for(lambda: pool.saved_steps(is_complete=True) == 2)
+        (tmp_path / "far" / script.NO_UPLOADS).touch()
+        pool.release(3)
+        pool.wait_at(7)
+        wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
+        far.kill()
+        pool.release(7)
+        new = pool.join("new")
+        assert_weights(pool.serving.wait().weights(), uninterrupted)
+        assert [near.wait(60), new.wait(60)] == [0, 0]
+        assert restarts(pool) == ["from checkpoint 0 at update 2, repeating 5 updates"]
+
+
+def test_sigterm_on_one_machine_saves_and_the_other_waits_for_a_replacement(tmp_path, uninterrupted):
+    with Pool(tmp_path, holds=[1]) as pool:
+        pool.serve(RANDOM, save_every=100)
+        near, far = pool.join("near", is_far=False), pool.join("far")
+        pool.wait_at(1)
+        (tmp_path / "slow").touch()
+        far.terminate()
+        pool.release(1)
+        assert far.wait(90) == 75
+        (tmp_path / "slow").unlink()
+        new = pool.join("new")
+        assert_weights(pool.serving.wait().weights(), uninterrupted)
+        assert [near.wait(60), new.wait(60)] == [0, 0]
+
+
+def test_a_suspended_run_exports_and_resumes_under_any_split(tmp_path):
+    expected = script.train().state_dict()
+    with Pool(tmp_path, holds=[1]) as pool:
+        pool.serve(save_every=100)
+        machines = [pool.join(disk) for disk in "ab"]
+        pool.wait_at(1)
+        (tmp_path / "slow").touch()
+        pool.serving._launcher.suspend()  # as on SIGTERM
+        pool.release(1)
+        with pytest.raises(Suspended):
+            pool.serving.wait()
+        assert [process.wait(60) for process in machines] == [75, 75]
+    (tmp_path / "slow").unlink()
+    steps = pool.saved_steps(is_complete=True)
+    assert export(pool.folder, tmp_path / "out.safetensors") == f"the checkpoint of update {steps}"
+    assert_weights(load_file(tmp_path / "out.safetensors"), script.train(steps=steps).state_dict(), 1e-10)
+    splits = {"machines": 3, "pipeline": 3}, {"machines": 1, "parallel": "none"}, {"machines": 1, "cuts": [1]}
+    for index, split in enumerate(splits):
+        copy = shutil.copytree(pool.folder, tmp_path / f"copy-{index}")
+        run = paceline.launch(TARGET, resume=copy, progress=False, **split)
+        assert_weights(run.weights(), expected, 1e-10)
+
+
+def test_losing_a_machine_without_checkpoints_says_how_to_survive_it(tmp_path):
+    with Pool(tmp_path, holds=[2]) as pool:
+        pool.serve(reconnect_s=1, lease_s=4)
+        near, far = pool.join("near", is_far=False), pool.join("far")
+        pool.wait_at(2)
+        far.kill()
+        pool.release(2)
+        with pytest.raises(WorkerLost, match=r"(?s)machine 1 did not return within 1 s.*save_every"):
+            pool.serving.wait()
+        assert near.wait(60) != 0
+
+
+def test_ctrl_c_on_any_machine_saves_the_weights_of_a_whole_step(tmp_path):
+    with Pool(tmp_path, holds=[2]) as pool:
+        pool.serve()
+        pool.join("near", is_far=False)
+        far = pool.join("far")
+        pool.wait_at(2)
+        (tmp_path / "slow").touch()
+        far.send_signal(signal.SIGINT)
+        pool.release(2)
+        with contextlib.suppress(Interrupted):
+            pool.serving.wait()
+    run = paceline.Run(pool.folder)
+    assert 2 <= run.metrics["updates"] < script.STEPS
+    assert_weights(run.weights(), script.train(steps=run.metrics["updates"]).state_dict(), 1e-10)
