@@ -192,12 +192,11 @@ class Job:
         if bounds := values.worker_range(self.workers):
             fields["workers"], fields["most_workers"] = bounds
         for key, kind in values.field_types(Job).items():
-            name, value = DOCUMENTED_NAMES.get(key, key), fields[key]
-            fields[key] = parallelism.parse(value) if kind is Parallel else values.convert(name, kind, value)
+            if kind is not Parallel:
+                fields[key] = values.convert(DOCUMENTED_NAMES.get(key, key), kind, fields[key])
+        fields["parallel"] = parallelism.parse(self.parallel, self.machines)
         if self.machines > 1 and not fields[_NAMES_WORKERS]:
             fields["workers"] = 1
-        if self.machines > 1 and self.parallel.ranks == 1:
-            fields["parallel"] = dataclasses.replace(self.parallel, pipeline=self.machines)
         if (self.codec, self.codec_down) != ("none", "none"):
             from paceline import codecs  # This imports PyTorch, which many commands do not need.
 

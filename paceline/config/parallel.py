@@ -129,9 +129,16 @@ def given_settings(value: Any) -> dict[str, Any]:
     return given
 
 
-def parse(value: Any) -> Parallel:
-    """Return the split that a `Parallel`, a table or a short form describes. Raises JobError."""
-    return value if isinstance(value, Parallel) else Parallel(**given_settings(value))
+def parse(value: Any, machines: int = 1) -> Parallel:
+    """Return the split that a `Parallel`, a table or a short form describes. Raises JobError.
+
+    >>> str(parse("cuts=4", machines=2))
+    'pipeline=2,cuts=4'
+    """
+    given = given_settings(value)
+    if 1 < machines <= MAX_RANKS and all(str(given.get(key, 1)) == "1" for key in DIMENSIONS):
+        return Parallel(**{**given, "pipeline": machines})
+    return value if isinstance(value, Parallel) else Parallel(**given)
 
 
 def check(job: Any) -> None:

@@ -66,6 +66,7 @@ def test_machines_sets_the_defaults_of_workers_and_pipeline(tmp_path):
     assert jobs.job(paceline.Job(), machines=2).workers == 1
     assert jobs.job(paceline.Job(workers=2), machines=2).workers == 2
     assert paceline.Job().workers == 2
+    assert str(jobs.job(machines="2", cuts="3").parallel) == "pipeline=2,cuts=3"
 
 
 @pytest.mark.parametrize(
