@@ -31,8 +31,9 @@ def test_a_worker_that_spans_two_hosts_is_preempted_and_resumes(tmp_path: Path) 
     multi_rank.check_weights(tmp_path / "runs" / "run", data_ranks=2)
 
 
-def test_torchrun_restarts_a_worker_that_has_lost_a_rank(host: Host) -> None:
-    host.run(*TORCHRUN, "2", "--max-restarts=1", "-m", *TRAIN, "--save-every", "1", "--args.fault", "SIGKILL")
+@pytest.mark.parametrize("saving", [("--save-every", "1"), ()])
+def test_torchrun_restarts_a_worker_that_has_lost_a_rank(host: Host, saving: tuple[str, ...]) -> None:
+    host.run(*TORCHRUN, "2", "--max-restarts=1", "-m", *TRAIN, *saving, "--args.fault", "SIGKILL")
     multi_rank.check_weights(host.folder / "runs" / "run", data_ranks=2)
 
 

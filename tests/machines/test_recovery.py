@@ -1,6 +1,7 @@
 """Whatever happens to a machine or its link, a pooled run ends with the bits of the uninterrupted one."""
 
 import contextlib
+import os
 import shutil
 import signal
 
@@ -14,7 +15,7 @@ from paceline.errors import Interrupted, Suspended, WorkerLost
 from paceline.protocol import messages as m
 from tests.machines import script
 from tests.machines.pool import TARGET, Pool, assert_weights, launch
-from tests.support.deployment import wait_for
+from tests.support.deployment import in_background, wait_for
 from tests.support.flaky_relay import FlakyRelay
 
 RANDOM = {"dropout": 0.2, "frozen": True}
@@ -142,3 +143,15 @@ def test_ctrl_c_on_any_machine_saves_the_weights_of_a_whole_step(tmp_path):
     run = paceline.Run(pool.folder)
     assert 2 <= run.metrics["updates"] < script.STEPS
     assert_weights(run.weights(), script.train(steps=run.metrics["updates"]).state_dict(), 1e-10)
+
+
+def test_launched_machines_restart_from_a_checkpoint_when_one_is_killed(tmp_path, uninterrupted):
+    (tmp_path / "hold-5").touch()
+    pool, args = Pool(tmp_path), RANDOM | {"gates": str(tmp_path)}
+    running = in_background(launch, tmp_path, args, name="run", save_every=2, on_failure="restart")
+    pid = pool.wait_at(5)[1]
+    wait_for(lambda: pool.saved_steps(is_complete=True) == 4)
+    os.kill(pid, signal.SIGKILL)
+    pool.release(5)
+    assert_weights(running.result(120).weights(), uninterrupted)
+    assert len(restarts(pool)) == 1

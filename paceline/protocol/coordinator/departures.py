@@ -151,7 +151,7 @@ class Departures:
             return []
         if role == "server":
             return run.abort("ServerLost", f"server {index} was lost: {reason}", f"{see_log}; start the run again")
-        if ended := self._end_lockstep(index, reason):
+        if ended := self._end_lockstep(index, reason) or self._restart_only_holder(index, reason, now_s):
             return ended
         if run.is_optional(index):
             if run.training is not None and index in run.reconnect_s:
@@ -203,6 +203,17 @@ class Departures:
             return []  # It may reconnect.
         fix = 'set save_every to restart from a checkpoint, or on_failure="continue" to train without its data'
         return run.abort("WorkerLost", what, fix)
+
+    def _restart_only_holder(self, rank: int, reason: str, now_s: float) -> list[Action]:
+        """Restart from a checkpoint if the run's only worker held the model, and will not reconnect with it."""
+        run = self.run
+        restarts = run.checkpoints.is_enabled and run.on_loss == "restart" and not run.interrupted
+        is_only = run.registered.keys() == {rank} and run.phase == "running"
+        if run.training is None or not (restarts and is_only) or rank in run.reconnect_s or self.absent:
+            return []
+        run.training.backend.expect_back(rank, now_s)  # It ignores a worker that holds no weights of its own.
+        what = f"worker {rank} was lost ({reason}), and no other process has its weights"
+        return run.abort("ServerLost", what, f"see {run.logs.of(('worker', rank))}") if self.absent else []
 
     def _check_remaining(self, last: int, reason: str, now_s: float) -> list[Action]:
         """If no worker is training, wait for one to join, or end the run if none can."""

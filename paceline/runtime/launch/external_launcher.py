@@ -209,6 +209,8 @@ def fit_job(job: Job, ranks: RankInfo) -> Job:
     most = max(job.most_workers, workers) if job.most_workers else 0
     least = min(job.workers, workers) if job.most_workers else workers
     on_loss = "stop" if job.on_loss == "auto" and not ranks.restarts else job.on_loss  # no restarts
+    if on_loss == "auto" and job.parallel.ranks > 1 and not any(job.saves):
+        on_loss = "restart"  # The servers then hold the model, so that a restarted worker can continue.
     return jobs.job(
         job, workers=least, most_workers=most, on_loss=on_loss, listen=job.listen or f"{ranks.listens_on}:0"
     )
