@@ -12,6 +12,7 @@ import math
 import socket
 import threading
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable
 
 import msgspec
@@ -63,6 +64,7 @@ class MachineLinks:
         self._direct: dict[int, list[Link]] = {}
         self._free_s: dict[int, float] = {}
         """When each emulated link has finished its transfers so far."""
+        self._delayed: defaultdict[int, deque[tuple[m.Segment, memoryview]]] = defaultdict(deque)
         self._ticked_s = time.monotonic()
         self._is_ending = threading.Event()
         self._thread = threading.Thread(target=self.loop.run, name="paceline-machines", daemon=True)
@@ -124,7 +126,10 @@ class MachineLinks:
                 self._add_direct(link, message.source)
             data = payload or memoryview(b"")
             if self._job.network and message.source != m.SERVER:
-                self.loop.call_after(self._emulated_s(message.source, len(data)), lambda: self._receive(message, data))
+                # Timers can swap if this thread is preempted, and a segment that overtakes another would be dropped.
+                (delayed := self._delayed[message.source]).append((message, data))
+                delay_s = self._emulated_s(message.source, len(data))
+                self.loop.call_after(delay_s, lambda: self._receive(*delayed.popleft()))
             else:
                 self._receive(message, data)
         elif isinstance(message, m.Roster):
@@ -143,7 +148,7 @@ class MachineLinks:
         assert self.roster is not None
         ends, now_s = [self._job.paths.of("worker", rank) for rank in (peer, self.roster.rank)], time.monotonic()
         transfer_s = 8 * nbytes / min(end.bits_per_s for end in ends)
-        self._free_s[peer] = max(self._free_s.get(peer, 0.0), now_s) + transfer_s + 1e-5  # Segments keep their order.
+        self._free_s[peer] = max(self._free_s.get(peer, 0.0), now_s) + transfer_s
         return self._free_s[peer] + max(end.delay_s for end in ends) - now_s
 
     def _tick(self) -> None:
