@@ -16,7 +16,7 @@ from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
 from tests.compat import record
 
-each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec"])
+each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729"])
 CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
 TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
 
@@ -88,9 +88,10 @@ def key_paths(value, prefix=""):
     return key_paths(value[0], prefix) if isinstance(value, list) and value else set()
 
 
+@pytest.mark.parametrize("release", ["79ad4ec", "5ff8729"])
 @pytest.mark.parametrize("name", record.RESUMED)
-def test_a_checkpoint_resumes(name, tmp_path):
-    runs = stored_runs("79ad4ec", tmp_path)
+def test_a_checkpoint_resumes(name, release, tmp_path):
+    runs = stored_runs(release, tmp_path)
     run = paceline.launch(record.train, resume=runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
