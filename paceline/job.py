@@ -221,14 +221,14 @@ class Job:
         return self.on_loss
 
     @property
-    def cadence(self) -> Every:
+    def interval(self) -> Every:
         """The parsed `every` setting."""
         return Every.parse(self.every)
 
     @property
-    def steps_alone(self) -> bool:
+    def uses_local_steps(self) -> bool:
         """Whether the job uses local SGD."""
-        return self.cadence.most > 1 or bool(self.outer)
+        return self.interval.most > 1 or bool(self.outer)
 
     @property
     def paths(self) -> NetworkSpec:
@@ -250,19 +250,19 @@ class Job:
         return self.servers.number(self.workers)
 
     @property
-    def places(self) -> int:
+    def max_workers(self) -> int:
         """The maximum number of workers at a time."""
         return max(self.workers, self.most_workers)
 
     @property
     def is_pooled(self) -> bool:
         """Whether several machines form the run's only worker."""
-        return self.machines > 1 and self.places == 1
+        return self.machines > 1 and self.max_workers == 1
 
     @property
     def is_open(self) -> bool:
         """Whether workers can join from outside."""
-        return bool(self.listen) or self.places > self.workers
+        return bool(self.listen) or self.max_workers > self.workers
 
     @property
     def saves(self) -> tuple[int, float, bool]:
@@ -302,7 +302,7 @@ class Job:
         return ("restart" if self.is_open or self.replicas else "stop") if self.on_loss == "auto" else self.on_loss
 
     @property
-    def comes_back(self) -> bool:
+    def restarts_servers(self) -> bool:
         """Whether the run resumes from its last checkpoint when a server fails."""
         return self.when_lost == "restart" and any(self.saves)
 
@@ -310,6 +310,9 @@ class Job:
     def dealing(self) -> str:
         """The assignment with "auto" resolved: "dynamic" or "fixed"."""
         return self.when.assignment if self.assignment == "auto" else self.assignment
+
+    # Released names.
+    cadence, steps_alone, places, comes_back = interval, uses_local_steps, max_workers, restarts_servers
 
 
 def shown(value: Any) -> str:

@@ -179,7 +179,7 @@ def _check_outer(before: Job, now: Job) -> None:
 
 def _outer(job: Job) -> str:
     name = Outer.parse(job.outer or "nesterov").name
-    return f"local steps, outer = {name} and parts = {job.parts}" if job.steps_alone else "every = 1"
+    return f"local steps, outer = {name} and parts = {job.parts}" if job.uses_local_steps else "every = 1"
 
 
 def _populate(folder: Path, job: Job) -> None:

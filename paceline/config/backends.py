@@ -52,7 +52,7 @@ class Shared(Via):
     complete: ClassVar[Complete] = "applied"
 
     def settle(self, job: Any) -> dict[str, Any]:
-        if job.steps_alone:
+        if job.uses_local_steps:
             what = f'via = "shared" with every = {job.every!r}: all workers update one model at each step'
             raise JobError(what, 'leave `every` out, or use via = "servers"')
         if job.overlap == "full" or job.piece_bytes not in (type(job).piece_bytes, WHOLE_TENSORS):
@@ -135,7 +135,7 @@ class Gossip(Via):
 
     def _check_edges(self, graph: gossip_graphs.Graph, job: Any) -> None:
         what = f'via = "{job.via}"'
-        if job.places > job.workers:
+        if job.max_workers > job.workers:
             raise JobError(f"{what} with a changing number of workers", f"use one of {', '.join(gossip_graphs.NAMED)}")
         if outside := sorted({rank for edge in graph.edges for rank in edge} - set(range(job.workers))):
             raise JobError(f"{what} names worker {outside[0]}", f"workers are 0 to {job.workers - 1}")

@@ -45,8 +45,8 @@ def _check_ranges(job: Any) -> None:
     if job.saves[0] < 0:
         raise JobError(f"save_every = {job.save_every}", 'give a number of updates, or a time such as "60s"')
     for rank, factor in job.slow.items():
-        if not 0 <= rank < job.places:
-            raise JobError(f"slow names worker {rank}", f"workers are 0 to {job.places - 1}")
+        if not 0 <= rank < job.max_workers:
+            raise JobError(f"slow names worker {rank}", f"workers are 0 to {job.max_workers - 1}")
         if not 1 <= factor < math.inf:
             raise JobError(f"slow.{rank} = {factor}", "give a factor of 1 or more")
     if job.name in (".", "..") or {os.sep, "\0"} & set(job.name):
@@ -69,10 +69,10 @@ def _check_autotune(job: Any) -> None:
 
 
 def _check_local_sgd(job: Any) -> None:
-    most = job.cadence.most
+    most = job.interval.most
     if job.outer:
         Outer.parse(job.outer)
-    if not job.steps_alone and (job.parts, job.delay, job.mix) != (1, 0, 1.0):
+    if not job.uses_local_steps and (job.parts, job.delay, job.mix) != (1, 0, 1.0):
         raise JobError("parts, delay or mix with every = 1", "they apply to local SGD: set every to 2 or more")
     if not 1 <= job.parts <= most:
         what = f"parts = {job.parts} with every = {job.every!r}"

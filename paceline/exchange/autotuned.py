@@ -43,7 +43,7 @@ class TunerClient:
         now = self._reported = m.Timing(steps, meter.seconds("compute_s"), meter.seconds("send_s", "wait_s"))
         if not self.plan.is_final:
             spent = max(now.compute_s - last.compute_s, 1e-9), max(now.blocked_s - last.blocked_s, 0.0)
-            self._client.tell(m.Timing(max(1, steps - last.steps), *spent, run_steps))
+            self._client.send(m.Timing(max(1, steps - last.steps), *spent, run_steps))
         if not self._has_plan:
             self._client.wait(lambda: self._has_plan)
 

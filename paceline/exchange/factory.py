@@ -19,6 +19,6 @@ def create_exchange(job: Job, client: Client, meter: Meter) -> Exchange:
     backend = importlib.import_module(f"paceline.exchange.{job.exchange.kind}").worker_side(job, client, meter)
     if hasattr(backend, "come_back"):
         backend = LegacyAdapter(backend)
-    if job.steps_alone:
+    if job.uses_local_steps:
         return LocalSGD(job, client, meter, backend)
     return cast(Exchange, AutotunedExchange(job, client, meter, backend) if job.autotune else backend)

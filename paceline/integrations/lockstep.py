@@ -186,7 +186,7 @@ def _own_precision(precision: str) -> str:
 def _check(job: Job) -> None:
     """Raise JobError for settings that need a plain training loop."""
     unsupported = [
-        (job.places > job.workers, f"{job.workers} to {job.places} workers", "set a fixed number of workers"),
+        (job.max_workers > job.workers, f"{job.workers} to {job.max_workers} workers", "set a fixed number of workers"),
         (not job.when.in_step, f"when = {job.when}", 'set when = "bsp"; on a slow link, add every = "auto"'),
         (job.exchange.kind == "gossip", 'via = "gossip"', 'set via = "servers" or "allreduce"'),
         (job.accumulate > 1, f"accumulate = {job.accumulate}", "use the library's gradient accumulation setting"),

@@ -107,14 +107,14 @@ def _placements(job: Job, resources: Mapping[str, float]) -> Iterator[list[list[
     """Yield the scheduling strategy of each rank of each worker. Placement groups reserve whole workers, because
     leaders could otherwise fill the cluster and leave no room for their followers."""
     if job.parallel.ranks == 1:
-        yield [["SPREAD"]] * job.places
+        yield [["SPREAD"]] * job.max_workers
         return
     from ray.util import placement_group, remove_placement_group
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
     if not (bundle := {name: amount for name, amount in resources.items() if amount}):
         raise JobError(f"resources = {resources} reserves nothing for a rank", 'give at least {"CPU": 0.1}')
-    groups = [placement_group([bundle] * job.parallel.ranks, "PACK") for _ in range(job.places)]
+    groups = [placement_group([bundle] * job.parallel.ranks, "PACK") for _ in range(job.max_workers)]
     try:
         yield [
             [PlacementGroupSchedulingStrategy(group, rank) for rank in range(job.parallel.ranks)] for group in groups

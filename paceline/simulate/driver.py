@@ -251,7 +251,9 @@ class Driver:
             kind, layout = AllReduceWorker, dataclasses.replace(layout, chunks=())
         job, data = self._job, self._register.data
         steps = -(-self._epochs * data.examples // max(1, data.batch * job.workers * job.accumulate))
-        worker = kind(rank, incarnation, self._register, layout, self._epochs, job.accumulate, late, job.cadence, steps)
+        worker = kind(
+            rank, incarnation, self._register, layout, self._epochs, job.accumulate, late, job.interval, steps
+        )
         worker.protocol.is_remote = self.is_far
         self._add_worker(worker)
 

@@ -104,7 +104,7 @@ class Preparation:
         context, job = self._context, self._context.job
         loader = apply_batch_size(context, self._loader)
         source = make_source(loader, self._shard, context.rank, job.workers, job.seed, context.client, self._slice)
-        if self._shard and isinstance(source, StridedSource | EndlessSource) and job.places > job.workers:
+        if self._shard and isinstance(source, StridedSource | EndlessSource) and job.max_workers > job.workers:
             raise DataError(
                 f"a {type(self._loader).__name__} without a length cannot be sharded among a varying number of workers",
                 "set a fixed number of workers, use a dataset with a length, or pass shard=False if each worker has "
@@ -189,7 +189,9 @@ class Preparation:
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
         context.loader.observers += [stepper.loader_check.on_batch, stepper.padding_check.on_batch]
-        stepper.loader_check.is_active = self._shard and job.places * job.parallel.fsdp > 1 and not state.is_replaying
+        stepper.loader_check.is_active = (
+            self._shard and job.max_workers * job.parallel.fsdp > 1 and not state.is_replaying
+        )
         wrapped = wrap_loader(context.loader)
         with contextlib.suppress(TypeError):  # no len()
             whole = len(self._loader) if job.batch_size else source.unsharded_len()
@@ -204,7 +206,7 @@ class Preparation:
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
-        if job.places > 1:
+        if job.max_workers > 1:
             cleanup.enter_context(clipping.watching(list(self._model.parameters()), stepper.clipper))
             if self._source is None or not self._source.spec.examples:
                 stepper.fingerprint = InputFingerprint(self._models, stepper.padding_check.on_batch, job.patch_torch)

@@ -34,7 +34,7 @@ def save_final_weights(
     def save() -> None:
         with folder.atomic_path("model.safetensors", rejoin=False) as file:
             write(file, folder.archived, not folder.is_local)
-        client.tell(m.WeightsSaved())
+        client.send(m.WeightsSaved())
         if client.reconnect_s:
             client.wait_for(m.Goodbye)
 

@@ -38,7 +38,7 @@ class Stepper:
         self.fingerprint: InputFingerprint | None = None
         self.loader_check = LoaderCheck()
         self.padding_check = PaddingCheck(
-            is_active=self._job.places * self._job.accumulate * self._job.parallel.fsdp > 1
+            is_active=self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
         )
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
@@ -65,7 +65,7 @@ class Stepper:
                 client.raise_if_interrupted()
             return
         if grants := self._in_flight.drop(part):
-            client.tell(m.ReturnBatches(grants))
+            client.send(m.ReturnBatches(grants))
         self.windows[part].tables.clear()
         exchange.discard(part)
         result = StepResult(stop=self._in_flight.stopped, discarded=True)

@@ -87,8 +87,10 @@ class Worker:
     @property
     def world(self) -> int:
         """The number of workers. Raises JobError in an elastic run, where it varies."""
-        if self.job.places > self.job.workers:
-            what = f"worker.world is undefined in an elastic run of {self.job.workers} to {self.job.places} workers"
+        if self.job.max_workers > self.job.workers:
+            what = (
+                f"worker.world is undefined in an elastic run of {self.job.workers} to {self.job.max_workers} workers"
+            )
             raise JobError(what, "let prepare() shard the loader; gradients are averaged by examples")
         return self.job.workers
 
@@ -392,7 +394,7 @@ class Worker:
         """
         found = self._gather(name, value, timeout_s, per_rank)
         if per_rank:
-            found = {rank + i * self.job.places: each for rank in found for i, each in enumerate(found[rank])}
+            found = {rank + i * self.job.max_workers: each for rank in found for i, each in enumerate(found[rank])}
         return dict(sorted(found.items()))
 
     def _gather(self, name: str, value: Any, timeout_s: float, per_rank: bool) -> dict[int, Any]:
@@ -443,7 +445,7 @@ class Worker:
             ModelError: The model is not prepared yet.
         """
         self._context.prepared_model("stop", "return from the train function instead")
-        self._context.client.tell(m.Stop())
+        self._context.client.send(m.Stop())
 
     def save(self, path: str | os.PathLike[str] | RunFolder | None = None, *, folder: RunFolder | None = None) -> None:
         """Write the model's state dict as safetensors. A crash leaves either the whole file or none.

@@ -155,4 +155,4 @@ def test_a_heartbeat_after_closing_reads_no_deleted_file() -> None:
     folder.append_path("events/worker-0.jsonl").touch()
     folder.close()
     folder.flush()
-    client.tell_server.assert_not_called()
+    client.send_to_server.assert_not_called()

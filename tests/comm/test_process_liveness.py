@@ -97,7 +97,7 @@ def test_a_loop_whose_thread_is_away_still_calls_steadily() -> None:
     link = loop.attach(here, decoder, lambda *_: None, lambda *_: None)
     other.attach(there, decoder, listen, lambda *_: None)
     loop.call_steadily(0.01, lambda: link.send(Note(1)))
-    loop.call_soon(lambda: done.append(loop.away(work)))
+    loop.call_soon(lambda: done.append(loop.run_blocking(work)))
     loop.call_soon(loop.stop)
     thread = threading.Thread(target=other.run, daemon=True)
     thread.start()

@@ -10,4 +10,4 @@ from paceline.protocol.membership.log_locations import LogLocations
 
 def test_messages_are_dropped_after_the_run_has_ended() -> None:
     """As by a pass over the loader that is taken apart after all."""
-    Client(0, 0, ["unix:/nowhere"], b"", 10.0, LogLocations(), Interrupts()).tell(m.LeaveEpoch(0))
+    Client(0, 0, ["unix:/nowhere"], b"", 10.0, LogLocations(), Interrupts()).send(m.LeaveEpoch(0))

@@ -9,12 +9,12 @@ import torch
 
 from paceline import Job
 from paceline.errors import ModelError, OptimizerError
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.mirror import Mirror
-from paceline.exchange.split.rank_shards import RankShards
-from paceline.exchange.split.state_view import StateView
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.parallel.split_model import SplitModel
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.mirror import Mirror
+from paceline.split_worker.exchange.rank_shards import RankShards
+from paceline.split_worker.exchange.state_view import StateView
+from paceline.split_worker.exchange.whole_model import WholeModel
 from tests.scripts import split_exchange as script
 from tests.support.ranks import run_ranks
 

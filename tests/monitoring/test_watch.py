@@ -17,7 +17,7 @@ from benchmarks.watch import browse, fetch, watching
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.federated import simulate
-from tests.train.parallel.test_tensor_and_timeline import train as train_gpt
+from tests.split_worker.test_tensor_and_timeline import train as train_gpt
 
 MARKUP = '<img src="x"> \\ & ε'
 

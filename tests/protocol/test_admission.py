@@ -56,12 +56,12 @@ def test_a_reused_slot_gets_a_higher_incarnation() -> None:
 
 def test_a_range_of_workers_is_a_setting_like_any_other() -> None:
     job = jobs.job(workers="2:8")
-    assert (job.workers, job.places, job.is_open, job.when_lost) == (2, 8, True, "restart")
+    assert (job.workers, job.max_workers, job.is_open, job.when_lost) == (2, 8, True, "restart")
     assert jobs.job(**jobs.to_table(job)) == job
     assert jobs.job(**jobs.with_sets({}, ("workers=2:8",))) == job
-    assert jobs.job(job, workers=10).places == 10
+    assert jobs.job(job, workers=10).max_workers == 10
     alone = jobs.job(workers=3)
-    assert (alone.places, alone.is_open, alone.when_lost) == (3, False, "stop")
+    assert (alone.max_workers, alone.is_open, alone.when_lost) == (3, False, "stop")
     for wrong in ("8:2", "2:", "a:b", "0:3"):
         with pytest.raises(JobError, match="workers = "):
             jobs.job(workers=wrong)

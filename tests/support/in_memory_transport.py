@@ -179,7 +179,7 @@ class Loop:
 
     call_steadily = call_every
 
-    def away(self, work: Callable[..., Any], *args: Any) -> Any:
+    def run_blocking(self, work: Callable[..., Any], *args: Any) -> Any:
         return work(*args)
 
     def drive(self, until: Callable[[], Any]) -> Any:

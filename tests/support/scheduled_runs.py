@@ -181,7 +181,7 @@ class Run:
             self.left.add(rank)
             if worker.finish(failed):
                 self.saved = flat(script.model.parameters())
-                client.tell(m.WeightsSaved())
+                client.send(m.WeightsSaved())
         except (WorkerLost, ServerLost):
             if client.protocol.incarnation == 0:  # else it came back when the run was over
                 raise

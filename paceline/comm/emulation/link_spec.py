@@ -74,7 +74,7 @@ class NetworkSpec:
         for who in self.others:
             if who.isdecimal() and int(who) >= count:
                 raise JobError(f"network names {role} {who}", f"{role}s are 0 to {count - 1}")
-        if job.machines > 1 and self.all.bits_per_s and (job.places > 1 or "servers" in self.others):
+        if job.machines > 1 and self.all.bits_per_s and (job.max_workers > 1 or "servers" in self.others):
             what = f"network with machines = {job.machines} emulates only the links within one worker"
             raise JobError(what, "set workers = 1, and name no link for the servers")
         if not self.all.bits_per_s:

@@ -167,7 +167,7 @@ class EventLoop:
                 self._wake()
 
     def call_steadily(self, period_s: float, call: Call) -> None:
-        """Run a call periodically in a separate thread, so that it also runs during `away`."""
+        """Run a call periodically in a separate thread, so that it also runs during `run_blocking`."""
 
         def keep_calling() -> None:
             while not self._ended.wait(period_s):
@@ -175,13 +175,15 @@ class EventLoop:
 
         threading.Thread(target=keep_calling, name="paceline-steady", daemon=True).start()
 
-    def away(self, work: Callable[..., Result], *args: Any) -> Result:
+    def run_blocking(self, work: Callable[..., Result], *args: Any) -> Result:
         """Release the loop's lock while a handler does slow work. The work must not use any link."""
         self._lock.release()
         try:
             return work(*args)
         finally:
             self._lock.acquire()
+
+    away = run_blocking  # the released name
 
     def drive(self, until: Callable[[], Any]) -> Any:
         """Run the loop in the calling thread until `until()` returns a true value, and return that value."""

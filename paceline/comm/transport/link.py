@@ -143,7 +143,7 @@ class Link:
         self._credit_bytes = CREDIT_BYTES if self._pace is None else PACED_BYTES
 
     def push_on(self) -> None:
-        """Resume a blocked write while the loop's thread is busy in `away`."""
+        """Resume a blocked write while the loop's thread is busy in `run_blocking`."""
         if self._waits_to_write:
             self._write()
 

@@ -167,7 +167,7 @@ class AllReduceExchange(Exchange):
 
     def _enter(self) -> JoinResult:
         self._generation = -1
-        self._client.tell(self._archive.with_digests(self._register))
+        self._client.send(self._archive.with_digests(self._register))
         release: m.Release = self._client.wait_for(m.Release, others=True)
         self._on_admitted(release)
         assert release.group is not None
@@ -175,7 +175,7 @@ class AllReduceExchange(Exchange):
             payload = Bytes(sum(part.gradients.nbytes for part in self._parts))
             notice(f"gradients are summed among the workers; {self._factory.describe(release.group, payload)}")
         if not (self._is_late or self._has_joined):  # verify that all workers start from the same weights
-            self._client.tell(m.WeightsDigest(self._replica.digest(), self._generation))
+            self._client.send(m.WeightsDigest(self._replica.digest(), self._generation))
         return JoinResult.from_message(release)
 
     def _on_admitted(self, release: m.Release) -> None:
@@ -208,7 +208,7 @@ class AllReduceExchange(Exchange):
             except GroupBroken:
                 group = self._wait_for_group()
         if self._client.rank in group.new:
-            self._client.tell(m.WeightsDigest("", self._generation))
+            self._client.send(m.WeightsDigest("", self._generation))
 
     def _connect(self, group: m.Group) -> None:
         """Make one attempt of `_regroup`. Raises GroupBroken."""
@@ -254,7 +254,7 @@ class AllReduceExchange(Exchange):
                 self._step(Contribution(fill.part, 0.0, ()), fill.step)
 
     def _begin(self, part: int) -> None:
-        self._client.tell(m.AllReduceStarted(self.steps[part], part, self._generation))
+        self._client.send(m.AllReduceStarted(self.steps[part], part, self._generation))
 
     def _step(self, contribution: Contribution, step: int) -> StepResult | None:
         """Retry the all-reduce until a whole group completes it, then apply the update.
@@ -264,7 +264,7 @@ class AllReduceExchange(Exchange):
         """
         client, part = self._client, contribution.part
         self._replica.check_identity()
-        answer = client.heard(m.Group)
+        answer = client.poll(m.Group)
         while not isinstance(answer, m.Release):
             if answer is not None:
                 self._regroup(answer)
@@ -276,7 +276,7 @@ class AllReduceExchange(Exchange):
                 answer = self._wait_for_group()
                 continue
             self._announced = part, update
-            client.tell(
+            client.send(
                 m.Announce(
                     step=step,
                     version=self._versions[part],
@@ -409,7 +409,7 @@ class AllReduceExchange(Exchange):
     def _apply(self, index: int, update: Update) -> None:
         part = self._parts[index]
         if update.present is not None:
-            seed = hash((self._job.seed, self.version)) % 2**32 if self._job.places > 1 else None
+            seed = hash((self._job.seed, self.version)) % 2**32 if self._job.max_workers > 1 else None
             with (
                 part.gradients.as_gradients(update.present),
                 override_hyperparameters(part.optimizer, update.groups),
@@ -444,7 +444,7 @@ class AllReduceExchange(Exchange):
         if self._saved is None and self._edits.digest() not in (0.0, self._published_digest):
             self._published_digest = self._edits.digest()
             self._repeats.record_edit(sum(self.steps))
-            self._client.tell(m.ModelEdited(repeats=self._repeats.last_new_edit < sum(self.steps)))
+            self._client.send(m.ModelEdited(repeats=self._repeats.last_new_edit < sum(self.steps)))
 
     def refresh(self, now: m.WeightsSent | None = None) -> None:
         """The weights are always current, so only note that an epoch may have ended."""

@@ -28,7 +28,7 @@ def all_gather(client: Client, name: str, value: Any, timeout_s: float) -> dict[
     check_plain(name, value)
 
     def request() -> dict[int, m.Gather]:
-        client.tell(m.Gather(name, value))
+        client.send(m.Gather(name, value))
         return client.wait_for(m.Gathered, others=True, timeout_s=timeout_s).requests
 
     try:

@@ -191,7 +191,7 @@ class Client:
             try:
                 match command:
                     case Send(message):
-                        self.tell(message)
+                        self.send(message)
                     case Await(kinds, others):
                         answer = self.wait_for(*kinds, others=others)
                     case Reconnect():
@@ -325,18 +325,18 @@ class Client:
         """Call a function under the event loop's lock, after all earlier calls."""
         self._loop.call(function, *args)
 
-    def tell(self, message: m.Message) -> None:
+    def send(self, message: m.Message) -> None:
         """Send a message to the coordinator. It is dropped if the run has ended without this worker."""
         if isinstance(message, m.Register):  # Every backend builds its own, including custom ones.
             message = msgspec.structs.replace(message, reconnect_s=self.reconnect_s)
         if self._links:
             self._loop.call(self._links[0].send, message)
 
-    def tell_server(self, server: int, message: m.Message, payload: Sequence[memoryview] = ()) -> None:
+    def send_to_server(self, server: int, message: m.Message, payload: Sequence[memoryview] = ()) -> None:
         """Send a message to one server."""
         self._loop.call(self._by_server[server][0].send, message, payload)
 
-    def tell_shards(self, frames: Sequence[ShardFrame]) -> None:
+    def send_to_shards(self, frames: Sequence[ShardFrame]) -> None:
         """Send frames, lowest chunk index first. Payloads must stay unchanged until the shards have replied."""
         self._loop.call(self._send_frames, frames)
 
@@ -364,21 +364,23 @@ class Client:
     def report_interrupt(self) -> None:
         """Tell the coordinator that the user has interrupted the run."""
         if self.is_connected:
-            self.tell(m.Interrupted())
+            self.send(m.Interrupted())
 
     def suspend(self) -> None:
         """Ask the coordinator to write a checkpoint and end the run."""
         if self.is_connected:
-            self.tell(m.Suspend())
+            self.send(m.Suspend())
 
     def abort(self, error: PacelineError) -> None:
         """Make the current wait and all later ones raise `error`. Any thread may call this."""
         self.aborted = True
         self._loop.call(self._fail, error)
 
-    def heard(self, *kinds: type[m.Message]) -> Any:
+    def poll(self, *kinds: type[m.Message]) -> Any:
         """Return the next message of these kinds, or None if none has arrived."""
         return self.protocol.poll(kinds)
+
+    tell, tell_server, tell_shards, heard = send, send_to_server, send_to_shards, poll  # released names
 
     @property
     def is_group_stale(self) -> bool:

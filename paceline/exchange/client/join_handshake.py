@@ -84,7 +84,7 @@ def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> 
     checkpoint = checkpoint_folder.load(folder)
     # Workers wrote the `replica-` files. That includes `via = "servers"` with an optimizer that steps on the workers.
     job = jobs.job(**welcome.job)
-    needs_all = job.exchange.complete in AMONG_WORKERS or (job.places == 1 and job.parallel.ranks > 1)
+    needs_all = job.exchange.complete in AMONG_WORKERS or (job.max_workers == 1 and job.parallel.ranks > 1)
     model = [path.name for path in checkpoint.model_files]
     model = [name for name in model if needs_all or name.startswith(("replica-", STAGE_PREFIX))]
     if job.is_pooled and checkpoint.stages:  # Each machine fetches its own.

@@ -25,8 +25,8 @@ def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
     def echo_s(nbytes: int) -> float:
         probe = m.Probe(os.urandom(nbytes))  # random, because a tunnel may compress
         began_s = time.perf_counter()
-        client.tell_server(server, probe)
-        client.wait(lambda: client.heard(m.Probe), job.start_s, "the answer to its bandwidth probe")
+        client.send_to_server(server, probe)
+        client.wait(lambda: client.poll(m.Probe), job.start_s, "the answer to its bandwidth probe")
         return time.perf_counter() - began_s
 
     round_trip_s = min(echo_s(0), echo_s(0))

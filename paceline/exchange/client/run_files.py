@@ -127,7 +127,7 @@ class RemoteRunFolder(RunFolder):
                     data = file.read(CHUNK_BYTES)
             if data:
                 self._sent[name] = start + len(data)
-                client.tell_server(0, m.WriteFile(name, start), [memoryview(data)])
+                client.send_to_server(0, m.WriteFile(name, start), [memoryview(data)])
 
     def close(self) -> None:
         until_s = time.monotonic() + CLOSE_TIMEOUT_S
@@ -156,7 +156,7 @@ class RemoteRunFolder(RunFolder):
 
         def send(write: m.WriteFile, data: bytes) -> None:
             if self._is_linked(incarnation):
-                client.tell_server(0, write, [memoryview(data)])
+                client.send_to_server(0, write, [memoryview(data)])
 
         with path.open("rb") as file:
             while data := file.read(CHUNK_BYTES):

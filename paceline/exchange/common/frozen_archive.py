@@ -59,7 +59,7 @@ class FrozenArchive:
         """Copy the archive of the resumed checkpoint from server 0 to `path`."""
 
         def read(start: int) -> m.FileData:
-            self._client.tell(m.ReadFile(ARCHIVE, start))
+            self._client.send(m.ReadFile(ARCHIVE, start))
             found: m.FileData = self._client.wait_for(m.FileData)
             return found
 
@@ -77,4 +77,4 @@ class FrozenArchive:
             threading.Thread(target=start_writeback, args=(path,), name="paceline-archive", daemon=True).start()
         except SaveError as error:
             problem = error.what
-        self._client.tell(m.ArchiveWritten(problem))
+        self._client.send(m.ArchiveWritten(problem))

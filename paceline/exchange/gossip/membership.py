@@ -83,7 +83,7 @@ class GossipMembership:
             broadcast_state(joined, 0, self._replica, self._optimizers, buffers=True)
             joined.close()
         if self._client.rank in group.new:
-            self._client.tell(m.WeightsDigest("", group.generation))
+            self._client.send(m.WeightsDigest("", group.generation))
 
     def open(self, group: m.Group, ranks: Sequence[int]) -> NativeGroup:
         """Create an all-reduce group of these ranks."""

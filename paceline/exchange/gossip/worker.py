@@ -101,7 +101,7 @@ class GossipExchange(Exchange):
         return self._membership
 
     def _enter(self, is_first_entry: bool = True) -> JoinResult:
-        self._client.tell(self._archive.with_digests(self._register))
+        self._client.send(self._archive.with_digests(self._register))
         release: m.Release = self._client.wait_for(m.Release, others=True)
         self._on_release(release)
         assert release.group is not None
@@ -115,7 +115,7 @@ class GossipExchange(Exchange):
         if not any(release.versions) and is_first_entry:
             # Verify that all workers start alike. The source of a later group may have made an unreported step.
             if self._members.generation == 0:
-                self._client.tell(m.WeightsDigest(self._replica.digest(), self._members.generation))
+                self._client.send(m.WeightsDigest(self._replica.digest(), self._members.generation))
         elif self._saved is None:
             self._replica.mark_clean()
             self._weights_at_join = self._members.weights.read()
@@ -142,7 +142,7 @@ class GossipExchange(Exchange):
     def submit(self, contribution: Contribution) -> None:
         """Step the optimizer, and send the new weights to the neighbours."""
         if self._undo_late_load():
-            self._client.tell(m.ReturnBatches(contribution.grants))
+            self._client.send(m.ReturnBatches(contribution.grants))
             contribution = replace(contribution, weight=0.0, grants=())
         self._submitted = contribution
         if is_applied := has_usable_gradient(self._job, self._client, self._replica, contribution, self.steps[0]):
@@ -182,7 +182,7 @@ class GossipExchange(Exchange):
         """Send the weights, and have the coordinator wake workers without a batch. Raises GroupBroken."""
         neighbours = self._members.neighbours
         if isinstance(neighbours, SynchronousGossip) and not neighbours.has_begun:
-            self._client.tell(m.AllReduceStarted(self.steps[0], 0, self._members.generation, neighbours.done))
+            self._client.send(m.AllReduceStarted(self.steps[0], 0, self._members.generation, neighbours.done))
             neighbours.begin()
 
     def _mix(self) -> None:

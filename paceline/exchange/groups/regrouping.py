@@ -29,11 +29,11 @@ class Regrouper:
         """
         client = self._client
         try:
-            return client.wait(lambda: client.heard(m.Group, *others), DETECTION_S)
+            return client.wait(lambda: client.poll(m.Group, *others), DETECTION_S)
         except TimedOut:
             self.failures += 1
             if self.failures > ATTEMPTS:
                 what = f"worker {client.rank} at {address} keeps losing its connections to the other workers"
                 raise AddressError(what, "check that all workers can reach each other, and see their logs") from None
-            client.tell(m.GroupBroken(generation))
+            client.send(m.GroupBroken(generation))
             return client.wait_for(m.Group, *others)

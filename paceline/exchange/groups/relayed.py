@@ -109,7 +109,7 @@ class RelayedGroup:
     def _send(self, number: int, chunk: Tensor, is_sum: bool) -> None:
         message = m.Relay(self._generation, number, self._members, dtype_name(chunk.dtype), is_sum)
         priority, server = divmod(number, self._servers)
-        self._client.tell_shards([(server, priority, message, [as_bytes(chunk)])])
+        self._client.send_to_shards([(server, priority, message, [as_bytes(chunk)])])
 
     def _receive(self, number: int, chunk: Tensor) -> None:
         key = self._generation, number

@@ -75,7 +75,7 @@ class LocalSGD(Exchange):
         self._client = client
         self._meter = meter
         self._inner = inner
-        self._every: Every = job.cadence
+        self._every: Every = job.interval
         self._interval = 1
         """The current number of steps between exchanges."""
         self._long_rounds = 0
@@ -172,7 +172,7 @@ class LocalSGD(Exchange):
                 fragment.weight += contribution.weight
                 self._model.mark_stepped(fragment.names)
         elif contribution.grants:
-            self._client.tell(m.ReturnBatches(contribution.grants, skip=True))
+            self._client.send(m.ReturnBatches(contribution.grants, skip=True))
         result = StepResult(discarded=bad is not None)
         return self._synchronise(contribution, fragments) or result
 

@@ -51,7 +51,7 @@ class DevicePusher(Pusher):
         self._fetched[chunk.index] = self._staged.fetch(chunk)
         self._copying.append(chunk)
         while self._copying and self._fetched[self._copying[0].index][1].is_ready:
-            self._client.tell_shards([self._frame(self._copying.popleft(), None)])
+            self._client.send_to_shards([self._frame(self._copying.popleft(), None)])
 
     def finish(self, part: int, gradients: Mapping[str, Tensor] | None) -> bool:
         copying = [chunk for chunk in self._copying if chunk.part == part]
@@ -65,7 +65,7 @@ class DevicePusher(Pusher):
             self._fetched[chunk.index] = self._staged.fetch(chunk, gradients)
         if part not in self._resent_parts:
             for chunk in copying:  # while the device still computes the next ones
-                self._client.tell_shards([self._frame(chunk, None)])
+                self._client.send_to_shards([self._frame(chunk, None)])
         return super().finish(part, gradients)
 
     def _is_changed(self, chunk: Chunk) -> bool:

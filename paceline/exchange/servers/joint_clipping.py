@@ -17,7 +17,7 @@ def send_co_clipped(client: Client, part: int, step: int, gradients: Mapping[str
     """Send flat gradients to server 0. They share a link with the step's announcement, so they arrive before it."""
     for name, gradient in gradients.items():
         for number, chunk in enumerate(gradient.split(m.CHUNK_BYTES // gradient.itemsize)):
-            client.tell_server(0, m.CoClipped(part, step, name, number, dtype_name(chunk.dtype)), [as_bytes(chunk)])
+            client.send_to_server(0, m.CoClipped(part, step, name, number, dtype_name(chunk.dtype)), [as_bytes(chunk)])
 
 
 class CoClippedStore:

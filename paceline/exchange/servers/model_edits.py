@@ -28,7 +28,7 @@ class EditSender:
                 frames.append((chunk.shard, chunk.index, m.EditWeights(chunk.index, loaded), values))
         for chunk, entries, payload in self.state.changes():
             frames.append((chunk.shard, chunk.index, m.EditOptimizerState(chunk.index, entries), payload))
-        self._client.tell_shards(frames)
+        self._client.send_to_shards(frames)
         answers = [self._client.wait_for(m.EditReceived) for _ in frames]
         self._replica.accept_edits([chunk for chunk, _, _ in edits])
         return any(answer.differs for answer in answers)

@@ -55,7 +55,7 @@ class RemoteOptimizerState:
     def _fetch(self) -> None:
         if self._fetched is not None:
             return
-        self._client.tell(m.FetchOptimizerState())
+        self._client.send(m.FetchOptimizerState())
         self._client.wait(lambda: len(self._arrived) >= len(self._chunks))
         self.invalidate()
         self._fetched = {}

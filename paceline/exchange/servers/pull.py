@@ -152,4 +152,4 @@ class Puller:
 def upload(client: Client, replica: Replica, indices: Sequence[int] | None = None) -> None:
     """Seed the servers with the initial weights of the chunks at `indices`, or of all chunks."""
     chunks = replica.layout.chunks if indices is None else [replica.layout.chunks[index] for index in indices]
-    client.tell_shards([(c.shard, c.index, m.InitialChunk(c.index), replica.values(c)) for c in chunks])
+    client.send_to_shards([(c.shard, c.index, m.InitialChunk(c.index), replica.values(c)) for c in chunks])

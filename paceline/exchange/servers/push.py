@@ -108,7 +108,7 @@ class Pusher:
                 self._send_early(chunk)
 
     def _send_early(self, chunk: Chunk) -> None:
-        self._client.tell_shards([self._frame(chunk, None, early=True)])
+        self._client.send_to_shards([self._frame(chunk, None, early=True)])
 
     def finish(self, part: int, gradients: Mapping[str, Tensor] | None) -> bool:
         """Send unsent and changed chunks. `gradients` overrides `.grad`. Return False if a value may not be finite."""
@@ -121,10 +121,10 @@ class Pusher:
                 if chunk.shard in self._shared:
                     notices.append(frame)
                 else:
-                    self._client.tell_shards([frame])
+                    self._client.send_to_shards([frame])
             finite = finite and math.isfinite(self._sent[chunk.index].total)
         if notices:
-            self._client.tell_shards(notices)
+            self._client.send_to_shards(notices)
         if (phase := self._phases.pop(part, None)) is not None:
             self._resent_steps[phase] = self._resent_steps[phase] + 1 if self._was_resent(part) else 0
         return finite

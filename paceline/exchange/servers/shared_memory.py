@@ -46,7 +46,7 @@ class GradientSegment:
             if not client.is_local(server):
                 problems.append(ELSEWHERE)
                 continue
-            client.tell_server(server, m.OfferSegment(self.segment.path, self.segment.nbytes))
+            client.send_to_server(server, m.OfferSegment(self.segment.path, self.segment.nbytes))
             answer: m.SegmentMapped = client.wait_for(m.SegmentMapped)
             problems.append(answer.problem)
         return problems

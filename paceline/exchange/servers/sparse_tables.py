@@ -47,7 +47,7 @@ class RowRequests:
         for shard, ids in parts:
             self._count += 1
             numbers.append(self._count)
-            self._client.tell_server(shard, m.PullRows(self._count, table, after), (ids.data,))
+            self._client.send_to_server(shard, m.PullRows(self._count, table, after), (ids.data,))
         return numbers
 
     def wait(self, requests: Sequence[int]) -> list[memoryview]:

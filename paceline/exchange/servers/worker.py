@@ -98,7 +98,7 @@ class ServerExchange(Exchange):
         layout = lay_out(spec, job.shards, job.piece_bytes)
         self._optimizers = optimizers
         self.steps = [0] * len(optimizers)
-        alone = (job.places == 1 or job.when.in_step) and job.codec_down == "none"
+        alone = (job.max_workers == 1 or job.when.in_step) and job.codec_down == "none"
         self._replica = replica = replica_of(model, layout, spec, remember=not alone)
         self._arrived = arrived = ChunkArrivals(layout, len(optimizers))
         decoder = None if job.codec_down == "none" else DeltaDecoder(ChunkCodec(parse(job.codec_down), spec))
@@ -196,7 +196,7 @@ class ServerExchange(Exchange):
     def _announce_codec(self, hashes: dict[int, str]) -> None:
         servers = range(self._job.shards if self._delta_codec != "none" else 0)
         for server in servers:
-            self._client.tell_server(server, m.UseCodec(self._delta_codec, hashes))
+            self._client.send_to_server(server, m.UseCodec(self._delta_codec, hashes))
         for _ in servers:
             self._client.wait_for(m.UseCodec)
 
@@ -219,13 +219,13 @@ class ServerExchange(Exchange):
     def submit(self, contribution: Contribution) -> None:
         if self._arrived.missing:  # not `wait`, which would rejoin after a timeout and let a stale gradient through
             self._puller.receive(frozenset(self._arrived.missing))
-        self._client.tell(self._push(contribution))
+        self._client.send(self._push(contribution))
         self._meter.sent()
         self._replica.check_identity()  # overlaps with the servers' update
 
     def collect(self, part: int, is_delayed: bool = False) -> StepResult:
         if is_delayed:
-            self._client.tell(m.AwaitingRelease(part, self._arrived.versions[part]))
+            self._client.send(m.AwaitingRelease(part, self._arrived.versions[part]))
         release = self._client.run(self._protocol.collect(part), self._execute)
         self._meter.released()
         if not release.discarded:
@@ -242,7 +242,7 @@ class ServerExchange(Exchange):
             if not pusher.finish(part, gradients):
                 bad = self._replica.first_nonfinite(gradients, part)
             frames, bad_table = self._tables.frames(part, step, contribution.rows)
-            self._client.tell_shards(frames)
+            self._client.send_to_shards(frames)
             bad = bad or bad_table
         check_finite(self._job, self._client.rank, step, bad)
         pushed = weight > 0 and bad is None

@@ -38,12 +38,12 @@ class CheckpointPause:
     def _end(self) -> None:
         self._is_stepping = False
         if self._is_paused:
-            self._client.tell(m.Halted())
+            self._client.send(m.Halted())
 
     def _on_pause(self, _: int, message: m.Halt, __: memoryview) -> None:
         self._is_paused = not message.over
         if self._is_paused and not self._is_stepping:
-            self._client.tell(m.Halted())
+            self._client.send(m.Halted())
 
     def _reset(self) -> None:
         self._is_paused = False

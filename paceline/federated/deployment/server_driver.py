@@ -167,7 +167,7 @@ class ServerDriver:
 
     def _call(self, method: Callable[..., list[tuple[str, Any]]], *args: Any) -> None:
         """Call the server and send its messages. Heartbeats go on while it aggregates and saves."""
-        for name, message in self.loop.away(method, *args):
+        for name, message in self.loop.run_blocking(method, *args):
             if peer := self._peers.get(name):
                 peer.waiting = message  # A straggler skips the requests that it has missed.
                 peer.is_finishing = isinstance(message, m.Finish)

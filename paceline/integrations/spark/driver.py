@@ -102,8 +102,10 @@ def _resolve(context: Any, job: Job | None, resume: str | os.PathLike[str], sett
     job = jobs.job(job or default, **settings)
     if saved and saved.workers != job.workers:
         raise JobError(f"workers = {job.workers} changes the saved run's partitions", f"use workers={saved.workers}")
-    if job.places != job.workers:
-        raise JobError(f"workers = {job.workers}:{job.places}, but each partition needs a worker", "give one number")
+    if job.max_workers != job.workers:
+        raise JobError(
+            f"workers = {job.workers}:{job.max_workers}, but each partition needs a worker", "give one number"
+        )
     if job.parallel.ranks > 1:
         raise JobError(f"a Spark task cannot run {job.parallel.ranks} ranks", "leave out fsdp, pipeline and tensor")
     if job.on_failure == "continue":

@@ -83,7 +83,7 @@ def sent_bytes(job: Job, tensors: Sequence[torch.Tensor]) -> float:
             once = float(gossip.sent(whole, Count(neighbours_of(job))))
         case _:
             once = sum(_coded(parse_codec(job.codec), tensor) for tensor in tensors)
-    return once * fmean(1 / job.cadence.at(step, STEPS) for step in range(STEPS))
+    return once * fmean(1 / job.interval.at(step, STEPS) for step in range(STEPS))
 
 
 def neighbours_of(job: Job) -> int:

@@ -128,7 +128,9 @@ def serve(
 def print_join_command(launcher: Launcher) -> None:
     """Show how to join. The invitation is printed only to a terminal, to keep it out of logs."""
     job = launcher.job
-    count = f"{job.workers} workers" if job.places == job.workers else f"{job.workers} to {job.places} workers"
+    count = (
+        f"{job.workers} workers" if job.max_workers == job.workers else f"{job.workers} to {job.max_workers} workers"
+    )
     if job.machines > 1:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
     script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"

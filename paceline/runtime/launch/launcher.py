@@ -96,7 +96,7 @@ class Launcher:
         self.invitation = ""
         self._local_workers = job.workers if local_workers is None else local_workers
         check_process_count(self._local_workers, job.shards, job.parallel.ranks)
-        self._admission = Admission(self._local_workers, job.places, job.start_s if wait_s is None else wait_s)
+        self._admission = Admission(self._local_workers, job.max_workers, job.start_s if wait_s is None else wait_s)
         self.on_ready = on_ready
         self._stop_requested = threading.Event()
         self._keeps_credentials = job.is_open and token is None
@@ -228,7 +228,7 @@ class Launcher:
     @property
     def _recovers(self) -> bool:
         """Whether a server failure restarts the run from its last checkpoint."""
-        return self.job.comes_back and not (self._is_interrupted or self._is_preempted)
+        return self.job.restarts_servers and not (self._is_interrupted or self._is_preempted)
 
     @property
     def _leaders(self) -> list[Process]:

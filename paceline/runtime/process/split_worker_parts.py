@@ -9,14 +9,14 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import PacelineError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Exchange
-from paceline.exchange.split.worker import SplitExchange
 from paceline.job import Job
 from paceline.parallel.mesh import RankMesh
 from paceline.runtime.process.ranks.root_cause import forward_failures, root_cause
 from paceline.runtime.process.worker_parts import WorkerParts
-from paceline.train.parallel.client import SplitClient
-from paceline.train.parallel.worker import split_kind
-from paceline.train.parallel.worker_state import SplitWorkerState
+from paceline.split_worker.exchange.worker import SplitExchange
+from paceline.split_worker.loop.client import SplitClient
+from paceline.split_worker.loop.worker import split_kind
+from paceline.split_worker.loop.worker_state import SplitWorkerState
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.worker import Worker
 

@@ -106,7 +106,7 @@ class Session:
             link,
         )
         self._client.session = spec.session
-        self._client.restarts_with_run = is_guest and job.comes_back
+        self._client.restarts_with_run = is_guest and job.restarts_servers
         self._client.accepts_other_hosts = job.place(0)[0] in transport.WILDCARD_HOSTS
         if is_guest and job.reconnect_s and job.when_lost != "stop" and not job.is_pooled:  # Machines do it for all.
             self._client.reconnector = Reconnector(job, interrupts)
@@ -186,7 +186,7 @@ class Session:
             os._exit(143)
         if self._client.reconnector is not None:  # The link may have dropped unnoticed.
             self._client.reconnector.is_terminated = True
-        self._client.tell(m.Suspend(alone=True))
+        self._client.send(m.Suspend(alone=True))
 
     def _heartbeat(self) -> None:
         self._log.write("now", doing=self._meter.activity, step=self._meter.step)

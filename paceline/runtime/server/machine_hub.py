@@ -176,11 +176,11 @@ class MachineHub:
         waiting = [each for each in waiting if each.hello.rank < 0]
         groups = [each.group for each in machines if each.group[:1] == [each]]
         absent = [each for group in groups for each in group if each.link is None and each.hello.rank < 0]
-        if len(waiting) >= size and len(groups) < self._job.places:
+        if len(waiting) >= size and len(groups) < self._job.max_workers:
             self._form_joined(waiting[:size])
         elif waiting and absent:
             self._dissolve(absent[0].group, f"machine {absent[0].rank} was lost, and another has joined")
-        elif is_new and waiting and len(groups) < self._job.places:
+        elif is_new and waiting and len(groups) < self._job.max_workers:
             self._notice(f"{len(waiting)} of {size} machines have joined")
 
     def _form_joined(self, machines: list[Machine]) -> None:
@@ -215,7 +215,7 @@ class MachineHub:
         """End a group. If it was the only worker and has trained, the whole run restarts from a checkpoint."""
         tunnel = group[0].tunnel
         if tunnel is not None and not self._coordinator.is_gathering:
-            if not self._job.comes_back:
+            if not self._job.restarts_servers:
                 fix = 'set save_every, as in "60s", and leave on_failure at "auto", so that the run can continue'
                 self._coordinator.abort("WorkerLost", f"{why}, and no other process has its weights", fix)
                 return
@@ -261,8 +261,8 @@ class MachineHub:
             elif machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:
                 machine.link.close()
             elif not machine.group and now_s - machine.since_s > 2 * job.lease_s and self._is_full():
-                what = f"the run is full: it has all its {job.places * job.machines} machines"
+                what = f"the run is full: it has all its {job.max_workers * job.machines} machines"
                 machine.send(m.Abort("NoPlace", what, "to replace a machine, end its process first"))
 
     def _is_full(self) -> bool:
-        return sum(bool(each.group) for each in self._machines.values()) >= self._job.places * self._job.machines
+        return sum(bool(each.group) for each in self._machines.values()) >= self._job.max_workers * self._job.machines

@@ -223,7 +223,9 @@ class Server:
             case m.Hello():
                 self._on_hello(link, message)
             case m.Rejoin(session, rank, incarnation) if self._coordinator is not None:
-                restarts = session != self._session or (isinstance(self.error, ServerLost) and self.job.comes_back)
+                restarts = session != self._session or (
+                    isinstance(self.error, ServerLost) and self.job.restarts_servers
+                )
                 link.send(
                     m.RejoinReply("restarted" if restarts else self._coordinator.rejoin_status(rank, incarnation))
                 )
@@ -274,7 +276,7 @@ class Server:
                 raise FrameError("Hello came twice")
             link.send(self._hello())  # The worker was admitted over this link.
             return
-        if not 0 <= hello.index < (self.job.places if hello.role == "worker" else self.job.shards):
+        if not 0 <= hello.index < (self.job.max_workers if hello.role == "worker" else self.job.shards):
             raise FrameError(f"this job has no {name(member)}")
         link.pace(self.job.pace(hello.role, hello.index))
         known = self._incarnations.get(member, -1)
@@ -397,7 +399,7 @@ class Server:
     def _set_up(self, setup: m.SetUpShard) -> None:
         own = any(o.cls.startswith(("__main__:", f"{SCRIPT_MODULE}:")) for o in setup.spec.optimizers)
         if self.job.via == "servers" and own:
-            self._loop.away(self._load_script)
+            self._loop.run_blocking(self._load_script)
         self._shard = ShardDriver(
             self.index,
             self.job,

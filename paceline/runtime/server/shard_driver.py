@@ -90,7 +90,7 @@ class ShardDriver:
         updates, decode = job.via == "servers", ChunkCodec(parse(job.codec), setup.spec).decode
         combine = RadialMerge(setup.spec).combine if job.merge == "radial" else weighted_sums.combine
         archive = TensorReader(folder / ARCHIVE) if setup.has_archive else None
-        self._store = loop.away(
+        self._store = loop.run_blocking(
             ShardStore, setup.spec, self._layout, index, self._slots.allocate, updates, decode, combine, archive
         )
         self._deltas: DeltaEncoder | None = None
@@ -102,7 +102,9 @@ class ShardDriver:
         self._shard = shards.create_shard(self._layout, index)
         self._shard.to_init -= self._store.archived
         if checkpoint is not None:
-            loop.away(self._store.restore, saved := SavedModel(checkpoint.model_files), checkpoint.manifest.versions)
+            loop.run_blocking(
+                self._store.restore, saved := SavedModel(checkpoint.model_files), checkpoint.manifest.versions
+            )
             if self._deltas is not None:
                 self._deltas.restore(self._store.chunks, setup.spec.tensors, saved)
             self._shard.versions.update(dict(enumerate(checkpoint.manifest.versions)))
@@ -182,7 +184,7 @@ class ShardDriver:
             self._deltas = DeltaEncoder(coded, store.memory.flats, store.versions)
         for chunk in store.chunks if self._updating is None else ():
             if chunk.index in message.hashes:
-                self._loop.away(self._deltas.recognise, chunk, message.hashes[chunk.index], peer.held)
+                self._loop.run_blocking(self._deltas.recognise, chunk, message.hashes[chunk.index], peer.held)
 
     def _shared(self, peer: Peer, push: m.Push) -> memoryview:
         """The bytes of a push in the worker's segment."""
@@ -250,8 +252,8 @@ class ShardDriver:
         match order:
             case m.ComputeNorm(version, terms, part):
                 self._start_cpu_clock()
-                squared = self._loop.away(store.reduce, terms, part)
-                squared += self._loop.away(self._co_clipped.squared_norm, terms)
+                squared = self._loop.run_blocking(store.reduce, terms, part)
+                squared += self._loop.run_blocking(self._co_clipped.squared_norm, terms)
                 self._notify(m.PartialNorm(version, squared, part))
             case m.Update():
                 self._start_cpu_clock()
@@ -281,10 +283,10 @@ class ShardDriver:
                 store.forget(worker)
                 store.edits.adopt(worker, use=False)
             case m.SaveTables():
-                self._loop.away(save_tables, store.tables, self._folder / "tables", self._index)
+                self._loop.run_blocking(save_tables, store.tables, self._folder / "tables", self._index)
                 self._notify(m.TablesSaved())
             case m.SaveCheckpoint(number, newest):
-                saving = self._loop.away(store.save, newest)
+                saving = self._loop.run_blocking(store.save, newest)
                 self._notify(m.SnapshotTaken())
                 if self._deltas is not None:
                     self._deltas.save(store.chunks, saving)
@@ -318,13 +320,13 @@ class ShardDriver:
             order.table_lrs,
             order.part,
         )
-        first = self._loop.away(next, chunks)
+        first = self._loop.run_blocking(next, chunks)
         self._updating = ActiveUpdate(order, chunks, self._recipients(order.to))
         self._send(self._updating.recipients, {order.part: order.version}, first)
 
     def _continue_update(self, updating: ActiveUpdate) -> None:
         """Update the next chunks and send them at once."""
-        order, chunks = updating.order, self._loop.away(next, updating.chunks, None)
+        order, chunks = updating.order, self._loop.run_blocking(next, updating.chunks, None)
         if chunks is not None:
             self._send(updating.recipients, {order.part: order.version}, chunks)
             return

@@ -61,7 +61,7 @@ class UnpatchedChecks:
             _warn(UNSAVED)
         if torch.distributed.is_initialized() and torch.distributed.get_world_size() > job.parallel.ranks:
             _warn(DDP)
-        if job.places > 1 and not (self._clipper.is_local or self._clipper.was_called):
+        if job.max_workers > 1 and not (self._clipper.is_local or self._clipper.was_called):
             now = {id(p): _gradient_version(p) for p in parameters_of(optimizer) if p.grad is not None}
             if now != {key: self._versions.pop(key, version) for key, version in now.items()}:
                 _warn(CLIPPING)

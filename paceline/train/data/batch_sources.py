@@ -225,7 +225,7 @@ class StridedSource(BatchSource):
             if index == 0 and self._readers > 1:
                 self.order_digest = digest(batch)
             if index == 0 and self._world > 1:
-                self._client.tell(m.EpochOrder(epoch, 0, self.order_digest))
+                self._client.send(m.EpochOrder(epoch, 0, self.order_digest))
             if index >= first and (index - first) % self._world == self._rank:
                 yield batch
 

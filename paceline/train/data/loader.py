@@ -203,7 +203,7 @@ class EpochIterator:
         self._in_flight.leave_pass()
         if not self._is_over and self._in_flight.is_used:
             self._is_over = True
-            self._client.tell(m.LeaveEpoch(self.epoch))
+            self._client.send(m.LeaveEpoch(self.epoch))
 
     def _wait_for_epoch_end(self) -> None:
         """Wait until all workers have finished the epoch, or a batch is reassigned to this one."""
@@ -225,7 +225,7 @@ class EpochIterator:
 
     def _give_back(self, grants: tuple[int, ...], skip: bool) -> None:
         if grants:
-            self._client.tell(m.ReturnBatches(grants, skip))
+            self._client.send(m.ReturnBatches(grants, skip))
 
     def _yield_batches(self) -> Iterator[Any]:
         """Record and yield each batch. Accumulation and prefetching need to read one batch ahead."""

@@ -78,7 +78,7 @@ class RunEntry:
             with contextlib.suppress(TypeError):  # no len()
                 has_batch = self._source.has_batch_after(position["read"])
         if not has_batch and (batch := self._client.run(self._client.protocol.wait_for_batch(epoch))) is not None:
-            self._client.tell(m.ReturnBatches((batch.grant,)))
+            self._client.send(m.ReturnBatches((batch.grant,)))
             return True
         return has_batch
 

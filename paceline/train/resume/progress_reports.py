@@ -42,7 +42,7 @@ class ProgressReports:
 
     def send(self, position: Mapping[str, Any], epoch_start: bytes = b"") -> None:
         """Report the components that have changed, without waiting for a reply."""
-        while (request := self._client.heard(m.SendLargeState)) is not None:
+        while (request := self._client.poll(m.SendLargeState)) is not None:
             self._send_large(request)
         encoded = {POSITION: EncodedState(position, POSITION).to_bytes()}
         if 0 < len(epoch_start) <= MAX_EPOCH_START_BYTES:
@@ -55,7 +55,7 @@ class ProgressReports:
         changed = {name: b"" if data == self._sent.get(name) else data for name, data in encoded.items()}
         self._sent.clear()
         self._sent.update(encoded)
-        self._client.tell(m.Progress(position["epoch"], position["read"], changed, tuple(sorted(self._omitted))))
+        self._client.send(m.Progress(position["epoch"], position["read"], changed, tuple(sorted(self._omitted))))
 
     def fetch(self, epoch: int | None = None) -> m.RunProgress:
         """Return the run's progress. While others train, wait for an up-to-date report from `epoch` or later."""
@@ -80,7 +80,7 @@ class ProgressReports:
 
     def _ask(self) -> m.RunProgress:
         self._sent.clear()  # the coordinator may drop an entering worker's report
-        self._client.tell(m.FetchProgress())
+        self._client.send(m.FetchProgress())
         run: m.RunProgress = self._client.wait_for(m.RunProgress)
         return run
 
@@ -88,7 +88,7 @@ class ProgressReports:
         omitted = {name: _encode(name, thing) for name, thing in self._components().items() if name in self._omitted}
         data = msgspec.msgpack.encode({name: each for name, each in omitted.items() if each})
         for start in range(0, len(data), m.CHUNK_BYTES):
-            self._client.tell(m.LargeState(request.to, start, len(data), data[start : start + m.CHUNK_BYTES]))
+            self._client.send(m.LargeState(request.to, start, len(data), data[start : start + m.CHUNK_BYTES]))
 
     def _on_large(self, _: int, chunk: m.LargeState, __: memoryview) -> None:
         self._received[chunk.start :] = chunk.data

@@ -281,7 +281,7 @@ class WorkerState:
             if model is not None:
                 self._files[f"replica-{self._rank}.safetensors"] = model
             self._log.write("cut", cut=checkpoint)
-            self._client.tell(m.StateCaptured(checkpoint, edits))
+            self._client.send(m.StateCaptured(checkpoint, edits))
 
     # Restoring --------------------------------------------------------------------------------------------------------
 
@@ -310,7 +310,7 @@ class WorkerState:
         self.begin_pass()
         self._client.retry(self._exchange.finish_replay)
         if not run.has_peers and self._exchange.optimizer_home == "servers":
-            self._client.tell(m.CaughtUp())  # otherwise its edits stay ignored until its first step: peers make them
+            self._client.send(m.CaughtUp())  # otherwise its edits stay ignored until its first step: peers make them
         self.on_replay_end()
         self._target = None
         components, report = self._reported_components(), run.report
@@ -384,7 +384,7 @@ class WorkerState:
     def _write(self, stages: m.CheckpointSaved, files: dict[str, checkpoint_folder.Writer]) -> None:
         self._log.flush()
         saved = checkpoint_folder.save(self._folder, stages.cut, files)
-        self._client.tell(m.CheckpointSaved(saved.cut, saved.parts + stages.parts, saved.problem or stages.problem))
+        self._client.send(m.CheckpointSaved(saved.cut, saved.parts + stages.parts, saved.problem or stages.problem))
 
     def wait_for_write(self) -> None:
         if self._writer is not None:

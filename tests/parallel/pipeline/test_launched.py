@@ -6,7 +6,7 @@ from torch.utils.data import DataLoader
 
 from paceline.parallel.pipeline import balancing
 from tests.parallel.pipeline.models import Net, square, vectors
-from tests.train.parallel.scripts import assert_weights, launch
+from tests.split_worker.scripts import assert_weights, launch
 
 
 def fit(model, optimizer, batches):

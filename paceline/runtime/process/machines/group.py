@@ -191,7 +191,7 @@ class MachineGroup(GroupLifetime):
             self._tunnel.inject(m.Heartbeat())
 
     def _fail(self, name: str, what: str, fix: str) -> None:
-        restarts = name == ServerLost.__name__ and self._job.comes_back and not self._is_launched
+        restarts = name == ServerLost.__name__ and self._job.restarts_servers and not self._is_launched
         if self.failure.error is None:
             is_restart = restarts or name == RestartRequired.__name__
             self._heard = RestartRequired(what, RESTART_FIX) if is_restart else by_name(name)(what, fix)

@@ -14,10 +14,10 @@ from torch.utils.data import DataLoader, Dataset
 
 import paceline
 from paceline.errors import DataError
+from paceline.split_worker.loop import batch_weight
+from paceline.split_worker.loop.batch_weight import BatchWeight
 from paceline.train.data.batch_sources import WHOLE, FsdpSlice, make_source
-from paceline.train.parallel import batch_weight
-from paceline.train.parallel.batch_weight import BatchWeight
-from tests.train.parallel import scripts
+from tests.split_worker import scripts
 
 
 def train(worker: paceline.Worker) -> None:
@@ -51,7 +51,7 @@ def test_fsdp_ranks_share_the_data(tmp_path: Path, kind: str) -> None:
 
 
 class Silent:
-    def tell(self, message: object) -> None:
+    def send(self, message: object) -> None:
         pass
 
 

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from paceline.exchange.client.connection import Client
-from paceline.exchange.split.commands import Commands
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Command, Coroutine
+from paceline.split_worker.exchange.commands import Commands
 
 Result = TypeVar("Result")
 

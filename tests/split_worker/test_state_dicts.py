@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from tests.train.parallel import scripts
+from tests.split_worker import scripts
 
 
 def restores_the_first_step(worker):

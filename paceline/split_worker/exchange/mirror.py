@@ -10,12 +10,12 @@ from torch import Tensor, nn
 
 from paceline.exchange.allreduce.model_buffers import BufferSync
 from paceline.exchange.local_sgd.anchor import parent_module
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.optimizer_copies import copy_hyperparameters, copy_optimizer
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.model.scratch import evict
 from paceline.model.spec import FROZEN
 from paceline.model.tensor_hashes import digest_of
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.optimizer_copies import copy_hyperparameters, copy_optimizer
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 
 class Mirror:

@@ -9,8 +9,6 @@ import msgspec
 import torch
 from torch import Tensor
 
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.rank_shards import RankShards
 from paceline.log import TransferProgress
 from paceline.model import scratch
 from paceline.model.replica.cpu import unversioned
@@ -20,6 +18,8 @@ from paceline.model.tensor_bytes import dtype_name, dtype_of
 from paceline.parallel.region import Region
 from paceline.parallel.shards import TensorShard
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.rank_shards import RankShards
 
 StateHeader = tuple[tuple[StateEntry, ...], bytes, dict[str, tuple[str, tuple[int, ...]]]]
 """A parameter's packed scalar optimizer state, and the dtype and shape of its other tensors."""

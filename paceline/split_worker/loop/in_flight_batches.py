@@ -17,11 +17,11 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import DataError
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
+from paceline.split_worker.loop import same_inputs
+from paceline.split_worker.loop.batch_weight import BatchWeight
+from paceline.split_worker.loop.client import SplitClient
+from paceline.split_worker.loop.metrics import LogCall, write_means
 from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, SparseArrivals, size_of
-from paceline.train.parallel import same_inputs
-from paceline.train.parallel.batch_weight import BatchWeight
-from paceline.train.parallel.client import SplitClient
-from paceline.train.parallel.metrics import LogCall, write_means
 
 
 class GradientStatus(Struct, array_like=True):
@@ -135,7 +135,7 @@ class SplitInFlightBatches(InFlightBatches):
         if self._mesh.is_leader:
             write_means(self._log, [rank.logged for rank in ranks])
         if any(rank.wants_stop for rank in ranks):
-            self._client.tell(m.Stop())
+            self._client.send(m.Stop())
         return [rank.extra for rank in ranks]
 
     def _add_stated(self, weights: list[float | None]) -> None:

@@ -17,12 +17,12 @@ from paceline.exchange.allreduce.worker import AllReduceExchange, Update
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.exchange.interfaces import Contribution, JoinResult, StepResult
-from paceline.exchange.split import checkpoints
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.protocol import messages as m
+from paceline.split_worker.exchange import checkpoints
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 
 class ShardedExchange(AllReduceExchange):

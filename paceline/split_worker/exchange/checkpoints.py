@@ -7,8 +7,6 @@ from collections.abc import Callable, Collection, Mapping
 from torch import Tensor
 
 from paceline.exchange.common.checkpoint_restore import shaped_state
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.model.layout import Chunk, Slice, lay_out
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.serialization.optimizer_state import State
@@ -16,6 +14,8 @@ from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import as_bytes
 from paceline.model.tensor_hashes import digest_of
 from paceline.protocol.backends.initial_weights import archivable
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 
 class FrozenWeights:

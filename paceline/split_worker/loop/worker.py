@@ -15,18 +15,18 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import PacelineError, ScriptError
 from paceline.exchange.client.all_gather import all_gather, check_plain
-from paceline.exchange.split.worker import SplitExchange
 from paceline.job import Job
 from paceline.parallel.pipeline import trees
 from paceline.parallel.torch_mesh import TorchMesh
+from paceline.split_worker.exchange.worker import SplitExchange
+from paceline.split_worker.loop.client import SplitClient
+from paceline.split_worker.loop.divergence import DivergenceWatchdog
+from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
+from paceline.split_worker.loop.metrics import LogCall
+from paceline.split_worker.loop.preparation import SplitPreparation
+from paceline.split_worker.loop.same_inputs import first_readers
+from paceline.split_worker.loop.step import SplitStepper
 from paceline.train.micro_batches import BatchLoss
-from paceline.train.parallel.client import SplitClient
-from paceline.train.parallel.divergence import DivergenceWatchdog
-from paceline.train.parallel.in_flight_batches import SplitInFlightBatches
-from paceline.train.parallel.metrics import LogCall
-from paceline.train.parallel.preparation import SplitPreparation
-from paceline.train.parallel.same_inputs import first_readers
-from paceline.train.parallel.step import SplitStepper
 from paceline.train.preparation import Preparation
 from paceline.train.resume import object_registry
 from paceline.train.resume.worker_state import WorkerState
@@ -53,7 +53,7 @@ class SplitWorker(Worker):
         self._in_flight = SplitInFlightBatches(client, log)
         super().__init__(rank, job, client, exchange, log, meter, state, self._in_flight)
         self.process_rank, self.device = self._mesh.rank, self._mesh.device
-        self.data_rank = rank + self._mesh.index("fsdp") * job.places
+        self.data_rank = rank + self._mesh.index("fsdp") * job.max_workers
         self.seed = job.seed + self.data_rank
         client.on_rejoined = self._stepper.drop_reassigned
         if isinstance(self._mesh, TorchMesh):  # Links carry all messages in one order, which reveals a divergence.

@@ -12,7 +12,7 @@ from paceline.exchange.client.run_files import RunFolder
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import from_bytes
-from paceline.train.parallel.client import SplitClient
+from paceline.split_worker.loop.client import SplitClient
 from paceline.train.resume import rank_states
 from paceline.train.resume.worker_state import WorkerState
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from torch import Tensor
 
 from paceline.errors import SaveError
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.model import scratch
 from paceline.model.serialization import tensor_writer
 from paceline.model.serialization.weights_file import bare_names, encode_header, save_weights
 from paceline.model.tensor_bytes import as_bytes
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 
 class WeightsFile:

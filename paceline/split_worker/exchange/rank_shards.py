@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from paceline.errors import ModelError
 from paceline.exchange.common.optimizer_control import step_optimizer
 from paceline.exchange.local_sgd.anchor import parent_module
-from paceline.exchange.split.optimizer_copies import copy_hyperparameters, copy_optimizer
 from paceline.model import dirty_tracking
 from paceline.model.layout import lay_out
 from paceline.model.replica.cpu import Replica
@@ -23,6 +22,7 @@ from paceline.model.spec import FROZEN
 from paceline.model.weighted_sums import sum_dtype
 from paceline.parallel.shards import TensorShard, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
+from paceline.split_worker.exchange.optimizer_copies import copy_hyperparameters, copy_optimizer
 
 
 class RankShards:

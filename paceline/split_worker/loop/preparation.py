@@ -8,20 +8,20 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from paceline.exchange.split.worker import SplitExchange
 from paceline.log import notice
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
+from paceline.split_worker.exchange.worker import SplitExchange
+from paceline.split_worker.loop.batch_sources import PerRankSource
+from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
+from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
+from paceline.split_worker.loop.step import SplitStepper
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_sources import BatchSource, FsdpSlice
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.sparse_gradients import SparseGradients
 from paceline.train.optim.wrappers import PreparedOptimizer
-from paceline.train.parallel.batch_sources import PerRankSource
-from paceline.train.parallel.clipping import ImmediateClipper, SplitClipper
-from paceline.train.parallel.in_flight_batches import PooledTracker, SplitInFlightBatches
-from paceline.train.parallel.step import SplitStepper
 from paceline.train.patches import clipping, forward_hooks, loss_scaling
 from paceline.train.preparation import Preparation
 
@@ -65,7 +65,7 @@ class SplitPreparation(Preparation):
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
         exchange.attach(split)
         stepper.clipper = SplitClipper(stepper.windows, job, split)
-        stock = stepper.clipper if job.places > 1 else ImmediateClipper((), job, split)
+        stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
         cleanup.enter_context(clipping.watching([*originals, *self._model.parameters()], stock))
         calls = in_flight.model_calls
         cleanup.enter_context(forward_hooks.surround(self._models, calls.before, calls.after))

@@ -20,23 +20,23 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.step_metadata import digest
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
 from paceline.exchange.servers.worker import ServerExchange
-from paceline.exchange.split.allreduce import SplitAllReduce
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.local_sgd import SplitLocalSGD
-from paceline.exchange.split.mirror import Mirror
-from paceline.exchange.split.optimizer_placement import steps_on_servers
-from paceline.exchange.split.pooled import PooledExchange
-from paceline.exchange.split.rank_shards import RankShards
-from paceline.exchange.split.sharded import SingleWorkerExchange
-from paceline.exchange.split.state_view import StateView
-from paceline.exchange.split.weights_file import WeightsFile
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.job import Job
 from paceline.model import scratch
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.sparse.embedding import refuse_embeddings
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
+from paceline.split_worker.exchange.allreduce import SplitAllReduce
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.local_sgd import SplitLocalSGD
+from paceline.split_worker.exchange.mirror import Mirror
+from paceline.split_worker.exchange.optimizer_placement import steps_on_servers
+from paceline.split_worker.exchange.pooled import PooledExchange
+from paceline.split_worker.exchange.rank_shards import RankShards
+from paceline.split_worker.exchange.sharded import SingleWorkerExchange
+from paceline.split_worker.exchange.state_view import StateView
+from paceline.split_worker.exchange.weights_file import WeightsFile
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 Result = TypeVar("Result")
 
@@ -60,7 +60,7 @@ class SplitExchange(Exchange):
 
     def __init__(self, job: Job, client: Client, meter: Meter, commands: Commands) -> None:
         self.steps: list[int] = []
-        self.steps_locally = job.steps_alone
+        self.steps_locally = job.uses_local_steps
         self._job, self._client, self._meter, self._commands = job, client, meter, commands
         self._is_leader = commands.mesh.is_leader
         self.inspections: Sequence[Inspection] = ()
@@ -82,16 +82,16 @@ class SplitExchange(Exchange):
         self._whole = whole = WholeModel(self._shards, commands)
         self._view, self._file = StateView(split, commands), WeightsFile(whole, commands)
         self._inner: Exchange
-        if on_servers or job.steps_alone:
+        if on_servers or job.uses_local_steps:
             self._mirror = Mirror(whole, commands)
             self._inner = (
                 ServerExchange(*context) if job.exchange.kind == "servers" else allreduce.worker_side(*context)
             )
-            if job.steps_alone:
+            if job.uses_local_steps:
                 self._inner = SplitLocalSGD(*context, self._inner, self._mirror)
         elif job.is_pooled:
             self._inner = PooledExchange(*context, whole, commands)
-        elif job.places == 1:
+        elif job.max_workers == 1:
             self._inner = SingleWorkerExchange(*context, whole, commands)
         else:
             if split.pipeline is not None:

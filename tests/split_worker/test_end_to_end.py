@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 import paceline
-from tests.train.parallel import scripts
+from tests.split_worker import scripts
 
 
 def train(worker: paceline.Worker) -> None:

@@ -25,13 +25,13 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.base import GroupBroken
 from paceline.exchange.groups.step_metadata import ADOPTED, StepMetadata, digest
 from paceline.exchange.interfaces import Contribution
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.sharded import ShardedExchange
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.sharded import ShardedExchange
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 POLL_S = 0.2
 """While they wait for other workers, the ranks check at this interval whether one of their groups has broken."""

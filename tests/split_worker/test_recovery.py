@@ -14,7 +14,7 @@ from paceline.errors import ModelError, SaveError, Suspended
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train.resume import rank_states
 from paceline.train.resume.rank_states import RankLayout
-from tests.train.parallel import scripts
+from tests.split_worker import scripts
 
 
 def train(worker: paceline.Worker) -> None:

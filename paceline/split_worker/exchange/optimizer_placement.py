@@ -21,7 +21,7 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
         if not can_rebuild(optimizer) and (problem := rebuild_problem(optimizer)):
             raise OptimizerError(f"{type(optimizer).__name__} cannot train a split model: {problem}", ELEMENTWISE)
     problem = _shard_problem(split)
-    if job.exchange.kind != "servers" or job.steps_alone:
+    if job.exchange.kind != "servers" or job.uses_local_steps:
         if problem:
             raise OptimizerError(problem, f'{ELEMENTWISE}, or via = "servers" with every = 1')
         return False
@@ -30,7 +30,7 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
     if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
         return bool(problem)
     is_only_backup = job.on_failure == "restart" and not any(job.saves)
-    return bool(problem or job.places > 1 or is_only_backup or need_for_servers(job, split.model))
+    return bool(problem or job.max_workers > 1 or is_only_backup or need_for_servers(job, split.model))
 
 
 def _shard_problem(split: SplitModel) -> str | None:

@@ -49,7 +49,7 @@ class SplitClipper(Clipper):
     def __init__(self, windows: Sequence[Window], job: Job, split: SplitModel) -> None:
         super().__init__(windows, job.accumulate > 1)
         self._split = split
-        self._is_averaged = job.places > 1 and not job.steps_alone
+        self._is_averaged = job.max_workers > 1 and not job.uses_local_steps
         self._with_gradients: set[int] = set()
 
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:

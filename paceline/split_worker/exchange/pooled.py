@@ -14,10 +14,6 @@ from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
-from paceline.exchange.split import checkpoints
-from paceline.exchange.split.commands import Commands
-from paceline.exchange.split.sharded import SingleWorkerExchange
-from paceline.exchange.split.whole_model import WholeModel
 from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.spec import FROZEN
@@ -25,6 +21,10 @@ from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.link_channel import LinkChannel
 from paceline.protocol import messages as m
 from paceline.protocol.manifest import STAGE_PREFIX, stage_file
+from paceline.split_worker.exchange import checkpoints
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.sharded import SingleWorkerExchange
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 
 class PooledExchange(SingleWorkerExchange):

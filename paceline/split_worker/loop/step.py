@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 
 from paceline.exchange.interfaces import Contribution
-from paceline.exchange.split.worker import SplitExchange
 from paceline.parallel.split_model import SplitModel
-from paceline.train.parallel.in_flight_batches import SplitInFlightBatches
-from paceline.train.parallel.timeline import record_timeline
+from paceline.split_worker.exchange.worker import SplitExchange
+from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
+from paceline.split_worker.loop.timeline import record_timeline
 from paceline.train.step import Stepper
 
 

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import ModelError
-from tests.train.parallel import scripts
+from tests.split_worker import scripts
 
 
 def fit(worker: Any = None) -> tuple[Any, list[float]]:

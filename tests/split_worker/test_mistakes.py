@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import DataError, ScriptError, TrainError
-from tests.train.parallel import scripts
+from tests.split_worker import scripts
 
 
 def train(worker: paceline.Worker) -> None:

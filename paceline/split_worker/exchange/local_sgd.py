@@ -10,8 +10,8 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.common.optimizer_control import LocalOptimizerState
 from paceline.exchange.interfaces import Contribution, Exchange, StepResult
 from paceline.exchange.local_sgd.worker import Fragment, LocalSGD
-from paceline.exchange.split.mirror import Mirror
 from paceline.job import Job
+from paceline.split_worker.exchange.mirror import Mirror
 
 
 class SplitLocalSGD(LocalSGD):
