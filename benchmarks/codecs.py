@@ -17,8 +17,8 @@ from paceline.codecs.core import Codec
 from paceline.codecs.error_feedback import FeedbackState, encode
 from paceline.costs import codecs as costs
 from paceline.costs.units import Count, Share
+from paceline.model.allocator import keep_freed_memory
 from paceline.runtime.launch.threads import launch_threads
-from paceline.runtime.process.allocator import keep_freed_memory
 
 ELEMENTS = 25_000_000
 ROWS, COLUMNS, STEPS = 1024, 4096, 10

@@ -23,7 +23,7 @@ from benchmarks import harness
 from benchmarks.harness import Pair, interleave, row
 from benchmarks.ours import Ours, answer, timed
 from examples.bytes_lm import Block
-from paceline.runtime.process.allocator import keep_freed_memory
+from paceline.model.allocator import keep_freed_memory
 
 LAYERS, WIDTH, TOKENS, BATCH, MICRO_BATCHES = 8, 256, 128, 16, 8
 BYTES, WORDS = 256, 8192

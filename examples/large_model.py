@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, LlamaForCausalLM
 
 import paceline
-from paceline.runtime.process.allocator import release_freed_tensors
+from paceline.model.allocator import release_freed_tensors
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DEFAULTS = {"model": MODEL, "steps": 4, "batch": 2, "length": 32, "lr": 2e-5}

@@ -78,6 +78,7 @@ ALIASES = {
     "protocol.with_shards:Receive": "protocol.worker.servers:ReceiveWeights",
     "protocol.with_shards:WithShards": "exchange.legacy:WithShards",
     "ray": "integrations.ray",
+    "runtime.process.allocator": "model.allocator",
     "spark": "integrations.spark",
     "state.describe": "model.describe",
     "state.edits": "model.shard.pending_edits",

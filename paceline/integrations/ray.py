@@ -24,7 +24,7 @@ from paceline.runtime.api.serve import Serving, serve
 from paceline.runtime.launch import joined_ranks
 from paceline.runtime.launch.joined_worker import Slot
 from paceline.runtime.launch.script_restart import wait_for_slot
-from paceline.runtime.process.ranks.group import RankGroup
+from paceline.split_worker.ranks.group import RankGroup
 
 logger = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from paceline.errors import JobError
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.launch.external_launcher import fit_job
 from paceline.runtime.launch.joined_ranks import with_own_split
-from paceline.runtime.process.ranks.group import check_devices
 from paceline.simulate import simulate
+from paceline.split_worker.ranks.group import check_devices
 
 
 def from_flags(flags, target="a.py:train"):

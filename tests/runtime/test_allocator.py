@@ -10,7 +10,7 @@ import pytest
 
 COUNT = """
 import resource
-from paceline.runtime.process.allocator import keep_freed_memory
+from paceline.model.allocator import keep_freed_memory
 kept = keep_freed_memory() if {keep} else None
 def step():
     blocks = [bytearray(1_000_000) for _ in range(20)]
@@ -44,7 +44,7 @@ def test_user_malloc_settings_are_respected() -> None:
 
 RESIDENT = """
 import mmap
-from paceline.runtime.process.allocator import keep_freed_memory, release_freed_tensors
+from paceline.model.allocator import keep_freed_memory, release_freed_tensors
 def resident():
     return int(open("/proc/self/statm").read().split()[1]) * mmap.PAGESIZE
 is_tuned = keep_freed_memory() and release_freed_tensors()

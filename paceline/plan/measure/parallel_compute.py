@@ -13,11 +13,11 @@ from multiprocessing.connection import wait
 from statistics import median
 
 from paceline.errors import TimedOut
+from paceline.model.allocator import keep_freed_memory
 from paceline.plan.measure.links import child_environment
 from paceline.plan.measure.matmul_flops import threads
 from paceline.plan.measure.model_step import Workload, build
 from paceline.plan.measure.timing import significant
-from paceline.runtime.process.allocator import keep_freed_memory
 from paceline.runtime.process.setup import die_with_parent
 
 ROUNDS = 6

@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from paceline.errors import ScriptError
 from paceline.runtime.launch import joined_ranks
 from paceline.runtime.launch.joined_worker import JoinedRank
-from paceline.runtime.process.ranks.group import RankGroup
 from paceline.runtime.process.setup import die_with_parent
+from paceline.split_worker.ranks.group import RankGroup
 
 FOLLOWER = "PACELINE_FOLLOWER"
 """Holds a follower's rank, its leader's key and the invitation."""

@@ -18,12 +18,12 @@ from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.launch.joined_ranks import share_spec
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot, has_run_folder
-from paceline.runtime.process.machines.group import MachineGroup
-from paceline.runtime.process.machines.stage_store import StageStore, stored_stages
 from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
-from paceline.runtime.process.ranks.group import follower_log
 from paceline.runtime.process.setup import configure_process
+from paceline.runtime.process.spec import follower_log
 from paceline.runtime.process.worker_session import GUEST_DELAY_S
+from paceline.split_worker.machines.group import MachineGroup
+from paceline.split_worker.machines.stage_store import StageStore, stored_stages
 
 STAGE_FOLDER = "runs/.stages"
 

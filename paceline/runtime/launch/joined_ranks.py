@@ -28,14 +28,14 @@ from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot
-from paceline.runtime.process.machines.links import reachable_host
 from paceline.runtime.process.preemption import deferring_sigterm
-from paceline.runtime.process.ranks.checkpoint_copy import copy_to_followers
-from paceline.runtime.process.ranks.group import RankGroup, follower_log
-from paceline.runtime.process.ranks.lifetime import GroupLifetime
-from paceline.runtime.process.ranks.links import Preempted
 from paceline.runtime.process.setup import configure_process, share_cores
-from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.process.spec import ProcessSpec, follower_log
+from paceline.split_worker.machines.links import reachable_host
+from paceline.split_worker.ranks.checkpoint_copy import copy_to_followers
+from paceline.split_worker.ranks.group import RankGroup
+from paceline.split_worker.ranks.lifetime import GroupLifetime
+from paceline.split_worker.ranks.links import Preempted
 
 POLL_S = 0.1
 

@@ -24,11 +24,11 @@ from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.runtime.cluster import invitation
-from paceline.runtime.process.machines.group import MachineGroup
-from paceline.runtime.process.ranks.lifetime import GroupLifetime
 from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.runtime.process.worker_session import Session, run_worker
+from paceline.split_worker.machines.group import MachineGroup
+from paceline.split_worker.ranks.lifetime import GroupLifetime
 from paceline.train.worker import Worker
 
 

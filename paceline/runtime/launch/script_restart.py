@@ -23,7 +23,7 @@ from paceline.runtime.launch import joined_ranks
 from paceline.runtime.launch.follower_processes import FollowerProcesses, follow_parent, runs_from_file
 from paceline.runtime.launch.joined_machine import MachineOptions, join_machine
 from paceline.runtime.launch.joined_worker import JoinedRank, MachinesRequired, Slot, acquire_slot
-from paceline.runtime.process.machines.group import MachineGroup
+from paceline.split_worker.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
 

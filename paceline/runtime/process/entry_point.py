@@ -28,7 +28,7 @@ from paceline.runtime.process import control_socket
 from paceline.runtime.process.interpreter import THREADS
 from paceline.runtime.process.preemption import deferring_sigterm
 from paceline.runtime.process.setup import configure_process, die_with_parent, fast_exit, use_threads
-from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.process.spec import ProcessSpec, follower_log
 from paceline.runtime.script.loading import load
 
 INTERRUPT_RETRY_MS = 100
@@ -62,7 +62,6 @@ def main(control: socket.socket) -> int:
     configure_process(spec.threads)
     # These import PyTorch, which is slow and may start threads, so they follow the setup above.
     from paceline.runtime.process.launched_mesh import launched_mesh
-    from paceline.runtime.process.ranks.group import follower_log
     from paceline.runtime.process.server_session import colocated_server, run_server
     from paceline.runtime.process.worker_session import run_worker
 

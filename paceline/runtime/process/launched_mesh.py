@@ -9,9 +9,9 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
 from paceline.errors import PacelineError
 from paceline.parallel.mesh import RankMesh
-from paceline.runtime.process.machines.group import MachineGroup
-from paceline.runtime.process.ranks.group import RankGroup
 from paceline.runtime.process.spec import ProcessSpec
+from paceline.split_worker.machines.group import MachineGroup
+from paceline.split_worker.ranks.group import RankGroup
 
 
 @contextlib.contextmanager

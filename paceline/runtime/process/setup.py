@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from paceline.config.cpu_count import cores
+from paceline.model.allocator import keep_freed_memory
 from paceline.runtime.cluster.cpu_binding import threads_per_worker
-from paceline.runtime.process.allocator import keep_freed_memory
 from paceline.runtime.process.interpreter import THREADS
 
 SWITCH_S = 0.0005

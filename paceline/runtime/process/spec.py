@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
 from paceline import job as jobs
+from paceline.artifacts.events.event_log import EventLog
 from paceline.comm.transport import Identity
 from paceline.job import Job
 from paceline.protocol.membership.admission import CLOSED, Admission
@@ -51,3 +55,17 @@ class ProcessSpec(msgspec.Struct, frozen=True):
 
     def to_job(self) -> Job:
         return jobs.job(**self.job)
+
+
+def follower_log(spec: ProcessSpec) -> EventLog:
+    """Return a follower's event log, which reports do not read. Without access to the run folder, it is discarded."""
+    folder = Path(spec.folder) / "events" / "ranks"
+    with contextlib.suppress(OSError):
+        folder.mkdir(exist_ok=True)
+    return EventLog(folder / f"{spec.name}.jsonl" if os.access(folder, os.W_OK) else Path(os.devnull))
+
+
+def follower_output(spec: ProcessSpec) -> str:
+    """Say where a follower's output is, for an error message."""
+    is_launched = bool(spec.leader)
+    return f"{spec.folder}/log/{spec.name}.log" if is_launched else f"the output of its rank {spec.rank}"

@@ -11,12 +11,12 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
 from paceline.parallel.mesh import RankMesh
-from paceline.runtime.process.ranks.root_cause import forward_failures, root_cause
 from paceline.runtime.process.worker_parts import WorkerParts
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.worker import split_kind
 from paceline.split_worker.loop.worker_state import SplitWorkerState
+from paceline.split_worker.ranks.root_cause import forward_failures, root_cause
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.worker import Worker
 

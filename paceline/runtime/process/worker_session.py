@@ -31,11 +31,11 @@ from paceline.protocol.membership.log_locations import LogLocations
 from paceline.runtime.cluster import launcher_environment
 from paceline.runtime.process.interpreter import LAUNCHED
 from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
-from paceline.runtime.process.ranks.root_cause import follower_output, is_broken_collective
 from paceline.runtime.process.setup import share_cores
-from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.process.spec import ProcessSpec, follower_output
 from paceline.runtime.process.worker_parts import WorkerParts
 from paceline.runtime.script import globals_transfer
+from paceline.split_worker.ranks.root_cause import is_broken_collective
 from paceline.train import rng_state
 from paceline.train.resume.worker_state import REPLAY_FIX
 from paceline.train.worker import Worker

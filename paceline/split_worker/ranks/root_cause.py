@@ -8,7 +8,6 @@ from paceline.exchange.client.connection import Client
 from paceline.parallel.failure import RankLost
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
-from paceline.runtime.process.spec import ProcessSpec
 
 NOTICE_S = 0.5
 """A collective may break this long before the news of the failure that broke it arrives."""
@@ -45,12 +44,6 @@ def is_broken_collective(mesh: RankMesh | None, error: BaseException) -> bool:
     """Return whether `error` only follows from another rank's failure, so that its traceback would mislead."""
     first = _earlier_failure(mesh, error) if mesh is not None and isinstance(error, RuntimeError) else None
     return first is not None and not first.what.endswith(str(error))
-
-
-def follower_output(spec: ProcessSpec) -> str:
-    """Say where a follower's output is, for an error message."""
-    is_launched = bool(spec.leader)
-    return f"{spec.folder}/log/{spec.name}.log" if is_launched else f"the output of its rank {spec.rank}"
 
 
 def _earlier_failure(mesh: RankMesh, error: BaseException | None) -> PacelineError | None:

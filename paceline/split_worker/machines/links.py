@@ -24,7 +24,7 @@ from paceline.exchange.client.reconnection import ATTEMPT_S, REFUSED_S, UNREACHA
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import WINDOW_BYTES, MachineStream
-from paceline.runtime.process.ranks.links import close_in_forks
+from paceline.split_worker.ranks.links import close_in_forks
 
 logger = logging.getLogger(__name__)
 

@@ -7,21 +7,18 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
-from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
 from paceline.comm.transport.advertised_address import interface_of
 from paceline.errors import AddressError, JobError, PacelineError, ScriptError
 from paceline.job import Job
+from paceline.model.allocator import LARGE_TENSOR_BYTES, PIPELINE_TENSOR_BYTES, release_freed_tensors
 from paceline.parallel.torch_mesh import TorchMesh
-from paceline.runtime.process.allocator import LARGE_TENSOR_BYTES, PIPELINE_TENSOR_BYTES, release_freed_tensors
-from paceline.runtime.process.ranks.lifetime import GroupLifetime
-from paceline.runtime.process.ranks.links import FormMesh, RankLinks
-from paceline.runtime.process.spec import ProcessSpec
+from paceline.split_worker.ranks.lifetime import GroupLifetime
+from paceline.split_worker.ranks.links import FormMesh, RankLinks
 from paceline.train.device import select_device
 
 
@@ -102,11 +99,3 @@ def check_devices(gpus: list[str]) -> None:
     if any(gpus) and (count := len(set(filter(None, gpus)))) < len(gpus):
         what = f"the {len(gpus)} ranks of a worker need one GPU each, but have {count} in total"
         raise JobError(what, 'use fewer ranks, or set CUDA_VISIBLE_DEVICES="" to train on the CPU')
-
-
-def follower_log(spec: ProcessSpec) -> EventLog:
-    """Return a follower's event log, which reports do not read. Without access to the run folder, it is discarded."""
-    folder = Path(spec.folder) / "events" / "ranks"
-    with contextlib.suppress(OSError):
-        folder.mkdir(exist_ok=True)
-    return EventLog(folder / f"{spec.name}.jsonl" if os.access(folder, os.W_OK) else Path(os.devnull))

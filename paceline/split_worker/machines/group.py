@@ -18,12 +18,12 @@ from paceline.comm.transport.tunnel import Tunnel
 from paceline.errors import PacelineError, ServerLost, TimedOut, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired
 from paceline.job import Job
+from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
-from paceline.runtime.process.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
-from paceline.runtime.process.machines.links import POLL_S, MachineLinks
-from paceline.runtime.process.ranks.lifetime import GroupLifetime
+from paceline.split_worker.machines.links import POLL_S, MachineLinks
+from paceline.split_worker.ranks.lifetime import GroupLifetime
 from paceline.train.device import select_device
 
 FAILED, PREEMPTED, INTERRUPTED, LEAVING = "failed", "preempted", "interrupted", "leaving"

@@ -18,7 +18,7 @@ from paceline.log import TransferProgress
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import WINDOW_BYTES
 from paceline.protocol.manifest import stage_file
-from paceline.runtime.process.machines.group import MachineGroup
+from paceline.split_worker.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
 

@@ -1,1 +1,0 @@
-"""Connect the processes of a multi-rank worker, and end them together."""
