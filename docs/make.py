@@ -15,8 +15,9 @@ import tomlkit
 from cyclopts import App
 
 import paceline
-from paceline import cli, cli_help, codecs, errors, federated, policies
+from paceline import cli, codecs, errors, federated, policies
 from paceline import job as jobs
+from paceline.cli import settings_help
 from paceline.config.presets import PRESETS, flags
 from paceline.federated import algorithms
 from paceline.federated.simulation import Options
@@ -185,8 +186,8 @@ def job_page() -> Iterator[str]:
         "flag. [Input](input.md) shows the three forms. [`preset`](presets.md) sets several keys at once."
     )
     defaults = jobs.to_table(paceline.Job()) | {"when": jobs.label(paceline.Job().when)}
-    descriptions, types = cli_help.descriptions(), get_type_hints(paceline.Job)
-    ungrouped = [key for key in defaults if not any(key in keys for keys in cli_help.GROUPS.values())]
+    descriptions, types = settings_help.descriptions(), get_type_hints(paceline.Job)
+    ungrouped = [key for key in defaults if not any(key in keys for keys in settings_help.GROUPS.values())]
 
     def row(key: str) -> tuple[str, str, str]:
         choices = ", ".join(f"`{choice}`" for choice in get_args(types[key]) if get_origin(types[key]) is Literal)
@@ -194,7 +195,7 @@ def job_page() -> Iterator[str]:
         name = jobs.DOCUMENTED_NAMES.get(key, key)
         return f"`{name}`", f"`{default}`", descriptions[key] + (f" Choices: {choices}." if choices else "")
 
-    for title, keys in {**cli_help.GROUPS, "Other keys": ungrouped}.items():
+    for title, keys in {**settings_help.GROUPS, "Other keys": ungrouped}.items():
         if keys:
             yield f"## {title}"
             yield table(["Key", "Default", "Meaning"], map(row, keys))
@@ -216,7 +217,9 @@ def federated_settings_page() -> Iterator[str]:
     )
     for title, declared in ("Settings", federated.Settings), ("Simulation only", Options):
         yield f"## {title}"
-        yield table(["Key", "Meaning"], [(f"`{key}`", text) for key, text in cli_help.field_help(declared).items()])
+        yield table(
+            ["Key", "Meaning"], [(f"`{key}`", text) for key, text in settings_help.field_help(declared).items()]
+        )
     yield "## Algorithms"
     yield "Set `algorithm` to `kind:first,second`, such as `fedprox:0.1`."
     for kind, cls in sorted(algorithms.REGISTRY.items()):

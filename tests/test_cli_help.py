@@ -10,7 +10,9 @@ from typing import Literal, get_args, get_origin, get_type_hints
 import pytest
 from rich.console import Console
 
-from paceline import cli, cli_help
+from paceline import cli
+from paceline.cli import settings_help
+from paceline.cli.settings_flags import OWN_FLAGS, settings_as_sets
 from paceline.job import DOCUMENTED_NAMES, Job, job, with_sets
 from paceline.policies import REGISTRY
 
@@ -18,7 +20,7 @@ from paceline.policies import REGISTRY
 def help_of(width: int) -> dict[str, str]:
     """What is said of each flag, on a terminal of some width."""
     out = io.StringIO()
-    Console(file=out, width=width).print(cli_help.shown())
+    Console(file=out, width=width).print(settings_help.shown())
     assert max(map(len, out.getvalue().splitlines())) <= width
     text = " ".join(re.sub("[│╭╮╰╯─]", " ", out.getvalue()).split())
     flags = re.split(r"--([a-z-]+)(?=[ .])", text)
@@ -50,9 +52,9 @@ def test_help_ends_with_the_settings(command: str, capsys: pytest.CaptureFixture
     assert "[default: bsp]" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.parametrize("command", cli.OWN_FLAGS)
+@pytest.mark.parametrize("command", OWN_FLAGS)
 def test_a_commands_own_flags_are_not_read_as_settings(command: str) -> None:
     for argument in cli.app[command].assemble_argument_collection():
         if argument.name.startswith("--"):
             own = [command, argument.name, *([] if argument.hint is bool else ["1"])]
-            assert cli.settings_as_sets([*own, "--seed", "3"]) == [*own, "--set", "seed=3"]
+            assert settings_as_sets([*own, "--seed", "3"]) == [*own, "--set", "seed=3"]

@@ -6,6 +6,8 @@ import torch
 import paceline
 from paceline import cli
 from paceline import job as jobs
+from paceline.cli.settings_flags import settings_as_sets
+from paceline.cli.training import job_from_arguments
 from paceline.config.parallel import Parallel
 from paceline.errors import JobError
 from paceline.runtime.cluster.launcher_environment import RankInfo
@@ -16,7 +18,7 @@ from paceline.split_worker.ranks.group import check_devices
 
 
 def from_flags(flags, target="a.py:train"):
-    return cli._job(target, cli.settings_as_sets(["train", *flags.split()])[2::2])
+    return job_from_arguments(target, settings_as_sets(["train", *flags.split()])[2::2])
 
 
 def test_all_spellings_agree(tmp_path):

@@ -5,6 +5,8 @@ import dataclasses
 import pytest
 
 from paceline import Job, cli
+from paceline.cli.settings_flags import settings_as_sets
+from paceline.cli.training import job_from_arguments
 from paceline.config.local_sgd import Outer
 from paceline.config.presets import PRESETS
 from paceline.errors import JobError, SettingWarning
@@ -37,7 +39,7 @@ def test_outer_class_names_keep_pytorch_defaults():
 
 def test_spellings_of_one_interface_only():
     assert job(codec=None, slow={1: "2x"}) == job(slow={1: 2})
-    assert cli.settings_as_sets(["train", "--no-patch-torch", "a.py"]) == [
+    assert settings_as_sets(["train", "--no-patch-torch", "a.py"]) == [
         "train",
         "--set",
         "patch_torch=false",
@@ -65,7 +67,7 @@ def test_on_failure_and_on_loss_are_one_setting(tmp_path):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_job_files_as_editors_save_them(tmp_path, encoding):
     (tmp_path / "JOB.TOML").write_bytes('Save-Every = "10m"\r\nname = "Größe"\r\n[args]\r\nLR = 1'.encode(encoding))
-    found = cli._job(str(tmp_path / "JOB.TOML"), None)
+    found = job_from_arguments(str(tmp_path / "JOB.TOML"), None)
     assert (found.saves[1], found.name, found.args) == (600, "Größe", {"LR": 1})
 
 

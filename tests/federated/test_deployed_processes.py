@@ -17,7 +17,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline import cli
 from paceline.artifacts.events import event_log
 from tests.scripts import deployed_site
 from tests.support.deployment import WAIT_S, wait_for
@@ -164,7 +163,7 @@ def test_one_file_configures_both_modes_and_sites_keep_their_own_arguments(hosts
 
 
 def test_the_guide_runs(hosts: Hosts) -> None:
-    text = (Path(cli.__file__).parents[1] / "docs/guides/federated.md").read_text("utf-8")
+    text = (Path(__file__).parents[2] / "docs/guides/federated.md").read_text("utf-8")
     script, make_data = re.findall(r"```python\n(.*?)```", text, re.DOTALL)[:2]
     simulate, serve, join = re.findall(r"^paceline federate (.*)", text, re.MULTILINE)[:3]
     for host in ("laptop", *SITES):

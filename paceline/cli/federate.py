@@ -11,8 +11,9 @@ from typing import Annotated, Any
 
 from cyclopts import App, Parameter
 
-from paceline import cli_help, federated
+from paceline import federated
 from paceline.artifacts.events.best_effort_file import to_json
+from paceline.cli import settings_help
 from paceline.config.values import convert, field_types
 from paceline.errors import JobError
 from paceline.federated import FederatedRun, Limits, Settings
@@ -36,7 +37,7 @@ def _flags(declared: type, without: Collection[str] = ()) -> Callable[[Command],
 
     def add(command: Command) -> Command:
         parameters = [p for p in inspect.signature(command).parameters.values() if p.kind != p.VAR_KEYWORD]
-        for name, text in cli_help.field_help(declared).items():
+        for name, text in settings_help.field_help(declared).items():
             if name not in without:
                 names = [name, *(synonym for synonym, meant in SYNONYMS.items() if meant == name)]
                 flag = Parameter([f"--{each.replace('_', '-')}" for each in names], help=text, group=declared.__name__)

@@ -1,0 +1,35 @@
+"""The list of commands. One that is given as a string is imported only when it runs, which keeps `--help` fast."""
+
+from cyclopts import App
+
+from paceline.cli import policy_commands, run_folders, training
+
+app = App(
+    name="paceline",
+    help="Distributed training for plain PyTorch loops.",
+    version_flags=["--version"],
+    suppress_keyboard_interrupt=False,
+)
+
+app.command(training.train)
+app.command(training.serve)
+app.command(training.join)
+app.command(training.invite)
+app.command(training.check)
+app.command(training.compare)
+app.command(run_folders.show)
+app.command(run_folders.export)
+app.command(policy_commands.policies)
+app.command("paceline.plan.measure.command:bench", name="bench", help="Measure this host, for plans and simulations.")
+app.command("paceline.cli.watch:watch", name="watch", help="Monitor a live or finished run, and name its bottleneck.")
+app.command("paceline.cli.federate:app", name="federate", help="Federated learning: simulate, serve or join.")
+app.command("paceline.plan.calc.command:app", name="calc", help="Answer a textbook question with its formula.")
+app.command(
+    "paceline.plan.commands.describe:hardware", name="hardware", help="List the hardware profiles, or show one."
+)
+app.command("paceline.plan.commands.plan:plan", name="plan", help="Recommend a parallelism strategy for a cluster.")
+app.command("paceline.plan.commands.presets:presets", name="presets", help="List named algorithms, for --preset NAME.")
+app.command(
+    "paceline.plan.commands.describe:describe", name="describe", help="Show a model's parameters, FLOPs and memory."
+)
+app.command(policy_commands.simulate)

@@ -1,0 +1,99 @@
+"""Run one command, and turn its errors into a message and an exit code."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import os
+import re
+import sys
+import warnings
+from collections.abc import Sequence
+from typing import Any
+
+from cyclopts import CycloptsError
+from rich.console import Console
+from rich.text import Text
+
+from paceline.cli.commands import app
+from paceline.cli.settings_flags import OWN_FLAGS, settings_as_sets
+from paceline.errors import PacelineError, SettingWarning, Suspended
+from paceline.user_input import canonical
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run the command line and exit. A closed output pipe, as with `head`, ends it quietly."""
+    if argv is None:
+        _use_utf8()
+        argv = sys.argv[1:]
+        warnings.formatwarning = _format_warning  # type: ignore[assignment]
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="replace")  # An unprintable character must not end a run.
+    if set(argv[:1]) & OWN_FLAGS.keys() and not {"--help", "-h"} & set(argv):
+        from paceline.runtime.cluster import launcher_environment
+        from paceline.runtime.process import fork_client
+
+        if launcher_environment.is_standalone(os.environ):
+            fork_client.ensure_fork_server()  # It imports PyTorch while the job is parsed.
+    try:
+        code = run(argv)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes again at exit.
+        code = 1
+    sys.exit(code)
+
+
+def run(argv: Sequence[str]) -> int:
+    """Run one command and return its exit code."""
+    try:
+        words = settings_as_sets(_canonical_flags(argv))
+        result: Any = app(words, exit_on_error=False, print_error=False, result_action="return_value")
+        if set(words[:1]) & OWN_FLAGS.keys() and {"--help", "-h"} & set(words):
+            from paceline.cli import settings_help
+
+            Console().print(settings_help.shown())
+        return result if isinstance(result, int) else 0
+    except Suspended as saved:
+        Console(stderr=True).print(Text(f"paceline: {saved}"), soft_wrap=True)
+        return saved.exit_code
+    except PacelineError as error:
+        _print_error(error.what, error.fix)
+        return error.exit_code
+    except CycloptsError as error:
+        command = " ".join(["paceline", *(error.command_chain or ())])
+        shows = "shows its options" if error.command_chain else "lists the commands"
+        _print_error(str(error), f"{command} --help {shows}")
+        return 2
+    except KeyboardInterrupt as interrupted:
+        kept = f"; {interrupted}" if interrupted.args else ""
+        Console(stderr=True).print(Text(f"interrupted: all processes have ended{kept}"), soft_wrap=True)
+        return 130
+
+
+def _use_utf8() -> None:
+    """Restart Python in UTF-8 mode if the locale has another encoding."""
+    if codecs.lookup(sys.getfilesystemencoding()).name != "utf-8":
+        os.environ["PYTHONUTF8"] = "1"
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+
+
+def _canonical_flags(argv: Sequence[str]) -> list[str]:
+    """Write flag names in lower case with hyphens. Values, nested keys and the script's arguments stay as typed."""
+    end = argv.index("--") if "--" in argv else len(argv)
+    ours = [re.sub(r"^--[\w-]+", lambda flag: flag[0].lower().replace("_", "-"), word) for word in argv[:end]]
+    if ours[:1] == ["calc"] and ours[1:]:
+        ours[1] = canonical(ours[1], app["calc"])
+    return [*ours, *argv[end:]]
+
+
+def _print_error(what: str, fix: str) -> None:
+    text = Text.assemble(("error: ", "bold red"), what, ("\n  fix: " if fix else "", "bold"), fix)
+    Console(stderr=True).print(text, soft_wrap=True)
+
+
+def _format_warning(
+    message: Any, category: type[Warning], *location: Any, default: Any = warnings.formatwarning
+) -> str:
+    return f"warning: {message}\n" if category is SettingWarning else default(message, category, *location)

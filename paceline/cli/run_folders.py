@@ -1,0 +1,55 @@
+"""The commands that read a run folder: `show` and `export`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from paceline.cli.shared import Json, plain_console
+from paceline.errors import JobError
+
+
+def show(folder: str, /, *, json_: Json = False) -> int:
+    """Summarise and plot a run. FOLDER is runs/NAME."""
+    from paceline.artifacts.events.best_effort_file import to_json
+    from paceline.artifacts.report import plots, summary_tables
+    from paceline.artifacts.report.summary import load_summary
+
+    if not (Path(folder) / "events").is_dir():
+        raise JobError(f"{folder!r} is not a run folder", "give runs/NAME, a folder with events in it")
+    if run := _federated_run(folder):
+        print(to_json(run.summary()) if json_ else run)
+        if not json_:
+            print(f"picture: {run.plot()}")
+        return 0
+    summary = load_summary(Path(folder))
+    if json_:
+        print(to_json(summary))
+        return 0
+    console = plain_console()
+    summary_tables.show(summary, console)
+    picture = Path(folder) / "run.png"
+    plots.draw_run(Path(folder), picture)
+    console.print(f"picture: {picture}", highlight=False, soft_wrap=True)
+    return 0
+
+
+def export(folder: str, out: str, /) -> int:
+    """Write the weights of a run, FOLDER, to OUT: the final ones, or else those of its newest checkpoint.
+
+    OUT is a safetensors file. For a Hugging Face model it may be a folder, which from_pretrained loads.
+    """
+    from paceline.artifacts.export import export as write
+
+    run = _federated_run(folder)
+    print(f"{out}: {run.export(out) if run else write(Path(folder), Path(out))}")
+    return 0
+
+
+def _federated_run(folder: str) -> Any:
+    """Open a federation's run folder. For any other folder, return None without importing PyTorch."""
+    if not Path(folder, "federation.toml").is_file():
+        return None
+    from paceline.federated.report import FederatedRun
+
+    return FederatedRun(folder)

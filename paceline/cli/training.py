@@ -1,0 +1,191 @@
+"""The commands that run a job: `train`, `serve`, `join`, `invite`, `check` and `compare`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+from rich.console import Console
+
+from paceline.cli.shared import Json, Resume, Sets, plain_console
+from paceline.errors import JobError
+
+if TYPE_CHECKING:
+    from paceline.artifacts.run import Run
+    from paceline.job import Job
+
+
+def train(target: str = "", /, *, resume: Resume = "", set_: Sets = None, json_: Json = False) -> int:
+    """Train on this machine.
+
+    TARGET is a job file (JOB.toml) or a train function (script.py:function). With --resume it can be omitted.
+    """
+    from paceline.runtime.api.launch import launch
+
+    _show(launch(job_from_arguments(target, set_, resume), progress=True, resume=resume), json_)
+    return 0
+
+
+def serve(
+    target: str = "",
+    /,
+    *,
+    resume: Resume = "",
+    new_invitation: Annotated[bool, Parameter(negative=(), help="With --resume, revoke the old invitation.")] = False,
+    set_: Sets = None,
+    json_: Json = False,
+) -> int:
+    """Start the servers of a run, and wait for workers to join.
+
+    TARGET is as for `train`, and can be omitted if workers bring their own script. To admit other machines, add
+    --listen 0.0.0.0:7000.
+    """
+    from paceline import job as jobs
+    from paceline.runtime.api import serve as serving
+
+    job = (
+        job_from_arguments(target, set_, resume)
+        if target or resume
+        else jobs.job(**jobs.with_sets({}, tuple(set_ or ())))
+    )
+    launcher = serving.server_launcher(
+        job, on_ready=serving.print_join_command, resume=resume, new_invitation=new_invitation
+    )
+    _show(launcher.run(), json_)
+    return 0
+
+
+def join(
+    where: str = "",
+    target: str = "",
+    /,
+    *argv: str,
+    rank: Annotated[int, Parameter(help="The rank to take, replacing its holder; default: any free rank.")] = -1,
+    parallel: Annotated[str | None, Parameter(help="This worker's own split, as pipeline=2,micro_batches=8.")] = None,
+    fsdp: Annotated[int | None, Parameter(help="This worker's FSDP ranks; default: the job's.")] = None,
+    pipeline: Annotated[int | None, Parameter(help="This worker's pipeline ranks; default: the job's.")] = None,
+    micro_batches: Annotated[int | None, Parameter(help="This worker's micro-batches; default: the job's.")] = None,
+    memory: Annotated[str | None, Parameter(help="With machines: the memory to use, as 8GB; default: free.")] = None,
+    stage_folder: Annotated[
+        str, Parameter(help="With machines: where to save this stage; default: runs/.stages.")
+    ] = "",
+) -> int:
+    """Join a served run as a worker: `paceline join HOST:PORT script.py:train`.
+
+    The invitation is read from PACELINE_INVITATION or a prompt. HOST:PORT can be omitted, or replaced by a file that
+    holds the invitation. The script defaults to the job's. Arguments after `--` go to the script.
+    """
+    from paceline.runtime.api import join as joining
+
+    flags = {"parallel": parallel, "fsdp": fsdp, "pipeline": pipeline, "micro_batches": micro_batches}
+    split = {key: value for key, value in flags.items() if value is not None}
+    options = joining.MachineOptions.parse(memory, stage_folder)
+    return joining.run([word for word in (where, target, *argv) if word], rank, split, options)
+
+
+def invite(folder: str = "", /) -> int:
+    """Print the invitation to a run that this machine serves.
+
+    FOLDER is runs/NAME, by default the newest. Keep the invitation secret: anyone who has it can join.
+    """
+    from paceline.runtime.cluster import invitation
+
+    print(invitation.of_run(folder))
+    return 0
+
+
+def check(
+    target: str,
+    /,
+    *,
+    steps: Annotated[int, Parameter(help="The number of updates to compare.")] = 8,
+    set_: Sets = None,
+    json_: Json = False,
+) -> int:
+    """Verify that a script trains on two workers as in one process, and that it resumes correctly.
+
+    TARGET is as for `train`. A difference is shown with its step, parameter and likely cause, and the exit code is 1.
+    """
+    from paceline.runtime.check import runner
+
+    with Console(stderr=True).status("checking"):
+        report = runner.check(job_from_arguments(target, set_), steps)
+    print(report.to_json() if json_ else report)
+    return report.exit_code
+
+
+def compare(
+    target: str,
+    /,
+    *,
+    when: Annotated[list[str] | None, Parameter(negative=(), help="A policy, as ssp:3; repeatable.")] = None,
+    preset: Annotated[
+        list[str] | None, Parameter(negative=(), help="A name from `paceline presets`; repeatable.")
+    ] = None,
+    grid: Annotated[
+        list[str] | None, Parameter(negative=(), help="A setting and its values, as every=1,16; repeatable.")
+    ] = None,
+    baseline: Annotated[bool, Parameter(negative=(), help="Add one worker alone, at the same global batch.")] = False,
+    seeds: Annotated[int, Parameter(help="The number of seeds for each method.")] = 1,
+    goal: Annotated[float | None, Parameter(name="--target", help="Target loss; default: one that all reach.")] = None,
+    set_: Sets = None,
+    json_: Json = False,
+) -> int:
+    """Run a job with every combination of the given settings, and compare time, loss and traffic."""
+    from paceline.runtime.compare import grid as grids
+    from paceline.runtime.compare.runner import compare_methods
+
+    axes = {key: values for key, values in (("preset", preset), ("when", when)) if values}
+    for key, values in grids.axes(grid or []).items():
+        axes[key] = [*axes.get(key, []), *values]
+    try:
+        methods = grids.methods(
+            axes,
+            lambda point: job_from_arguments(
+                target, [*(set_ or []), *(f"{key}={value}" for key, value in point.items())]
+            ),
+            baseline,
+        )
+    except JobError as error:
+        divided = [repr(value) for text in grid or [] if "," in text for value in grids.axes([text]).popitem()[1]]
+        is_part = any(value in error.what for value in divided)
+        raise JobError(error.what, f"{error.fix}; {grids.FIX}" if is_part else error.fix) from None
+    result = compare_methods(methods, seeds, goal, baseline=baseline)
+    if json_:
+        print(result.to_json())
+    else:
+        result.show(plain_console())
+    return result.exit_code
+
+
+def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") -> Job:
+    """Build the job from TARGET and the flags. A resumed run keeps its settings unless TARGET is a job file."""
+    from paceline import job as jobs
+
+    if not (target or resume):
+        raise JobError(
+            "no training script or job file was given", "give a job file, script.py:function, or --resume runs/NAME"
+        )
+    if resume and not target.lower().endswith(".toml"):
+        from paceline.artifacts.checkpoint_folder import check_run_folder
+
+        check_run_folder(Path(resume))
+        return jobs.load(f"{resume}/job.toml", (*([f"script={target}"] if target else []), *(sets or ())))
+    if target.lower().endswith(".toml"):
+        return jobs.load(target, tuple(sets or ()))
+    return jobs.job(**jobs.with_sets({"script": target}, tuple(sets or ())))
+
+
+def _show(run: Run, as_json: bool) -> None:
+    from paceline.artifacts.events.best_effort_file import to_json
+    from paceline.artifacts.report import summary_tables
+    from paceline.artifacts.report.summary import load_summary
+
+    summary = load_summary(run.folder)
+    if as_json:
+        print(to_json(summary))
+        return
+    console = plain_console()
+    summary_tables.show(summary, console)
+    console.print(f"run folder: {run.folder}", highlight=False, soft_wrap=True)
