@@ -1,1 +1,10 @@
-"""Split a model over the ranks of one worker: FSDP, pipeline and tensor parallelism."""
+"""Split a model over the ranks of one worker: FSDP, pipeline and tensor parallelism.
+
+This package knows no run: `paceline.split_worker` joins the ranks to one. Read it in this order:
+
+1. `mesh.py` defines the ranks' collectives, which `torch_mesh.py` and `link_mesh.py` implement.
+2. `split_model.py` finds the blocks with `blocks.py`, and applies `tensor/`, `recompute.py`, `pipeline/`, `fsdp/` and
+   `precision.py`.
+3. `region.py` and `shards.py` describe the elements that each rank then holds.
+4. `rebinding.py` and `state_dicts.py` keep the script's optimizers and state dicts working.
+"""

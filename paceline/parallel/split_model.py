@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -15,14 +16,13 @@ from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.model.describe import describe
 from paceline.model.sparse.embedding import find_embeddings
-from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec
-from paceline.model.tensor_bytes import dtype_name, dtype_of
+from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec, difference
+from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
+from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
-from paceline.parallel.initial_weights import equalize
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.partial_scalars import reduce_before_reading
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.pipeline.memory import MemoryPlan
 from paceline.parallel.precision import apply_autocast, master_dtypes
@@ -60,7 +60,7 @@ class SplitModel:
         _check_splittable(model)
         dtypes = master_dtypes(model, optimizers, job.precision)
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
-        equalize(model, self.spec, mesh)
+        _equalize(model, self.spec, mesh)
         self._memory = MemoryPlan(model, optimizers, dtypes, mesh) if isinstance(mesh, LinkMesh) else None
         slots = find_slots(model, dtypes)
         gradients = [slot.parameter.grad for slot in slots]
@@ -83,7 +83,7 @@ class SplitModel:
             allow_mixed_parameters(optimizer)
         self._state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
         if isinstance(mesh, TorchMesh):
-            reduce_before_reading(mesh.stage)
+            _reduce_before_reading(mesh.stage)
 
     @property
     def spares(self) -> SpareWeights | None:
@@ -210,3 +210,43 @@ def _with_dtypes(spec: ModelSpec, dtypes: Mapping[str, torch.dtype]) -> ModelSpe
 def _norm(tensor: Tensor, norm_type: float) -> Tensor:
     values = tensor.coalesce().values() if tensor.is_sparse else tensor
     return torch.linalg.vector_norm(values, norm_type, dtype=torch.promote_types(values.dtype, torch.float32)).double()
+
+
+def _equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:
+    """Give all ranks the leader's initial weights. Equal tensors are only read, so mapped files stay shared.
+
+    Raises ModelError if the ranks have built different models, or if a tensor has no values.
+    """
+    specs = mesh.all_gather("prepare()", spec, ModelSpec)
+    for rank, other in enumerate(specs):
+        if found := difference(specs[0], other):
+            what = f"the model on rank {rank} of this worker differs from that on its rank 0: {found}"
+            raise ModelError(what, "build the same model and optimizer in every process")
+    named = itertools.chain(model.named_parameters(), model.named_buffers())
+    tensors: dict[str, Tensor] = {name: each for name, each in named if each.layout is torch.strided}
+    if name := next((name for name, tensor in tensors.items() if tensor.is_meta), None):
+        raise ModelError(
+            f"{name} is on the meta device, so it has no values",
+            "build the model under `with paceline.file_backed_parameters():` instead, or fill it from a mapped file "
+            "before creating the optimizer: model.load_state_dict(torch.load(path, mmap=True), assign=True)",
+        )
+    rows = mesh.all_gather("prepare()", {name: (each.nbytes, digest_of(each)) for name, each in tensors.items()})
+    for name, (size, digest) in rows[0].items():
+        sizes, digests = zip(*(row.get(name, (None, None)) for row in rows), strict=True)
+        if set(sizes) == {size} and set(digests) != {digest}:  # a cache may have another size on each rank
+            tensor = tensors[name].detach()
+            raw = from_bytes(as_bytes(tensor), torch.uint8, (size,))
+            mesh.broadcast_bytes(raw)
+            tensor.copy_(raw.view(tensor.dtype).view(tensor.shape))
+
+
+def _reduce_before_reading(stage: RankMesh) -> None:
+    """Make `p.grad.norm().item()`, `float` and `bool` finish a DTensor's reduction. PyTorch returns one rank's term."""
+
+    def read(op_call: Any, args: Any, kwargs: Any) -> Any:
+        tensor = args[0].detach()
+        if not all(placement.is_replicate() for placement in tensor.placements):
+            stage.barrier("item() of a split tensor")
+        return tensor.full_tensor().item()
+
+    DTensor._op_dispatcher._custom_op_handlers[torch.ops.aten._local_scalar_dense.default] = read

@@ -13,8 +13,8 @@ from torch.nn import functional as F
 
 from paceline.errors import ModelError
 from paceline.parallel.pipeline import remote_outputs
-from paceline.parallel.pipeline.link_channel import BLOCK, quantize
 from paceline.parallel.pipeline.memory import MemoryPlan
+from paceline.parallel.pipeline.messages import BLOCK, quantize
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from tests.machines import script
 from tests.parallel.pipeline.models import WIDTH, Block, Net, square, vectors

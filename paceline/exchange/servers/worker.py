@@ -17,17 +17,15 @@ from paceline.codecs import parse
 from paceline.codecs.core import BLOCK
 from paceline.comm import transport
 from paceline.exchange.allreduce.worker import AllReduceExchange
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.link_probe import measure_link
+from paceline.exchange.client.connection import Client, ShardFrame
 from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.exchange.groups.relayed import RelayedGroupFactory
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, OptimizerHome, StepResult, check_finite
 from paceline.exchange.servers.compression import ChunkCodec
-from paceline.exchange.servers.compression_threshold import should_compress
 from paceline.exchange.servers.device_push import DevicePusher
 from paceline.exchange.servers.frozen_tensors import FrozenTensors
 from paceline.exchange.servers.joint_clipping import send_co_clipped
-from paceline.exchange.servers.model_edits import EditSender
+from paceline.exchange.servers.link_speed import measure_link, should_compress
 from paceline.exchange.servers.optimizer_placement import runs_on_workers
 from paceline.exchange.servers.optimizer_state import RemoteOptimizerState
 from paceline.exchange.servers.pull import Puller
@@ -40,6 +38,7 @@ from paceline.job import Job
 from paceline.log import notice
 from paceline.model.describe import describe, enclosing_part, hyperparameters
 from paceline.model.layout import lay_out
+from paceline.model.replica.cpu import Replica
 from paceline.model.replica.device import DeviceReplica, replica_of
 from paceline.model.replica.device_transfer import can_overlap
 from paceline.model.sparse.embedding import find_embeddings
@@ -287,3 +286,28 @@ class ServerExchange(Exchange):
 
     def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
         return self._state.fetch(part)
+
+
+class EditSender:
+    """Finds and sends one worker's edits. The shards apply them only when the coordinator says so."""
+
+    def __init__(self, replica: Replica, state: RemoteOptimizerState, client: Client, frozen: FrozenTensors) -> None:
+        self._frozen = frozen
+        self._replica = replica
+        self.state = state
+        self._client = client
+
+    def send(self, buffers: bool = False) -> bool:
+        """Send edits, and return whether any differ on the servers. Buffers normally go with the gradient."""
+        edits = list(self._replica.edits(buffers))
+        frames: list[ShardFrame] = []
+        for chunk, loaded, values in edits:
+            if not self._frozen.is_unchanged(chunk, values[: len(chunk.slices)]):
+                self._frozen.mark_edited(chunk)
+                frames.append((chunk.shard, chunk.index, m.EditWeights(chunk.index, loaded), values))
+        for chunk, entries, payload in self.state.changes():
+            frames.append((chunk.shard, chunk.index, m.EditOptimizerState(chunk.index, entries), payload))
+        self._client.send_to_shards(frames)
+        answers = [self._client.wait_for(m.EditReceived) for _ in frames]
+        self._replica.accept_edits([chunk for chunk, _, _ in edits])
+        return any(answer.differs for answer in answers)

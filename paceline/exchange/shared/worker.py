@@ -8,8 +8,9 @@ A worker on a GPU trains a copy. After each step, it adds its change to the shar
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,6 @@ from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, Ste
 from paceline.exchange.servers.pull import Puller
 from paceline.exchange.servers.shared_memory import GradientSegment, share_memory
 from paceline.exchange.servers.weight_receiver import WeightReceiver
-from paceline.exchange.shared.checkpoint_pause import CheckpointPause
 from paceline.job import Job
 from paceline.model.describe import describe
 from paceline.model.layout import Chunk, lay_out
@@ -187,3 +187,43 @@ class SharedMemoryExchange(Exchange):
 
     def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
         return self._optimizers[part].state
+
+
+class CheckpointPause:
+    """Pauses the steps while a checkpoint is copied, so that it holds exactly the reported ones.
+
+    A worker between steps confirms the pause in the background, so no worker waits longer than one step plus the copy.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._is_paused = self._is_stepping = False
+        client.route(m.Halt, self._on_pause, self._reset)
+
+    @contextlib.contextmanager
+    def step(self) -> Iterator[None]:
+        """Wrap a step and its announcement. Wait first if steps are paused; raises the run's error if it ends."""
+        self._client.wait(self._begin)
+        try:
+            yield
+        finally:
+            self._client.call(self._end)
+
+    # Under the loop's lock --------------------------------------------------------------------------------------------
+
+    def _begin(self) -> bool:
+        self._is_stepping = not self._is_paused
+        return self._is_stepping
+
+    def _end(self) -> None:
+        self._is_stepping = False
+        if self._is_paused:
+            self._client.send(m.Halted())
+
+    def _on_pause(self, _: int, message: m.Halt, __: memoryview) -> None:
+        self._is_paused = not message.over
+        if self._is_paused and not self._is_stepping:
+            self._client.send(m.Halted())
+
+    def _reset(self) -> None:
+        self._is_paused = False

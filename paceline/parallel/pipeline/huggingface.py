@@ -12,7 +12,7 @@ from torch import nn
 
 from paceline.errors import ModelError
 from paceline.parallel.pipeline import trees
-from paceline.parallel.pipeline.interception import Invocation
+from paceline.parallel.pipeline.tracing import Invocation
 
 
 def check_requested_outputs(module: nn.Module, kwargs: Mapping[str, Any]) -> None:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from paceline.parallel.pipeline import randomness, trees
-from paceline.parallel.pipeline.link_channel import LinkChannel
+from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.schedule import Direction, Order, Task
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import WeightGradients

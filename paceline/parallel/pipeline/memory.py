@@ -13,7 +13,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -24,14 +24,25 @@ from paceline.costs.units import Bytes
 from paceline.errors import ModelError
 from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.partition import Room, overflow_bytes
-from paceline.parallel.pipeline.placement import Placement, Unit
+from paceline.parallel.pipeline.placement import Placement, Unit, sum_by_rank
 
 MARGINS = (0.85, 1.0)
 """Placement first tries to use only this share of each machine's memory."""
 
 ADAM_STATE = 2.0
 """The assumed size of an optimizer's state, relative to the weights, if a trial step cannot tell it."""
+
+
+class Room(NamedTuple):
+    """By rank: the bytes that each block would need there, and the bytes that are left for blocks."""
+
+    sizes: Sequence[Sequence[float]]
+    free: Sequence[float]
+
+
+def overflow_bytes(cuts: Sequence[int], room: Room) -> list[float]:
+    """Return by how much each rank exceeds its memory. A negative amount is left over."""
+    return sum_by_rank(room.sizes, cuts, [-free for free in room.free])
 
 
 class MemoryPlan:

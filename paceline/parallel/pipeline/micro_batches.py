@@ -3,14 +3,39 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from enum import Enum
 from itertools import pairwise
 from typing import Any
 
 from torch import Tensor
 
+from paceline.errors import ScriptError
 from paceline.parallel.pipeline import trees
+
+
+@dataclass
+class Workload:
+    """A call of the model in the plain loop, or of a loss function under `Pipeline.backward`."""
+
+    function: Callable[[Any], Any]
+    batch: Any
+    is_loss: bool = False
+    weight: Callable[[Any], Any] | None = None
+    parts: list[slice] = field(default_factory=list)
+    """The rows of each micro-batch, once the ranks have agreed on their number."""
+    seed: int = 0
+
+    def weigh(self, batched: Collection[int], rows: slice) -> float:
+        """Return the number of examples or tokens that a micro-batch's loss is a mean of."""
+        if self.weight is None:
+            return rows.stop - rows.start
+        weight = float(self.weight(take_rows(self.batch, batched, rows)))
+        if not 0 <= weight < math.inf:
+            raise ScriptError(f"the weight of a micro-batch is {weight}", "return a finite count, 0 or more")
+        return weight
 
 
 def count_rows(batch: Any) -> int:

@@ -26,21 +26,16 @@ from paceline.parallel.pipeline import (
     replicated,
     trees,
 )
-from paceline.parallel.pipeline.balancing import Balancer
-from paceline.parallel.pipeline.dataflow import outside_use_error
-from paceline.parallel.pipeline.interception import Interceptor
-from paceline.parallel.pipeline.link_channel import LinkChannel
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, Overlap
 from paceline.parallel.pipeline.memory import MemoryPlan
-from paceline.parallel.pipeline.messages import Channel
+from paceline.parallel.pipeline.messages import Channel, LinkChannel
+from paceline.parallel.pipeline.micro_batches import Workload
 from paceline.parallel.pipeline.placement import Placement
-from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import Probe
-from paceline.parallel.pipeline.relay import relay
-from paceline.parallel.pipeline.stage_assignment import StageAssignment
+from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_first_cuts
 from paceline.parallel.pipeline.stages import Span, StageRunner
+from paceline.parallel.pipeline.tracing import Interceptor, Invocation, Plan, outside_use_error
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
-from paceline.parallel.pipeline.workload import Workload
 from paceline.parallel.spare_weights import SpareWeights
 
 MICRO_BATCHES_PER_RANK = 4
@@ -84,10 +79,8 @@ class Pipeline:
         self._mesh, self._parallel = mesh, parallel
         self._channel = LinkChannel(mesh, uses_int8) if isinstance(mesh, LinkMesh) else Channel(mesh)
         has_links = isinstance(mesh, LinkMesh)
-        rooms = memory.rooms if memory is not None else lambda _: ()
-        self._placement = placement = Placement(model, blocks, parallel, self.spares, has_links, rooms)
-        if memory is not None:
-            memory.check(placement, placement.cuts, bool(parallel.cuts))
+        self._placement = placement = Placement(model, blocks, parallel, self.spares, has_links)
+        assign_first_cuts(placement, parallel, memory)
         placement.keeps_spares &= self.spares.are_lasting or not parallel.cuts
         placement.release_foreign_parameters(self._channel.rank)
         self._overlap: Overlap | None = None
@@ -97,8 +90,7 @@ class Pipeline:
         self._interceptor = Interceptor(model, placement.units.values(), self._enter)
         can_send = remote_outputs.can_send if has_links else lambda _: False
         self._probe = Probe(placement, self._interceptor, self._channel, can_send)
-        balancer = Balancer(placement, self._interceptor, self._channel, memory)
-        self._assignment = StageAssignment(placement, balancer, parallel, memory)
+        self._assignment = StageAssignment(placement, self._interceptor, self._channel, parallel, memory)
         self._owned: set[Tensor] = set()
         self._relayed: set[Hashable] = set()
         """The kinds of calls without gradients that cannot run in micro-batches."""
@@ -207,7 +199,7 @@ class Pipeline:
             self._mesh.check_in("a forward pass without gradients")
             plan = None if has_cache or kwargs.get("use_cache") else self._prepare_evaluation(work, module)
             if plan is None:
-                with self._interceptor.routed_to(functools.partial(relay, self._channel)):
+                with self._interceptor.routed_to(functools.partial(_relay, self._channel)):
                     return forward(*args, **kwargs)
         elif has_cache:
             huggingface.reject_cache()
@@ -350,3 +342,25 @@ class Pipeline:
 
     def _replicated_parameters(self) -> list[nn.Parameter]:
         return [each for each in self._placement.parameters(replicated=True).values() if each.requires_grad]
+
+
+def _relay(channel: Channel, invocation: Invocation) -> Any:
+    """Run a unit without gradients on its owner, broadcast its output, and keep caches and random states in step."""
+    owner, device = invocation.unit.rank, channel.device
+    if owner is None:
+        return invocation.compute()
+    caches = huggingface.find_caches((invocation.args, invocation.kwargs))
+    message = None
+    if owner == channel.rank:
+        before = randomness.fingerprint(device)
+        output = invocation.compute()
+        seed = None if randomness.fingerprint(device) == before else randomness.draw_seed()
+        message = output, seed, [huggingface.cache_lengths(cache) for cache in caches]
+    output, seed, lengths = channel.broadcast(message, owner)
+    if seed is not None:
+        randomness.seed_torch(seed, device)
+    if owner != channel.rank:
+        huggingface.record_output(invocation, output)
+        for cache, layers in zip(caches, lengths, strict=True):
+            huggingface.mirror_cache(cache, layers, micro_batches.count_rows(output), device)
+    return output

@@ -1,23 +1,22 @@
-"""Decide which pipeline rank holds each block, the embedding and the head."""
+"""Record which pipeline rank holds each block, the embedding and the head, and empty the other ranks' parameters."""
 
 from __future__ import annotations
 
 import contextlib
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
-from typing import Any
+from itertools import chain, pairwise
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
+from paceline import log
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
-from paceline.parallel.pipeline.foreign_parameters import watch_exports
-from paceline.parallel.pipeline.partition import Room, best_cuts
 from paceline.parallel.spare_weights import SpareWeights
 
 LARGE_LAYER_ELEMENTS = 2**20
@@ -26,8 +25,10 @@ LARGE_LAYER_ELEMENTS = 2**20
 MEDIUM_LAYER_ELEMENTS = 2**14
 """The same limit between machines, where summing a replicated layer's gradient is slow. It covers convolutions too."""
 
-INTERLEAVED_STAGES = 2
-"""The number of stages per rank under the interleaved schedule, unless `cuts` gives more."""
+_CONVERSIONS = {"detach", "cpu", "to", "float", "half", "view", "reshape", "flatten", "contiguous", "t", "transpose"}
+_EXPORTS = {"numpy", "__array__", "tolist", "__reduce_ex__"}
+_WHAT = "the script exports a parameter of another pipeline stage, which is empty on this rank"
+_FIX = "read the weights from model.state_dict(), or load that into an unsplit model"
 
 
 @dataclass(eq=False)
@@ -45,13 +46,14 @@ class Unit:
 
 
 class Placement:
-    """The units of a model and their ranks. Raises ModelError if the blocks do not fit the settings.
+    """The units of a model and their ranks. Call `assign` first. Raises ModelError if `replicate` is invalid.
 
     Args:
         spares: Receives the parameters of other ranks while `keeps_spares` is set.
         owns_medium_layers: Whether to make units of smaller layers too, until `replicate_medium_layers`.
-        rooms: Returns the memory limits for the first cuts.
     """
+
+    cuts: tuple[int, ...]
 
     def __init__(
         self,
@@ -60,7 +62,6 @@ class Placement:
         parallel: Parallel,
         spares: SpareWeights,
         owns_medium_layers: bool = False,
-        rooms: Callable[[Placement], Sequence[Room]] = lambda _: (),
     ) -> None:
         self.model, self.size, self.spares = model, parallel.pipeline, spares
         self.keeps_spares = parallel.ranks == parallel.pipeline
@@ -81,10 +82,6 @@ class Placement:
         self.units = {each: Unit(names[each], each, rank, _estimate_cost(each)) for each, rank in ranks.items()}
         self.blocks = [self.units[block] for block in blocks]
         self._named_owners = self._name_owners()
-        fixed = [sum(self.units[m].cost for m in outer_layers if ranks[m] == rank) for rank in range(self.size)]
-        stages = _count_stages(len(blocks), parallel)
-        costs = [unit.cost for unit in self.blocks]
-        self.assign(parallel.cuts or best_cuts(costs, stages, fixed, [1] * self.size, rooms(self)))
 
     def assign(self, cuts: tuple[int, ...]) -> None:
         """Give the blocks their ranks. This moves no tensors."""
@@ -175,6 +172,14 @@ class Placement:
         return {name: owners[tensor] for name, tensor in named if tensor in owners}
 
 
+def sum_by_rank(amounts: Sequence[Sequence[float]], cuts: Sequence[int], initial: Sequence[float]) -> list[float]:
+    """Add to each rank's `initial` value its own `amounts` for the blocks that it has under these cuts."""
+    totals = list(initial)
+    for stage, (start, end) in enumerate(pairwise([0, *cuts, len(amounts[0])])):
+        totals[stage % len(totals)] += sum(amounts[stage % len(totals)][start:end])
+    return totals
+
+
 def _place_outer_layers(
     model: nn.Module, in_blocks: set[nn.Module], parallel: Parallel, is_medium: bool = False
 ) -> dict[nn.Module, int]:
@@ -215,14 +220,32 @@ def _estimate_cost(unit: nn.Module) -> float:
     return 1 + sum(parameter.numel() for layer in layers for parameter in layer.parameters(recurse=False))
 
 
-def _count_stages(blocks: int, parallel: Parallel) -> int:
-    stages = parallel.pipeline * (INTERLEAVED_STAGES if parallel.schedule == "interleaved" else 1)
-    if blocks < stages:
-        raise ModelError(
-            f"parallel = {parallel} has {stages} stages, but the model has {blocks} blocks",
-            "use fewer stages, put the layers in an nn.ModuleList or nn.Sequential, or name them in parallel.blocks",
-        )
-    if parallel.cuts and parallel.cuts[-1] >= blocks:
-        what = f"parallel.cuts = {list(parallel.cuts)}, but the model has {blocks} blocks"
-        raise ModelError(what, f"give block indices from 1 to {blocks - 1}")
-    return stages
+def watch_exports(parameter: nn.Parameter) -> None:
+    """Replace the parameter's `detach`. Its class stays, because optimizers choose their kernels by it."""
+    vars(parameter)["detach"] = _Detach(parameter)
+
+
+class _Detach:
+    def __init__(self, parameter: nn.Parameter) -> None:
+        self._parameter = parameter
+
+    def __call__(self) -> Tensor:
+        value = Tensor.detach(self._parameter)
+        return value if value.numel() else value.as_subclass(_Empty)  # Balancing may have moved it to this rank.
+
+    def __reduce__(self) -> NoReturn:
+        raise ModelError(_WHAT, _FIX)
+
+
+class _Empty(Tensor):
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = getattr(func, "__name__", "")
+        if name in _EXPORTS:
+            log.notice(f"The result is incomplete: {_WHAT}; {_FIX}")
+        is_converted = name in _CONVERSIONS and isinstance(args[0], cls)
+        with torch._C.DisableTorchFunctionSubclass():
+            if name in ("__deepcopy__", "__reduce_ex__"):
+                args = (args[0].as_subclass(Tensor), *args[1:])
+            result = func(*args, **(kwargs or {}))
+            return result.as_subclass(cls) if is_converted else result

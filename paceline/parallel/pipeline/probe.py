@@ -16,13 +16,21 @@ from torch.utils._python_dispatch import _disable_current_modes
 from paceline.errors import ModelError, PacelineError
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import huggingface, randomness, trees
-from paceline.parallel.pipeline.dataflow import Dataflow, Source, side_channel_error
-from paceline.parallel.pipeline.interception import Interceptor, Invocation, StageFinished
 from paceline.parallel.pipeline.messages import Channel, encode
-from paceline.parallel.pipeline.micro_batches import batched_leaves, take_rows
+from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, take_rows
 from paceline.parallel.pipeline.placement import Placement, Unit
-from paceline.parallel.pipeline.plan import END, WHOLE_BATCHES, Call, Plan
-from paceline.parallel.pipeline.workload import Workload
+from paceline.parallel.pipeline.tracing import (
+    END,
+    WHOLE_BATCHES,
+    Call,
+    Dataflow,
+    Interceptor,
+    Invocation,
+    Plan,
+    Source,
+    StageFinished,
+    side_channel_error,
+)
 
 SAMPLE_ROWS = 2
 """The size of a trial micro-batch in the plain loop."""

@@ -1,7 +1,9 @@
-"""Tensor parallelism: split the weight matrices inside each block (Shoeybi et al. 2019, Megatron-LM)."""
+"""Tensor parallelism: split the weight matrices inside each block (Shoeybi et al. 2019, Megatron-LM).
 
-from paceline.parallel.tensor.apply import apply_tensor_parallel
+Read `apply.py`, then `plan.py`, `splitting.py` and `verification.py`, which choose, apply and test the split.
+"""
+
+from paceline.parallel.tensor.apply import allow_mixed_parameters, apply_tensor_parallel
 from paceline.parallel.tensor.layers import TensorSplit
-from paceline.parallel.tensor.optimizers import allow_mixed_parameters
 
 __all__ = ["TensorSplit", "allow_mixed_parameters", "apply_tensor_parallel"]

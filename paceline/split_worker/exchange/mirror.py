@@ -14,7 +14,7 @@ from paceline.model.scratch import evict
 from paceline.model.spec import FROZEN
 from paceline.model.tensor_hashes import digest_of
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.optimizer_copies import copy_hyperparameters, copy_optimizer
+from paceline.split_worker.exchange.rank_shards import copy_hyperparameters, copy_optimizer
 from paceline.split_worker.exchange.whole_model import WholeModel
 
 

@@ -18,7 +18,7 @@ from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.spec import FROZEN
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.link_channel import LinkChannel
+from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.protocol import messages as m
 from paceline.protocol.manifest import STAGE_PREFIX, stage_file
 from paceline.split_worker.exchange import checkpoints

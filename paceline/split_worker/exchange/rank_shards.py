@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from paceline.errors import ModelError
 from paceline.exchange.common.optimizer_control import step_optimizer
@@ -22,7 +23,6 @@ from paceline.model.spec import FROZEN
 from paceline.model.weighted_sums import sum_dtype
 from paceline.parallel.shards import TensorShard, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
-from paceline.split_worker.exchange.optimizer_copies import copy_hyperparameters, copy_optimizer
 
 
 class RankShards:
@@ -173,3 +173,22 @@ class RankShards:
 
     def _gradients(self, part: int) -> dict[int, Tensor]:
         return {i: gradient for i in self.trained(part) if (gradient := self.parameters[i].grad) is not None}
+
+
+def copy_optimizer(optimizer: Optimizer, replacements: Mapping[int, nn.Parameter]) -> Optimizer:
+    """Return an optimizer with the same settings and no state. `replacements` is keyed by the old parameters' ids."""
+    duplicate = object.__new__(type(optimizer))
+    vars(duplicate).update(vars(optimizer), state=defaultdict(dict))
+    vars(duplicate).pop("step", None)  # A scheduler's wrapper is bound to the original.
+    duplicate.param_groups = [
+        group | {"params": [replacements[id(parameter)] for parameter in group["params"]]}
+        for group in optimizer.param_groups
+    ]
+    return duplicate
+
+
+def copy_hyperparameters(optimizers: Sequence[Optimizer], copies: Sequence[Optimizer]) -> None:
+    """Give the copies the current settings of each param group."""
+    for optimizer, duplicate in zip(optimizers, copies, strict=True):
+        for group, other in zip(optimizer.param_groups, duplicate.param_groups, strict=True):
+            other.update(group, params=other["params"])

@@ -19,29 +19,35 @@ from paceline.exchange.allreduce.model_edits import encode_settings
 from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.step_metadata import digest
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
+from paceline.exchange.servers.optimizer_placement import need_for_servers
+from paceline.exchange.servers.optimizer_rebuild_check import rebuild_problem
 from paceline.exchange.servers.worker import ServerExchange
 from paceline.job import Job
+from paceline.log import notice
 from paceline.model import scratch
+from paceline.model.describe import can_rebuild, check_step, is_standard
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.sparse.embedding import refuse_embeddings
+from paceline.model.spec import FROZEN
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
+from paceline.split_worker.exchange.checkpoints import WeightsFile
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.local_sgd import SplitLocalSGD
 from paceline.split_worker.exchange.mirror import Mirror
-from paceline.split_worker.exchange.optimizer_placement import steps_on_servers
 from paceline.split_worker.exchange.pooled import PooledExchange
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerExchange
 from paceline.split_worker.exchange.state_view import StateView
-from paceline.split_worker.exchange.weights_file import WeightsFile
 from paceline.split_worker.exchange.whole_model import WholeModel
 
 Result = TypeVar("Result")
 
 Inspection = tuple[float, str | None]
 """A digest of a rank's hyperparameters, and the name of one of its gradients that is not finite."""
+
+ELEMENTWISE = "use an elementwise torch.optim optimizer, such as AdamW or SGD"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -296,3 +302,33 @@ class SplitExchange(Exchange):
 
     def finish_replay(self) -> None:
         self._lead("finish replay", self._inner.finish_replay)
+
+
+def steps_on_servers(job: Job, split: SplitModel) -> bool:
+    """Return True if the servers run the optimizers. Raises OptimizerError if neither they nor the ranks can."""
+    for optimizer in split.optimizers:
+        check_step(optimizer)
+        if not can_rebuild(optimizer) and (problem := rebuild_problem(optimizer)):
+            raise OptimizerError(f"{type(optimizer).__name__} cannot train a split model: {problem}", ELEMENTWISE)
+    problem = _shard_problem(split)
+    if job.exchange.kind != "servers" or job.uses_local_steps:
+        if problem:
+            raise OptimizerError(problem, f'{ELEMENTWISE}, or via = "servers" with every = 1')
+        return False
+    if problem and split.mesh.is_leader:
+        notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups")
+    if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
+        return bool(problem)
+    is_only_backup = job.on_failure == "restart" and not any(job.saves)
+    return bool(problem or job.max_workers > 1 or is_only_backup or need_for_servers(job, split.model))
+
+
+def _shard_problem(split: SplitModel) -> str | None:
+    """Return why stepping each rank's shards alone might differ from stepping the whole model."""
+    for optimizer in split.optimizers:
+        if not is_standard(optimizer):
+            return f"{type(optimizer).__name__} is a custom optimizer, which may need whole tensors"
+    for tensor, shard in zip(split.spec.tensors, split.shards, strict=True):
+        if tensor.group != FROZEN and shard.is_split and not split.spec.optimizers[tensor.part].elementwise:
+            return f"{type(split.optimizers[tensor.part]).__name__} needs whole tensors, but {tensor.name} is sharded"
+    return None

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from paceline.parallel.pipeline import balancing
+from paceline.parallel.pipeline import stage_assignment
 from tests.parallel.pipeline.models import Net, square, vectors
 from tests.split_worker.scripts import assert_weights, launch
 
@@ -27,7 +27,7 @@ def train(worker):
     loader, elapsed = DataLoader(vectors((24,))[0], 8 // worker.job.workers), []
     model, optimizer, loader = worker.prepare(*warmed_up(), loader)
     slow_rank = 1 - worker.rank
-    balancing.read_clock = lambda device: sum(elapsed)
+    stage_assignment.read_clock = lambda device: sum(elapsed)
     for block in model.blocks:
         block.register_forward_hook(lambda *_: elapsed.append(2 if worker.process_rank == slow_rank else 1))
     fit(model, optimizer, loader)

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from paceline.config.parallel import parse
 from paceline.errors import JobError
-from paceline.parallel.pipeline.partition import best_cuts, longest_time
 from paceline.parallel.pipeline.schedule import Action, Task, build_schedule
+from paceline.parallel.pipeline.stage_assignment import best_cuts, longest_time
 
 ORDERS = ("forward", "backward", "gpipe", "1f1b")
 

@@ -10,9 +10,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import balancing, stages
-from paceline.parallel.pipeline.link_channel import LinkChannel
-from paceline.parallel.pipeline.messages import Channel
+from paceline.parallel.pipeline import stage_assignment, stages
+from paceline.parallel.pipeline.messages import Channel, LinkChannel
 from tests.parallel.pipeline.models import (
     WIDTH,
     Block,
@@ -242,7 +241,7 @@ def test_evaluation_autocast_and_spans(run_ranks):
 def test_balancing_follows_measured_time(run_ranks, slowdowns, costs, cuts):
     def check(mesh):
         elapsed, moves, model = [], [], Net(layers=6)
-        balancing.read_clock = lambda device: sum(elapsed)
+        stage_assignment.read_clock = lambda device: sum(elapsed)
         for block, cost in zip(model.blocks, costs, strict=True):
             block.register_forward_hook(lambda *_, cost=cost: elapsed.append(cost * slowdowns[mesh.rank]))
 

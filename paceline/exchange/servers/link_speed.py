@@ -1,10 +1,12 @@
-"""Measure the latency and bandwidth of a worker's link to the servers."""
+"""Measure a worker's link to the servers, and decide for `codec = "auto"` whether compression saves time on it."""
 
 from __future__ import annotations
 
 import os
 import time
 
+from paceline.costs import codecs as costs
+from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.exchange.client.connection import Client
 from paceline.job import Job
 from paceline.protocol import messages as m
@@ -13,6 +15,12 @@ PROBE_BYTES = (8_000, 128_000, 512_000)
 """Growing sizes open TCP's congestion window, and keep the probe short on a very slow link."""
 
 ENOUGH_S = 0.5
+
+CODING_S_PER_BYTE = 1.2e-9
+"""The approximate CPU time for 8-bit quantization plus decoding."""
+
+MIN_BYTES = 100_000
+"""Below this size, latency matters more than bandwidth."""
 
 
 def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
@@ -35,3 +43,13 @@ def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
         if transfer_s > ENOUGH_S + 8 * round_trip_s:  # slow start alone costs several round trips
             break
     return m.LinkSpeed(2 * nbytes / transfer_s, round_trip_s)
+
+
+def should_compress(nbytes: int, seconds: float) -> tuple[bool, str]:
+    """Return whether 8-bit compression helps on a link that carries `nbytes` in `seconds`, and the reason."""
+    if nbytes < MIN_BYTES:
+        return False, f"the model is small, with {Bytes(nbytes)}"
+    whole, rate = Bytes(nbytes), BitsPerSecond(8 * nbytes / max(seconds, 1e-9))
+    border = costs.break_even(whole, Bytes(nbytes / 4), Seconds(nbytes * CODING_S_PER_BYTE))
+    pays = rate < border
+    return pays, f"the bandwidth to the servers is {rate}, and compression helps below {border}"
