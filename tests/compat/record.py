@@ -116,21 +116,39 @@ def record(out):
     (out / "surface.txt").write_text("\n".join(surface()) + "\n")
     (out / "flags.txt").write_text("\n".join(sorted(flags(app))) + "\n")
     store_runs()
-    private = [os.getcwd(), str(RELEASES.parent), sys.prefix, sys.base_prefix, platform.platform()]
+    pack(out / "runs.tar.xz")
+
+
+def pack(path):
+    """Archive the folder `runs`, without this machine's paths and name."""
+    private = [os.getcwd(), sys.prefix, sys.base_prefix, str(RELEASES.parents[2]), platform.platform()]
     pattern = "|".join([*map(re.escape, private), f'(?<="){re.escape(socket.gethostname())}(?=")'])
-    with tarfile.open(out / "runs.tar.xz", "w:xz") as archive:
-        for file in sorted(Path("runs").rglob("*.*")):
+    with tarfile.open(path, "x:xz") as archive:
+        for file in sorted(filter(Path.is_file, Path("runs").rglob("*"))):
             if file.suffix in (".json", ".jsonl", ".toml", ".log"):
                 file.write_text(re.sub(pattern, "recorded", file.read_text()))
             archive.add(file)
 
 
-if __name__ == "__main__":
+def unpack(release, archive, folder):
+    """Extract an archive of a release into `folder`, and return its `runs`."""
+    with tarfile.open(RELEASES / release / f"{archive}.tar.xz") as opened:
+        opened.extractall(folder, filter="data")
+    return folder / "runs"
+
+
+def in_release(function, file):
+    """Run the script `file` again on the package of the commit in `sys.argv`. There, call `function(folder)`."""
     if Path(paceline.__file__).parent.parent == Path.cwd() and not Path(".git").exists():
-        record(RELEASES / sys.argv[1])
-    else:
-        with tempfile.TemporaryDirectory() as folder:
-            source = subprocess.check_output(["git", "archive", sys.argv[1], "paceline"])
-            subprocess.run(["tar", "-x"], input=source, cwd=folder, check=True)
-            command = [sys.executable, Path(__file__).resolve(), sys.argv[1]]
-            subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": folder}, check=True, timeout=600)
+        function(RELEASES / sys.argv[1])
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        source = subprocess.check_output(["git", "archive", sys.argv[1], "paceline"])
+        subprocess.run(["tar", "-x"], input=source, cwd=folder, check=True)
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join([folder, str(RELEASES.parents[2])])}
+        command = [sys.executable, Path(file).resolve(), sys.argv[1]]
+        subprocess.run(command, cwd=folder, env=environment, check=True, timeout=600)
+
+
+if __name__ == "__main__":
+    in_release(record, __file__)

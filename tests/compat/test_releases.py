@@ -3,28 +3,21 @@
 import importlib
 import json
 import pkgutil
-import tarfile
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 import paceline
-from paceline import cli
+from paceline import cli, federated
 from paceline._aliases import ALIASES
 from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
-from tests.compat import record
+from tests.compat import record, record_features
 
 each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729"])
 CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
 TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
-
-
-def stored_runs(release, folder):
-    with tarfile.open(record.RELEASES / release / "runs.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
-    return folder / "runs"
 
 
 @each_release
@@ -65,7 +58,7 @@ def test_every_alias_leads_to_the_same_object():
 
 @each_release
 def test_a_finished_run_opens_whole(release, tmp_path):
-    runs = stored_runs(release, tmp_path)
+    runs = record.unpack(release, "runs", tmp_path)
     run = paceline.Run(runs / "finished")
     ids, rows = run.table("rows")
     found = {**run.weights(), "ids": torch.from_numpy(ids), "rows": rows}
@@ -91,13 +84,29 @@ def key_paths(value, prefix=""):
 @pytest.mark.parametrize("release", ["79ad4ec", "5ff8729"])
 @pytest.mark.parametrize("name", record.RESUMED)
 def test_a_checkpoint_resumes(name, release, tmp_path):
-    runs = stored_runs(release, tmp_path)
+    runs = record.unpack(release, "runs", tmp_path)
     run = paceline.launch(record.train, resume=runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
+@pytest.mark.parametrize("name", record_features.SPLIT)
+def test_a_split_models_checkpoint_resumes(name, tmp_path):
+    runs = record.unpack("5ff8729", "features", tmp_path)
+    run = paceline.launch(record_features.train, resume=runs / name)
+    torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
+
+
+def test_a_federations_server_and_sites_resume(tmp_path):
+    runs = record.unpack("5ff8729", "features", tmp_path)
+    stored = federated.FederatedRun(runs / "federation")
+    torch.testing.assert_close(stored.weights(), load_file(runs / "federation-halfway.safetensors"), rtol=0, atol=0)
+    assert cli.run(["show", str(stored.folder)]) == 0
+    for site, file in record_features.federate(runs, resume=stored.folder, rounds=4).items():
+        torch.testing.assert_close(load_file(file), load_file(runs / f"site-{site}.safetensors"))
+
+
 def test_a_newer_checkpoint_of_another_shape_names_both_versions(tmp_path):
-    folder = stored_runs("79ad4ec", tmp_path) / "servers"
+    folder = record.unpack("79ad4ec", "runs", tmp_path) / "servers"
     for manifest in folder.glob("cuts/*/manifest.json"):
         manifest.write_text('{"format": 99}')
     with pytest.raises(JobError, match=r"format 99, and this release reads up to \d"):

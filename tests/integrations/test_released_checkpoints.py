@@ -1,0 +1,20 @@
+"""Trainer, accelerate and Lightning runs that a release interrupted within an epoch reach its uninterrupted weights."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import paceline
+from tests.compat import library_scripts, record, record_features
+
+
+@pytest.mark.parametrize("library", record_features.LIBRARIES)
+def test_a_released_checkpoint_resumes(library: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # Trainer creates its output folder.
+    runs = record.unpack("5ff8729", "features", tmp_path)
+    run = paceline.launch(getattr(library_scripts, f"with_{library}"), resume=runs / library)
+    torch.testing.assert_close(run.weights(), load_file(runs / f"{library}.safetensors"))
