@@ -18,6 +18,7 @@ import paceline
 from paceline import cli, codecs, errors, federated, policies
 from paceline import job as jobs
 from paceline.cli import settings_help
+from paceline.config import combinations
 from paceline.config.presets import PRESETS, flags
 from paceline.federated import algorithms
 from paceline.federated.simulation import Options
@@ -265,27 +266,47 @@ def presets_page() -> Iterator[str]:
 
 
 def combinations_page() -> Iterator[str]:
-    yield "# Combinations of settings"
+    yield "# What combines with what"
+    yield "A **no** is an error that gives the reason and the fix. [All exclusions](#all-exclusions) lists them."
+    columns = combinations.CAPABILITIES
+    for title, names in (("Front ends", combinations.FRONT_ENDS), ("Capabilities", columns)):
+        yield f"## {title}"
+        yield table(["", *columns], [[name, *(support(name, column) for column in columns)] for name in names])
+        if limits := [f"- {a} with {b}: {text}" for (a, b), text in combinations.LIMITS.items() if a in names]:
+            yield "\n".join(limits)
     yield (
-        "The columns are values of `via`. An **overridden** setting is replaced, with a "
-        "`paceline.errors.SettingWarning`. An **error** is a `JobError` before the run starts; the cell has its fix."
+        '"auto" is `preset="auto"`, which takes local steps when it finds them faster. A federation has '
+        "[settings of its own](federated-settings.md): its sites always take local steps, and may come and go."
     )
+    yield "## Backends"
+    yield "The columns are values of `via`. An overridden setting is replaced, with a `paceline.errors.SettingWarning`."
     rows = []
     for setting in SETTINGS:
         label = ", ".join(f"{key} = {value}" for key, value in setting.items())
         rows.append([f"`{label}`", *(outcome(via, setting) for via in BACKENDS)])
     yield table(["Setting", *(f"`{via}`" for via in BACKENDS)], rows)
+    yield "## All exclusions"
+    everything = combinations.conflicts([*combinations.EXCLUSIONS, *combinations.FEATURES])
+    yield table(["Feature", "Does not support", "Reason", "Fix"], everything)
+
+
+def support(first: str, second: str) -> str:
+    if first == second:
+        return "–"
+    if any(combinations.conflicts([first, second])):
+        return "**no**"
+    return "in part" if {(first, second), (second, first)} & combinations.LIMITS.keys() else "yes"
 
 
 def outcome(via: str, setting: dict[str, Any]) -> str:
-    """Build a job with this combination, and describe what its validation does."""
+    """Build a job with this combination, and say what its validation does."""
     with warnings.catch_warnings(action="error", category=errors.SettingWarning):
         try:
             jobs.job(workers=4, via=via, **setting)
-        except errors.JobError as error:
-            return f"**error**: {error.fix}"
-        except errors.SettingWarning as warning:
-            return f"**overridden**: {warning}"
+        except errors.JobError:
+            return "**no**"
+        except errors.SettingWarning:
+            return "overridden"
     return "yes"
 
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal, get_args, get_type_hints
 from paceline.comm.collectives import gossip_graphs
 from paceline.config import server_placement
 from paceline.errors import JobError, nearest
-from paceline.policies import ASP, BSP
+from paceline.policies import ASP
 
 Complete = Literal["staged", "summed", "applied", "mixed"]
 
@@ -32,7 +32,10 @@ class Via:
     complete: ClassVar[Complete]
 
     def settle(self, job: Any) -> dict[str, Any]:
-        """Return the settings that this backend overrides. Raises JobError for those it cannot work with."""
+        """Return the settings that this backend overrides. Raises JobError for those it cannot work with.
+
+        The built-in backends list theirs in `combinations.EXCLUSIONS` instead.
+        """
         return {}
 
 
@@ -52,26 +55,6 @@ class Shared(Via):
     complete: ClassVar[Complete] = "applied"
 
     def settle(self, job: Any) -> dict[str, Any]:
-        if job.uses_local_steps:
-            what = f'via = "shared" with every = {job.every!r}: all workers update one model at each step'
-            raise JobError(what, 'leave `every` out, or use via = "servers"')
-        if job.overlap == "full" or job.piece_bytes not in (type(job).piece_bytes, WHOLE_TENSORS):
-            what = f'via = "shared" with overlap = "{job.overlap}", piece_bytes = {job.piece_bytes}'
-            raise JobError(what, "this backend sends no tensors: leave both out")
-        if not isinstance(job.when, ASP | BSP):
-            what = f'via = "shared" with when = "{job.when.kind}": shared-memory workers are always asynchronous'
-            raise JobError(what, 'leave `when` out, or use via = "servers"')
-        if job.link in ("tcp", "unix") or job.servers.hosts:
-            what = f'via = "shared" with link = "{job.link}"'
-            raise JobError(what, 'the workers share memory: leave link at "auto"')
-        if job.shards > 1:
-            what = f'via = "shared" with {job.shards} servers'
-            raise JobError(what, "one process holds the shared model: servers = 1")
-        if job.link_bits_per_s:
-            raise JobError("link_bits_per_s with shared memory", 'there is nothing to slow down: set link = "tcp"')
-        if job.replicas:
-            what = 'via = "shared" with replicas = 1: its steps cannot wait for replication'
-            raise JobError(what, 'set save_every, or use via = "servers"')
         return {"when": ASP(), "piece_bytes": WHOLE_TENSORS}
 
 
@@ -87,20 +70,6 @@ class AllReduce(Via):
     complete: ClassVar[Complete] = "summed"
 
     def settle(self, job: Any) -> dict[str, Any]:
-        if not isinstance(job.when, BSP):
-            what = f'via = "allreduce" with when = "{job.when.kind}": all-reduce is always synchronous'
-            raise JobError(what, 'leave `when` out, or use via = "servers"')
-        if job.overlap == "full":
-            what = 'via = "allreduce" with overlap = "full": each worker updates its whole model before the next step'
-            raise JobError(what, 'set overlap = "push": gradients leave while backward still runs')
-        if job.parts > 1 and (job.is_open or job.when_lost == "restart"):
-            what = f'via = "allreduce" with parts = {job.parts} cannot admit new or restarted workers'
-            raise JobError(what, 'leave parts out, or use via = "servers"')
-        if self.over == "torch" and job.tls == "on":
-            what = 'via = "allreduce:torch" with tls = "on": torch.distributed encrypts nothing'
-            raise JobError(what, 'use via = "allreduce:links", or tls = "auto" on a network that you trust')
-        if job.link_bits_per_s:
-            raise JobError("link_bits_per_s with all-reduce, whose links cannot be throttled", 'use via = "servers"')
         return {"servers": server_placement.Servers(1)}
 
 
@@ -114,22 +83,7 @@ class Gossip(Via):
     complete: ClassVar[Complete] = "mixed"
 
     def settle(self, job: Any) -> dict[str, Any]:
-        graph, what = gossip_graphs.parse(self.graph), f'via = "{job.via}"'
-        if job.when not in (BSP(), ASP()):
-            fix = 'set when = "bsp" (a worker waits for its neighbours) or "asp" (it never waits)'
-            raise JobError(f'{what} with when = "{job.when.kind}"', fix)
-        if job.overlap == "full":
-            raise JobError(
-                f'{what} with overlap = "full": gossip downloads no weights layer by layer', "leave overlap out"
-            )
-        if any(job.saves):
-            fix = 'use via = "allreduce" or "servers"; the final weights are saved in any case'
-            raise JobError(f"{what} with save_every or replicas: gossip has no common model to checkpoint", fix)
-        if job.parts > 1:
-            raise JobError(f"{what} with parts = {job.parts}", "gossip averages whole models: leave parts out")
-        if job.link_bits_per_s:
-            raise JobError("link_bits_per_s with gossip, whose links cannot be throttled", 'use via = "servers"')
-        if not graph.name:
+        if not (graph := gossip_graphs.parse(self.graph)).name:
             self._check_edges(graph, job)
         return {"servers": server_placement.Servers(1)}
 

@@ -141,36 +141,6 @@ def parse(value: Any, machines: int = 1) -> Parallel:
     return value if isinstance(value, Parallel) else Parallel(**given)
 
 
-def check(job: Any) -> None:
-    """Raise JobError if a Job combines a split model with a setting that does not support one."""
-    if job.parallel.ranks == 1:
-        return
-    if job.machines > 1:
-        _check_machines(job)
-    unsupported = (
-        (job.exchange.kind in ("shared", "gossip"), f'via = "{job.via}"', 'use via = "servers" or "allreduce"'),
-        (job.autotune, 'preset = "auto"', "remove the preset, and set every and codec yourself"),
-        (job.overlap == "full", 'overlap = "full"', "leave overlap out"),
-    )
-    for is_set, setting, fix in unsupported:
-        if is_set:
-            raise JobError(f"{setting} does not support a split model (parallel = {job.parallel})", fix)
-
-
-def _check_machines(job: Any) -> None:
-    what = f"machines = {job.machines}"
-    if not job.parallel.ranks == job.parallel.pipeline == job.machines:
-        fix = f"each machine runs one pipeline rank: set parallel = pipeline={job.machines}, or machines = 1"
-        raise JobError(f"{what} with parallel = {job.parallel}", fix)
-    if job.servers.placement == "colocated":
-        raise JobError(f"{what} with colocated servers", "the machines meet at a server of their own: set servers = 1")
-    if job.is_pooled and job.codec not in ("none", "int8"):
-        raise JobError(f'{what} with codec = "{job.codec}"', 'activations are compressed only by codec = "int8"')
-    if job.is_pooled and job.codec_down != "none":
-        fix = 'no server sends weights: remove it, and set codec = "int8" to compress in both directions'
-        raise JobError(f'{what} with codec_down = "{job.codec_down}"', fix)
-
-
 def require_unsplit(job: Any, feature: str, fix: str = "leave `parallel` out") -> None:
     """Raise JobError if the job's workers have several ranks, which `feature` cannot run."""
     if job.parallel.ranks > 1:

@@ -1,4 +1,4 @@
-"""Reject jobs whose settings are out of range or contradict each other. Backends and codecs add their own checks."""
+"""Reject jobs whose settings are out of range. `combinations` has the features that exclude each other."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import math
 import os
 from typing import Any
 
-from paceline.config import parallel, presets
+from paceline.config import combinations
 from paceline.config.local_sgd import Outer
-from paceline.config.values import label
 from paceline.errors import JobError
 from paceline.user_input import check_nesting
 
@@ -24,12 +23,10 @@ MAX_NAME_BYTES = 255
 
 def check(job: Any) -> None:
     """Raise JobError for the first invalid setting of a Job."""
-    for step in (_check_ranges, _check_autotune, _check_local_sgd, job.paths.check, _check_servers, _check_links):
+    _check_ranges(job)
+    combinations.require("plain loop", job)
+    for step in (_check_local_sgd, job.paths.check, _check_links):
         step(job)
-    parallel.check(job)
-    if job.precision == "fp16" and not job.patch_torch:
-        what = 'precision = "fp16" with patch_torch = false: loss.backward() would not be scaled'
-        raise JobError(what, 'use "bf16", or leave `precision` out and use autocast and a GradScaler in the script')
 
 
 def _check_ranges(job: Any) -> None:
@@ -53,19 +50,12 @@ def _check_ranges(job: Any) -> None:
         raise JobError(f"name = {job.name!r}", "give a single folder name, and set `runs` to choose its location")
     if len(job.name.encode(errors="replace")) > MAX_NAME_BYTES:
         raise JobError(f"name = {job.name[:40]!r}... is too long", f"use at most {MAX_NAME_BYTES} bytes")
+    if job.shards > MAX_SERVERS:
+        raise JobError(f"the job has {job.shards} servers", f"use at most {MAX_SERVERS:,}")
+    if job.machines > 1 and not job.parallel.ranks == job.parallel.pipeline == job.machines:
+        fix = f"each machine runs one pipeline rank: set parallel = pipeline={job.machines}, or machines = 1"
+        raise JobError(f"machines = {job.machines} with parallel = {job.parallel}", fix)
     check_nesting(job.args, "args")
-
-
-def _check_autotune(job: Any) -> None:
-    given = {key: getattr(job, key) for key in presets.PLAIN if key != "autotune"} | {"when": label(job.when)}
-    clashes = {key: value for key, value in given.items() if value != presets.PLAIN[key]}
-    clashes |= {"overlap": job.overlap} if job.overlap == "full" else {}
-    if job.autotune and clashes:
-        settings = ", ".join(f"{key} = {value!r}" for key, value in clashes.items())
-        raise JobError(
-            f'preset = "auto" chooses how workers synchronise, and cannot be combined with {settings}',
-            f"remove {', '.join(clashes)}, or remove the preset and set every, codec and delay yourself",
-        )
 
 
 def _check_local_sgd(job: Any) -> None:
@@ -84,35 +74,13 @@ def _check_local_sgd(job: Any) -> None:
         raise JobError(f"mix = {job.mix}", "give more than 0 and at most 1")
 
 
-def _check_servers(job: Any) -> None:
-    if job.shards > MAX_SERVERS:
-        raise JobError(f"the job has {job.shards} servers", f"use at most {MAX_SERVERS:,}")
-    if job.merge != "mean" and job.via != "servers":
-        what = f'merge = "{job.merge}" with via = "{job.via}": only servers see each worker\'s update separately'
-        raise JobError(what, 'leave merge out, or set via = "servers"')
-    if job.servers.placement == "colocated" and job.is_open:
-        what = "colocated servers in a run that others can join"
-        raise JobError(what, 'elastic workers cannot host servers: set servers.placement = "dedicated"')
-    if job.servers.placement == "colocated" and job.when_lost != "stop":
-        what = f'on_failure = "{job.on_failure}" with colocated servers, which fail together with their workers'
-        raise JobError(what, 'set on_failure = "stop", or servers.placement = "dedicated"')
-    if job.replicas and job.when_lost != "restart":
-        what = f'replicas = {job.replicas} with on_failure = "{job.on_failure}": the replica would never be used'
-        raise JobError(what, 'set on_failure = "restart"')
-
-
 def _check_links(job: Any) -> None:
     last_port = 65536 - job.shards
     if not 0 <= job.port <= last_port:
         raise JobError(f"port = {job.port}", f"give 1 to {last_port}, or 0 for free ports")
-    for key, is_set in (("servers.hosts", job.servers.hosts), ("listen", job.listen)):
-        if is_set and job.link in ("shm", "unix"):
-            raise JobError(f'link = "{job.link}" with {key}', 'hosts are reached over TCP: leave link at "auto"')
     host, _, port = job.listen.rpartition(":")
     if job.listen and not (host and port.isdecimal() and int(port) <= last_port):
         raise JobError(f"listen = {job.listen!r}", 'write it as HOST:PORT, as in "0.0.0.0:7000"')
-    if job.link_bits_per_s and job.link == "shm":
-        raise JobError("link_bits_per_s with shared memory", 'there is nothing to slow down: set link = "tcp"')
     if job.link_bits_per_s and not MIN_BITS_PER_S <= job.link_bits_per_s < math.inf:
         fix = f"give {MIN_BITS_PER_S:g} or more bits per second, which heartbeats need, or 0 for no limit"
         raise JobError(f"link_bits_per_s = {job.link_bits_per_s:g}", fix)

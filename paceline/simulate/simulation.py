@@ -11,7 +11,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from paceline.config.parallel import require_unsplit
+from paceline.config import combinations
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
@@ -111,12 +111,7 @@ def simulate(
         raise JobError(f"latency_s = {latency_s}", "latency_s must be 0 or more")
     if isinstance(compute_s, Sequence) and len(compute_s) < job.workers:
         raise JobError(f"compute_s has {len(compute_s)} times", f"give one for each of the {job.workers} workers")
-    require_unsplit(job, "simulation", "leave `parallel` out, and give the batch and compute time of a whole worker")
-    if job.parts > 1 or job.delay:
-        raise JobError(f"parts = {job.parts}, delay = {job.delay}: not simulated", "leave them out")
-    if job.exchange.complete in ("applied", "mixed"):
-        what = f'via = "{job.via}" is not simulated: its workers step independently'
-        raise JobError(what, 'use via = "servers" or "allreduce"')
+    combinations.require("simulation", job)
     driver = Driver(
         job, _register(examples, batch, parameters_bytes), epochs, _timing(compute_s), bandwidth_bits_per_s, latency_s,
         events,

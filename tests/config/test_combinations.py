@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
 from paceline.artifacts.events.event_log import read
+from paceline.config import combinations
 from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import mse, regression
@@ -64,3 +65,28 @@ def test_a_combination_trains_or_is_refused(via: str, every: dict[str, Any], tmp
         assert used == [96] * 2, settings
         (found,) = (event["values"] for event in events["worker-0"] if event["kind"] == "log")
         assert found["after"] < 0.95 * found["before"], (settings, found)
+
+
+def test_every_name_in_the_table_is_defined_and_used() -> None:
+    rows = combinations.EXCLUSIONS
+    excluded = {name for row in rows.values() for name in row}
+    assert excluded | {name for pair in combinations.LIMITS for name in pair} <= {*combinations.FEATURES, *rows}
+    assert combinations.FEATURES.keys() <= {*excluded, *rows}
+    assert all("{" not in feature.setting.format(j=jobs.Job()) for feature in combinations.FEATURES.values())
+    assert not any(any(combinations.conflicts(pair)) for pair in combinations.LIMITS)
+
+
+def test_require_gives_the_value_the_reason_and_the_fix() -> None:
+    combinations.require("Spark", jobs.job(every=4))
+    with pytest.raises(JobError) as caught:
+        combinations.require("Spark", jobs.job(workers="2:4"))
+    assert (
+        caught.value.what == 'Spark does not support elastic joining (workers = "2:4"): each partition needs a worker'
+    )
+    assert caught.value.fix == "give one number of workers"
+    with pytest.raises(JobError, match="Keras does not support split models"):
+        combinations.require("Keras", jobs.job(machines=2))
+    with pytest.raises(JobError, match="Spark does not support federation"):
+        combinations.require("Spark", jobs.job(), "federation")
+    with pytest.raises(KeyError, match="trainer"):
+        combinations.require("trainer", jobs.job())

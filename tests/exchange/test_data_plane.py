@@ -314,7 +314,7 @@ def test_shared_with_one_worker_is_the_plain_optimizer(tmp_path: Path) -> None:
         ({"lanes": 2}, "lanes = 2 without TCP"),
         ({"via": "shared", "link": "tcp"}, "shared"),
         ({"via": "shared", "when": "ssp:3"}, "always asynchronous"),
-        ({"via": "shared", "servers": 2}, "2 servers"),
+        ({"via": "shared", "servers": 2}, "servers = 2"),
         ({"link": "shm", "link_bits_per_s": 1e6}, "link_bits_per_s"),
         ({"link_bits_per_s": -1.0}, "link_bits_per_s"),
         ({"link_bits_per_s": 8.0}, "give 10000 or more"),
@@ -323,8 +323,8 @@ def test_shared_with_one_worker_is_the_plain_optimizer(tmp_path: Path) -> None:
         ({"link": "tcp", "lanes": 10_000}, "lanes = 10000"),
         ({"port": 5000}, "port = 5000 without TCP"),
         ({"host": "0.0.0.0"}, "without TCP"),
-        ({"via": "shared", "overlap": "full"}, "leave both out"),
-        ({"via": "shared", "piece_bytes": 10}, "leave both out"),
+        ({"via": "shared", "overlap": "full"}, "leave overlap out"),
+        ({"via": "shared", "piece_bytes": 10}, "leave piece_bytes out"),
     ],
 )
 def test_invalid_settings_raise_before_launch(settings: dict[str, Any], match: str) -> None:

@@ -64,5 +64,5 @@ def test_directions_and_lengths_are_averaged_apart(tmp_path: Path, workers: int,
 
 
 def test_radial_merge_requires_servers() -> None:
-    with pytest.raises(JobError, match='merge = "radial" with via = "allreduce"'):
+    with pytest.raises(JobError, match=r'merge = "radial" does not support .*via = "allreduce"'):
         jobs.job(merge="radial", via="allreduce")

@@ -69,7 +69,7 @@ class NetworkSpec:
         return any(path.delay_s for path in (self.all, *self.others.values()))
 
     def check(self, job: Any) -> None:
-        """Raise JobError if the job's other settings conflict with network emulation."""
+        """Raise JobError if the emulated network has links that the job lacks."""
         role, count = ("machine", job.machines) if job.machines > 1 else ("worker", job.workers)
         for who in self.others:
             if who.isdecimal() and int(who) >= count:
@@ -77,16 +77,6 @@ class NetworkSpec:
         if job.machines > 1 and self.all.bits_per_s and (job.max_workers > 1 or "servers" in self.others):
             what = f"network with machines = {job.machines} emulates only the links within one worker"
             raise JobError(what, "set workers = 1, and name no link for the servers")
-        if not self.all.bits_per_s:
-            return
-        if job.via == "shared" or job.link in ("shm", "unix"):
-            what = f'network with via = "{job.via}", link = "{job.link}"'
-            raise JobError(what, "no traffic would use the emulated network: remove one of these settings")
-        if job.is_open or job.servers.hosts:
-            what = "network in a run with other hosts"
-            raise JobError(what, "emulation works on one host only: remove `network`, or settings such as `listen`")
-        if job.link_bits_per_s:
-            raise JobError("network and link_bits_per_s", "both limit the bandwidth: set only one")
 
 
 def _parse_link(text: str, path: str) -> LinkSpec:

@@ -10,23 +10,16 @@ from typing import Any
 import keras
 import torch
 
-from paceline.errors import JobError, ModelError, ScriptError
+from paceline.config import combinations
+from paceline.errors import ModelError, ScriptError
 from paceline.federated.site.worker import FederatedWorker
 from paceline.integrations.keras.epoch_metrics import average_logs
 from paceline.integrations.keras.mirror import Mirror, read
 from paceline.integrations.keras.state import FitState, SharedMomentum, has_own_step, other_optimizers
-from paceline.job import Job
 from paceline.log import notice
 from paceline.policies import BSP
 from paceline.train.worker import Worker
 
-UNSUPPORTED = {
-    "accumulate": "give the Keras optimizer gradient_accumulation_steps",
-    "batch_size": "pass batch_size to fit()",
-    "precision": "use keras.mixed_precision",
-    "recompute": "use keras.RematScope",
-    "parallel": "leave it out, because a Keras worker is one process",
-}
 MID_EPOCH = (
     "Keras continues in the middle of an epoch, so it computes and discards that epoch's earlier batches. If the data "
     "is shuffled, this epoch may repeat some examples and miss others"
@@ -73,14 +66,7 @@ class PacelineCallback(keras.callbacks.Callback):
 
     def __init__(self, worker: Worker | FederatedWorker, keep: Sequence[Any] = ()) -> None:
         super().__init__()
-        defaults = Job()
-        for name, fix in UNSUPPORTED.items():
-            if (value := getattr(worker.job, name)) != getattr(defaults, name):
-                raise JobError(f"{name} = {value!r} does not apply to a Keras model", fix)
-        if worker.job.overlap == "full":
-            raise JobError(
-                "overlap = 'full' needs a PyTorch forward pass", "leave it out, or use local steps with delay"
-            )
+        combinations.require("Keras", worker.job)
         self._worker, self._kept = worker, list(keep)
         self._is_federated = isinstance(worker, FederatedWorker)
         self._pass: Iterator[int] | None = None

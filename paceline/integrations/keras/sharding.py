@@ -7,6 +7,7 @@ from typing import Any
 
 import keras
 
+from paceline.config import combinations
 from paceline.errors import DataError
 from paceline.federated.site.worker import FederatedWorker
 from paceline.train.worker import Worker
@@ -32,6 +33,7 @@ def shard(worker: Worker | FederatedWorker, data: Any) -> Any:
     """
     if isinstance(worker, FederatedWorker):
         return data
+    combinations.require("Keras's shard()", worker.job)
     rank, world = worker.rank, worker.world
     if (tf := sys.modules.get("tensorflow")) is not None and isinstance(data, tf.data.Dataset):
         _check_length(int(data.cardinality()), world)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 
+from paceline.config import combinations
 from paceline.errors import DataError, JobError, ScriptError, WorkerLost, by_name
 
 if TYPE_CHECKING:
@@ -96,20 +97,16 @@ def launch(
 def _resolve(context: Any, job: Job | None, resume: str | os.PathLike[str], settings: dict[str, Any]) -> Job:
     from paceline import job as jobs
     from paceline.artifacts.run import Run
+    from paceline.federated.settings import Settings
 
+    if isinstance(job, Settings):
+        combinations.require("Spark", jobs.Job(), "federation")
     saved = Run(resume).job if resume else None
     default = jobs.job(saved, listen="") if saved else jobs.job(start_s=START_S)
     job = jobs.job(job or default, **settings)
     if saved and saved.workers != job.workers:
         raise JobError(f"workers = {job.workers} changes the saved run's partitions", f"use workers={saved.workers}")
-    if job.max_workers != job.workers:
-        raise JobError(
-            f"workers = {job.workers}:{job.max_workers}, but each partition needs a worker", "give one number"
-        )
-    if job.parallel.ranks > 1:
-        raise JobError(f"a Spark task cannot run {job.parallel.ranks} ranks", "leave out fsdp, pipeline and tensor")
-    if job.on_failure == "continue":
-        raise JobError('on_failure = "continue" would drop the rows of a lost task', 'use "restart" or "stop"')
+    combinations.require("Spark", job)
     if _is_on(context, "spark.speculation"):
         raise JobError("spark.speculation would start two workers for one partition", "set it to false")
     return job

@@ -13,7 +13,7 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
-from paceline.config.parallel import require_unsplit
+from paceline.config import combinations
 from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, Suspended
 from paceline.job import Job
 from paceline.log import PREFIX
@@ -65,7 +65,7 @@ def check(job: Job, steps: int = 8) -> Report:
     """
     if steps < 2:
         raise JobError(f"--steps {steps}", "give 2 or more, so that a step follows the interruption")
-    require_unsplit(job, "`paceline check`", "check the script on a whole model, with --parallel none")
+    combinations.require("paceline check", job)
     script = parse(job.script)
     verify(script)
     with tempfile.TemporaryDirectory(prefix="paceline-check-") as scratch:

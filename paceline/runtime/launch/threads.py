@@ -21,7 +21,7 @@ from paceline.artifacts.report.summary import write_metrics
 from paceline.artifacts.run import Run, make_or_reopen
 from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
-from paceline.config.parallel import require_unsplit
+from paceline.config import combinations
 from paceline.errors import Interrupted, PacelineError, Stopped, TrainError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.job import Job
@@ -74,7 +74,7 @@ class _Threads:
     """A run in one process. With `debug`, the only worker is the calling thread."""
 
     def __init__(self, job: Job, train: Callable[[Any], Any], debug: bool = False, resume: Path | None = None) -> None:
-        require_unsplit(job, "debug = True" if debug else "launch_threads", "ranks are processes: leave `parallel` out")
+        combinations.require("debug = True" if debug else "launch_threads", job)
         check_process_count(job.workers, job.shards)
         check_throttling(job, "the workers are threads of one process")
         self._job = job
