@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from paceline.exchange.common.gradient_changes import SentGradients
+from paceline.exchange.common.optimizer_control import clip_
 from paceline.exchange.groups.base import Group, GroupBroken
 from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN, ModelSpec
@@ -244,12 +245,7 @@ class GradientReducer:
             wide = None if self._replica.device.type == "mps" else torch.float64  # MPS has no float64
             squared = sum(float(torch.linalg.vector_norm(part, dtype=wide)) ** 2 for part in parts)
             norm = (squared + others_squared) ** 0.5
-            if (scale := max_norm / (norm + 1e-6)) < 1:
-                for part in parts:
-                    part.mul_(scale)
-        if max_value:
-            for part in parts:
-                part.clamp_(-max_value, max_value)
+        clip_(parts, norm, max_norm, max_value or None)
         return norm
 
     @contextlib.contextmanager

@@ -7,6 +7,7 @@ import functools
 import inspect
 import threading
 from collections import OrderedDict
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from paceline.model.optimizers.snapshot import restore, snapshot
 from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN
 from paceline.model.tensor_bytes import as_bytes, from_bytes
+from paceline.protocol.clipping import NORM_EPSILON, clip_factor
 
 ONE_PASS = "use an optimizer that needs one backward pass and one step(), such as torch.optim.SGD or AdamW"
 
@@ -31,6 +33,30 @@ _clip_with_norm = utils.clip_grads_with_norm_
 
 _stepping: set[int] = set()
 """The threads that are inside `step_optimizer`."""
+
+
+def clip_(
+    gradients: Iterable[torch.Tensor],
+    norm: torch.Tensor | float | None = None,
+    max_norm: float | None = None,
+    max_value: float | None = None,
+    if_nan: float = 1.0,
+) -> None:
+    """Clip this process's share of a gradient in place, by norm and then by value, as `torch.nn.utils` does.
+
+    Args:
+        gradients: The tensors to change.
+        norm: The norm of the whole gradient, which the caller has summed over the ranks. None skips `max_norm`.
+        max_norm: The limit of that norm, if any.
+        max_value: The limit of each element, if any.
+        if_nan: The factor to apply if the norm is not a number.
+    """
+    factor = 1.0 if norm is None or max_norm is None else clip_factor(max_norm, norm, if_nan)
+    for gradient in gradients if factor != 1 or max_value is not None else ():
+        if factor != 1:
+            gradient.mul_(factor)
+        if max_value is not None:
+            gradient.clamp_(-max_value, max_value)
 
 
 def finite_norm(replica: Replica, contribution: Contribution) -> torch.Tensor | None:
@@ -69,11 +95,9 @@ def clip_and_step(
     if contribution.max_norm is not None:
         if norm is None:
             norm = utils.get_total_norm([*gradients, *contribution.co_clipped.values()])
-        if not (norm.is_cpu and norm + 1e-6 < contribution.max_norm):  # otherwise the factor is 1
-            _clip_with_norm(parameters, contribution.max_norm, norm)
-    if contribution.max_value is not None:
-        for gradient in gradients:
-            gradient.clamp_(-contribution.max_value, contribution.max_value)
+        if not (norm.is_cpu and norm + NORM_EPSILON < contribution.max_norm):  # otherwise the factor is 1
+            _clip_with_norm(parameters, contribution.max_norm, norm)  # Unlike `clip_`, it does not wait for a GPU.
+    clip_(gradients, max_value=contribution.max_value)
     step_optimizer(optimizer)
 
 

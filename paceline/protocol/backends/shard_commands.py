@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from paceline.protocol import messages as m
+from paceline.protocol.clipping import clip_factor
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +44,8 @@ class CommandQueue:
         if len(self.norms) < self.servers:
             return [], {}
         norm = sum(self.norms[index] for index in sorted(self.norms)) ** 0.5
-        scale = min(1.0, clip.max_norm / (norm + 1e-6))
         self.norms = None
-        self.waiting[0] = msgspec.structs.replace(clip.update, grad_scale=scale)
+        self.waiting[0] = msgspec.structs.replace(clip.update, grad_scale=clip_factor(clip.max_norm, norm))
         releases = {rank: msgspec.structs.replace(release, norm=norm) for rank, release in clip.releases.items()}
         return self._drain(), releases
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.errors import ModelError
-from paceline.exchange.common.optimizer_control import step_optimizer
+from paceline.exchange.common.optimizer_control import clip_, step_optimizer
 from paceline.exchange.local_sgd.anchor import parent_module
 from paceline.model import dirty_tracking
 from paceline.model.layout import lay_out
@@ -161,12 +161,7 @@ class RankShards:
             counted = [g for index, g in gradients.items() if self.split.shards[index].is_primary]
             norms = [torch.linalg.vector_norm(g, dtype=sum_dtype(g.dtype)) for g in counted]
             norm = total_norm(self.mesh.all_gather("gradient norm", torch.stack(norms).tolist() if norms else []), 2.0)
-            if (scale := max_norm / (norm + 1e-6)) < 1:
-                for gradient in gradients.values():
-                    gradient.mul_(scale)
-        if max_value:
-            for gradient in gradients.values():
-                gradient.clamp_(-max_value, max_value)
+        clip_(gradients.values(), norm, max_norm, max_value or None)
         step_optimizer(self.optimizers[part])
         self.mark_written(list(gradients))
         return norm

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from paceline.errors import ModelError
+from paceline.exchange.common.optimizer_control import clip_
 from paceline.job import Job
 from paceline.parallel.shards import ParameterShard, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
@@ -144,16 +145,15 @@ class ImmediateClipper(SplitClipper):
         return norm
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
-        for shard in self._shards(parameters):
-            if (gradient := shard.gradient) is not None:
-                gradient.clamp_(-clip_value, clip_value)
+        clip_(_gradients(self._shards(parameters)), max_value=clip_value)
 
     def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
         self.scale(parameters, max_norm, self._common(total_norm))
 
 
 def _scale(shards: Iterable[ParameterShard], max_norm: float, norm: Tensor | float) -> None:
-    factor = float(float(max_norm) / (norm + 1e-6))
-    for shard in () if factor >= 1 else shards:
-        if (gradient := shard.gradient) is not None:
-            gradient.mul_(factor)
+    clip_(_gradients(shards), norm, float(max_norm), if_nan=math.nan)  # PyTorch also spreads a NaN to all gradients.
+
+
+def _gradients(shards: Iterable[ParameterShard]) -> Iterator[Tensor]:
+    return (gradient for shard in shards if (gradient := shard.gradient) is not None)

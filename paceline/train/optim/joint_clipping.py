@@ -13,6 +13,7 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
+from paceline.exchange.common.optimizer_control import clip_
 from paceline.model.weighted_sums import sum_dtype
 
 
@@ -100,9 +101,7 @@ class JointClip:
                 gradients = [*self._trained[target].values(), *target.accumulated]
             else:
                 continue
-            if (scale := limit / (norm + 1e-6) if math.isfinite(norm) else 0.0) < 1:
-                for gradient in gradients:
-                    gradient.mul_(scale)
+            clip_(gradients, norm, limit, if_nan=0.0)
         self._trained, self._untrained = {}, {}  # so that zero_grad() frees the memory
 
 
