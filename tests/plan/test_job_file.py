@@ -28,6 +28,7 @@ def first_choice(words: str, path: Path, capsys: pytest.CaptureFixture[str]) -> 
         f"{SMALL} --on a100 --pipeline 2 --tensor 2 --schedule gpipe --recompute full",
         f"{SMALL} --on a100 --pipeline 2 --schedule interleaved",
         f"{SMALL} --on a100 --shard 3 --precision fp32",
+        "32,4096,32,2048,32000 --on a100 --devices 8 --pipeline 2 --shard 3",
         f"{LARGE} --on a100 --devices 64",
         f"{LARGE} --on a100 --devices 32 --for cost",
         f"{LARGE} --on a100:8,h100:8",

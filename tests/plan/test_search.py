@@ -17,14 +17,17 @@ from hypothesis import strategies as st
 
 from paceline import cli
 from paceline import job as jobs
-from paceline.costs import hardware
+from paceline.config import combinations
+from paceline.costs import collectives, hardware
+from paceline.costs.pipeline import time_s
+from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
 from paceline.errors import JobError
 from paceline.plan import Transformer, describe, transformer
 from paceline.plan.commands.plan import check_tables, default_batch
 from paceline.plan.estimate import communication_time as network
 from paceline.plan.estimate.cluster import Cluster, cluster, exposed_s, find_link
 from paceline.plan.estimate.error_band import relative_error
-from paceline.plan.estimate.memory_use import memory_use
+from paceline.plan.estimate.memory_use import by_stage, memory_use
 from paceline.plan.estimate.step_time import StepEstimator
 from paceline.plan.estimate.strategy import Strategy, why_invalid
 from paceline.plan.estimate.task import PRACTICES, Task, practice
@@ -33,7 +36,7 @@ from paceline.plan.models.description import Description, Layer
 from paceline.plan.pace import Pace, Quality, paces
 from paceline.plan.report.explain import UPGRADES, explain, upgrade_gains, utilisation
 from paceline.plan.report.job_file import to_toml
-from paceline.plan.report.runnable import runner, unsupported
+from paceline.plan.report.runnable import features, runner, unsupported
 from paceline.plan.search import divisors, search, strategies
 
 GPT = "24,2048,16,2048,51200"
@@ -62,7 +65,7 @@ def tasks(draw: st.DrawFn) -> tuple[Task, Strategy]:
     if pipeline > 1 and shape.layers % (2 * pipeline) == 0:
         schedules.append(("interleaved", 2))
     schedule, chunks = draw(st.sampled_from(schedules))
-    shard = draw(st.sampled_from([0, 1, 2, 3] if pipeline == 1 else [0, 1])) if data * context > 1 else 0
+    shard = draw(st.sampled_from([0, 1, 2, 3] if pipeline == 1 else [0, 1, 3])) if data * context > 1 else 0
     does = draw(st.sampled_from(list(PRACTICES.values())))
     strategy = Strategy(
         tensor, pipeline, data, context, expert, micro, schedule, chunks, shard, tensor > 1,
@@ -110,7 +113,8 @@ def test_a_higher_zero_stage_never_takes_more_memory(case: tuple[Task, Strategy]
     task, strategy = case
     if strategy.data * strategy.context == 1:
         return
-    uses = [memory_use(task, replace(strategy, shard=s)).total for s in range(4)]
+    stages = range(4 if strategy.pipeline == 1 else 3)  # In a pipeline, ZeRO 3 leaves the embedding whole.
+    uses = [memory_use(task, replace(strategy, shard=s)).total for s in stages]
     assert all(more <= less * (1 + 1e-12) for less, more in pairwise(uses)), uses
 
 
@@ -161,9 +165,7 @@ REFUSED = {
         pipeline=2, chunks=2, schedule="interleaved", micro_batch=64
     ),
     "ZeRO 1 without data parallelism": Strategy(shard=1),
-    "ZeRO 3 under a pipeline: gradients and weights would move for each micro-batch": Strategy(
-        pipeline=2, data=2, shard=3
-    ),
+    "ZeRO 2 under a pipeline: gradients would move for each micro-batch": Strategy(pipeline=2, data=2, shard=2),
 }
 
 
@@ -173,6 +175,42 @@ def test_invalid_strategies_have_a_reason(reason: str) -> None:
     devices = strategy.devices
     place = cluster("a100", devices, per_host=8 if devices % 8 == 0 else devices)
     assert why_invalid(strategy, Task(describe(GPT), 64, place)) == reason
+
+
+def test_fsdp_within_a_pipeline_follows_the_formulas() -> None:
+    """Two stages of 16 blocks, each sharded four ways, with 8 micro-batches and a link of 100 GB/s."""
+    model, strategy = describe("32,4096,32,2048,32000"), Strategy(pipeline=2, data=4, shard=3)
+    place = cluster("a100", 8)
+    place = replace(place, inner=replace(place.inner, curve=((1, 8e11),), latency_s=0.0, switch=None))
+    task = Task(model, 32, place, replace(practice("modern"), data_overlap=False))
+    block, embedding = model.block_parameters, (32000 + model.shape.positions) * 4096
+
+    use, owned = by_stage(task, strategy)[0], 16 * block / 4 + embedding
+    assert [getattr(use, name) for name in STATES] == pytest.approx([2 * owned, 4 * owned, 4 * owned, 8 * owned])
+    assert use.buffers == pytest.approx((2 + 2 + 4) * block)
+    assert use.activations == by_stage(task, replace(strategy, shard=0))[0].activations
+
+    link = Count(4), BitsPerSecond(8e11)
+    gathers_s = 2 * collectives.all_gather(Bytes(2 * 16 * block), *link)
+    each_s = gathers_s + collectives.reduce_scatter(Bytes(4 * 16 * block), *link)
+    times, unsharded = (StepEstimator(task).step(replace(strategy, shard=shard)) for shard in (3, 0))
+    assert times.data_s == pytest.approx(8 * each_s + collectives.ring_all_reduce(Bytes(4 * embedding), *link))
+    filling_s = time_s(Count(2), Count(8), Seconds(each_s)) - 8 * each_s
+    assert times.bubble_s == pytest.approx(unsharded.bubble_s + filling_s)
+    assert times.compute_s == unsharded.compute_s
+
+
+@pytest.mark.parametrize("pinned", [{"shard": 0, "pipeline": 1}, {"shard": 1}, {"shard": 3, "pipeline": 2}])
+def test_a_plan_is_filtered_by_the_features_of_its_job(pinned: dict[str, int], tmp_path: Path) -> None:
+    task = Task(describe(GPT), 64, cluster("a100", 8), is_for_train=True)
+    found, verdicts = search(task, pinned, keep=1).plans[0], set()
+    for pace in paces(Quality(64.0, codec_loss=(("int8", 0.0),)), pinned["shard"]):
+        plan = replace(found, pace=pace)
+        if not (missing := unsupported(plan, task)):
+            (tmp_path / "job.toml").write_text(to_toml(plan, [task], "a.py:train"))
+            assert set(features(plan)) <= combinations.features(jobs.load(tmp_path / "job.toml"))
+        verdicts.add(tuple(missing))
+    assert verdicts == {(), ("servers on 2 hosts",) if pinned["shard"] == 1 else ("compression with all-reduce",)}
 
 
 def test_degrees_that_contradict_the_devices_are_refused() -> None:

@@ -59,7 +59,11 @@ def stage_memory(task: Task, plan: Strategy, stage: Stage) -> MemoryUse:
     whole, part = on_device.total, on_device.sharded(plan)
     kept, logits, buffers = _activations(task, plan, stage)
     if plan.shard == 3:  # one layer's weights and gradients, and the next one's weights; at most all weights
-        at_once = (2 * weight + gradient) * whole * _largest_share(task.model, plan)
+        if plan.is_sharded_pipeline and task.model.shape:
+            largest = (whole - on_device.replicated) / max(1.0, stage.layers)
+        else:
+            largest = whole * _largest_share(task.model, plan)
+        at_once = (2 * weight + gradient) * largest
         buffers += min(at_once, weight * (whole - part))
     elif plan.shard:
         buffers += min(BUCKET_BYTES, (master + state) * (whole - part))
@@ -75,8 +79,10 @@ def _largest_share(model: Description, plan: Strategy) -> float:
     """Return the largest layer's fraction of a device's parameters."""
     all_ = max(1.0, float(model.parameters))
     if model.shape is None:
-        return max((layer.parameters for layer in model.layers), default=0) / all_
-    return min(1.0, max(model.block_parameters, model.shape.vocabulary * model.shape.hidden) * plan.pipeline / all_)
+        largest = max((layer.parameters for layer in model.layers), default=0)
+    else:
+        largest = max(model.block_parameters, model.shape.vocabulary * model.shape.hidden)
+    return min(1.0, largest * plan.pipeline / all_)
 
 
 def _activations(task: Task, plan: Strategy, stage: Stage) -> tuple[float, float, float]:

@@ -74,20 +74,22 @@ def peak_stages(model: Description, plan: Strategy) -> tuple[Stage, ...]:
 
 @dataclass(frozen=True)
 class LocalParams:
-    """Parameter counts on one device before ZeRO sharding. `trained` is the fraction that is not frozen."""
+    """Parameter counts on one device before ZeRO sharding. `trained` is the fraction that is not frozen, and
+    `replicated` counts those that stay whole on every replica."""
 
     dense: float
     expert: float = 0.0
     trained: float = 1.0
+    replicated: float = 0.0
 
     @property
     def total(self) -> float:
-        return self.dense + self.expert
+        return self.dense + self.expert + self.replicated
 
     def sharded(self, plan: Strategy) -> float:
         """Return the count after sharding over all replicas. Experts have fewer replicas."""
         ways = plan.data * plan.context
-        return self.dense / ways + self.expert * plan.expert / ways
+        return self.dense / ways + self.expert * plan.expert / ways + self.replicated
 
 
 def local_params(model: Description, plan: Strategy, stage: Stage) -> LocalParams:
@@ -108,11 +110,12 @@ def local_params(model: Description, plan: Strategy, stage: Stage) -> LocalParam
         experts = shape.matrices * shape.hidden * shape.inner * shape.experts
         dense += (stage.layers - plain) * (kinds["experts"].parameters - experts) / t
         expert = (stage.layers - plain) * experts / t / plan.expert
-    if stage.first:
-        dense += (shape.vocabulary + shape.positions) * shape.hidden / plan.tensor
-    if stage.last and not (stage.first and shape.tied):
-        dense += shape.vocabulary * shape.hidden / plan.tensor
-    return LocalParams(dense, expert)
+    rows = (shape.vocabulary + shape.positions) * stage.first
+    rows += shape.vocabulary * (stage.last and not (stage.first and shape.tied))
+    ends = rows * shape.hidden / t
+    return (
+        LocalParams(dense, expert, replicated=ends) if plan.is_sharded_pipeline else LocalParams(dense + ends, expert)
+    )
 
 
 def max_local_params(model: Description, plan: Strategy) -> LocalParams:

@@ -119,6 +119,10 @@ class StepEstimator:
         stage's. `held` is the parameters to synchronize and update, by default the largest stage's.
         """
         block, layers, ends_s, hop_s = slowest
+        data_s = self._data_s(plan, pace, block, layers, m, held)
+        if plan.is_sharded_pipeline:  # each micro-batch waits for its weights, also while the pipeline fills
+            mean_s += data_s / m
+            data_s += self._replicated_s(plan, pace, held)
         times = StepTime(
             compute_s=m * layers * (block.forward_s + block.backward_s),
             recompute_s=m * layers * block.recompute_s,
@@ -126,7 +130,7 @@ class StepEstimator:
             head_s=m * ends_s,
             pipeline_s=m * hop_s,
             bubble_s=self._bubble_s(plan, m, mean_s, hop_s if mean_hop_s is None else mean_hop_s),
-            data_s=self._data_s(plan, pace, block, layers, m, held),
+            data_s=data_s,
             optimizer_s=self._optimizer_s(plan, held),
             tied_s=self._tied_s(plan),
         )
@@ -263,6 +267,14 @@ class StepEstimator:
 
         sent = 1.0 if plan.shard == 3 else held.trained
         return gather_s(pace.coded_bytes(self._gradient_width) * held.trained), gather_s(self.task.width * sent)
+
+    @cached_by("tensor", "pipeline", "data", "context", "expert", "layers")
+    def _replicated_s(self, plan: Strategy, pace: Pace, held: LocalParams | None) -> float:
+        """Time the all-reduce of the gradients that FSDP does not shard, which follows the last micro-batch."""
+        held = held or max_local_params(self.task.model, plan)
+        ranks = comm.strided(self.cluster, plan.data * plan.context, plan.tensor)
+        nbytes = pace.coded_bytes(self._gradient_width) * held.replicated
+        return comm.reduce_s(self.cluster, nbytes, ranks, self.practice.flat) if nbytes else 0.0
 
     def _servers_s(self, plan: Strategy, pace: Pace, held: LocalParams | None) -> float:
         """Time a push to and a pull from dedicated servers."""

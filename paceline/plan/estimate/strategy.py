@@ -31,6 +31,11 @@ class Strategy:
     def devices(self) -> int:
         return self.tensor * self.pipeline * self.data * self.context
 
+    @property
+    def is_sharded_pipeline(self) -> bool:
+        """Whether FSDP runs within pipeline stages. It then shards only the blocks, as in `paceline train`."""
+        return self.shard == 3 and self.pipeline > 1
+
     def micro_batches(self, batch: int) -> int:
         """Return the micro-batches per replica for a global batch size."""
         return batch // (self.data * self.micro_batch)
@@ -135,8 +140,8 @@ def _why_invalid_combination(plan: Strategy, task: Task) -> str | None:
         return f"{plan.micro_batches(batch)} micro-batches are not a multiple of {p} interleaved stages"
     if plan.shard and plan.data * plan.context == 1:
         return f"ZeRO {plan.shard} without data parallelism"
-    if plan.shard >= 2 and p > 1:
-        return f"ZeRO {plan.shard} under a pipeline: gradients and weights would move for each micro-batch"
+    if plan.shard == 2 and p > 1:
+        return "ZeRO 2 under a pipeline: gradients would move for each micro-batch"
     if task.is_for_train and (missing := missing_in_train(plan, task)):
         return f"`paceline train` lacks {missing[0]}"
     if task.is_for_train and plan.shard == 1 and task.cluster.hosts > 1:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paceline.config import combinations
 from paceline.costs.units import Bytes, Seconds
 from paceline.plan.estimate.cluster import Cluster
 from paceline.plan.estimate.error_band import about
@@ -19,15 +20,28 @@ DEGREES = ("tensor", "pipeline", "context", "expert")
 
 def unsupported(plan: Plan, task: Task) -> list[str]:
     """Name the parts of a plan that `paceline train` cannot run."""
-    found, pace = missing_in_train(plan.strategy, task), plan.pace
-    if pace.codec != "none" and not on_servers(plan):
-        found.append(f"{pace.codec} gradients without servers")
+    found = missing_in_train(plan.strategy, task)
+    found += [f"{each.second} with {each.first}" for each in combinations.conflicts(features(plan))]
     if on_servers(plan) and (count := hosts(plan, task.cluster)) > 1:
         found.append(f"servers on {count} hosts")
     if isinstance(plan, MixedPlan) and plan.strategy.shard == 3:
         sizes = {size for part in plan.parts for size in part.assigned}
         found += ["unequal batches on FSDP ranks"] if len(sizes) > 1 else []
     return found
+
+
+def features(plan: Plan) -> list[str]:
+    """Name the features of a plan's job, as the table of combinations does."""
+    strategy, pace = plan.strategy, plan.pace
+    used = {
+        "split models": strategy.shard == 3 or strategy.tensor * strategy.pipeline > 1,
+        "all-reduce": not on_servers(plan),
+        "colocated servers": on_servers(plan) and pace.placement == "colocated",
+        "policies other than bsp": pace.when != "bsp",
+        "local steps": pace.every > 1,
+        "compression": pace.codec != "none",
+    }
+    return [name for name, is_used in used.items() if is_used]
 
 
 def is_supported(plan: Plan, task: Task) -> bool:
@@ -47,7 +61,7 @@ def on_servers(plan: Plan) -> bool:
 
 def how_to_start(plan: Plan) -> str:
     """Say how to start a plan on several hosts."""
-    if plan.strategy.shard == 3 or plan.strategy.tensor * plan.strategy.pipeline > 1:
+    if "split models" in features(plan):
         return "`paceline train` under torchrun or SLURM, with one process for each device"
     return "`paceline serve` with its job on one, and `paceline join` for each worker"
 
