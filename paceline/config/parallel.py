@@ -15,6 +15,9 @@ from paceline.user_input import canonical
 DIMENSIONS = ("pipeline", "fsdp", "tensor")
 """The dimensions of a worker's rank mesh, outermost first. Tensor ranks communicate most, so they are neighbours."""
 
+MICRO_BATCHES_PER_RANK = 4
+"""The default, which keeps the bubble below a fifth of a step."""
+
 MAX_RANKS = 65_536
 SYNONYMS = {"pp": "pipeline", "tp": "tensor", "tp_plan": "tensor_plan"}
 

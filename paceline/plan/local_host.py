@@ -24,7 +24,7 @@ from paceline.plan.estimate.error_band import about, rounded
 from paceline.plan.goals import sort_with_ties
 from paceline.plan.report.job_file import changed_settings
 from paceline.policies import Quorum
-from paceline.simulate.prediction.compute_time import estimate_compute_time, find_model
+from paceline.simulate.prediction.cpu_costs import estimate_compute_time, find_model
 from paceline.simulate.prediction.step_time import predict
 
 BATCH = 1
@@ -88,7 +88,7 @@ def _plan(job: Job, profile: Profile, spec: ModelSpec, batch: int) -> LocalPlan:
     threads = max(1, (profile.host.cores or 1) // job.workers)
     model = find_model(profile, spec, threads)
     assert model is not None
-    step = predict(job, profile, spec, estimate_compute_time(model, profile, threads, job.workers + job.shards))
+    step = predict(job, profile, spec, estimate_compute_time(job, profile, model, threads))
     used = job.when.k if isinstance(job.when, Quorum) else job.workers
     return LocalPlan(job, step, used * batch / step.step_s)
 
@@ -141,7 +141,7 @@ def show(
             f"Step time of the best job: {', '.join(f'{kind} {about(Seconds(s))}' for kind, s in kinds.items())}.\n"
             f"Jobs within {SAME_SPEED:.0%} of each other count as equally fast: fewer workers come first.",
         )
-        console.print("Predicted by simulating the protocol. For past accuracy, use --ledger runs.")
+        console.print("Predicted from the profile's measurements. For past accuracy, use --ledger runs.")
     if out:
         changed = tomlkit.dumps(changed_settings(jobs.job(plans[0].job, script=script)))
         write_text(Path(out), f"# {plans[0]}: {plans[0].examples_per_s:,.0f} examples/s predicted\n\n{changed}")

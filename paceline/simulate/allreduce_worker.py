@@ -25,7 +25,6 @@ class AllReduceWorker(SimWorker):
 
     protocol_class = LocalWeights
     group: m.Group | None = None
-    chunks_sent = 0
     _in_flight: m.Announce | None = None
     _in_broadcast = False
     _backlog: tuple[m.Message, ...] = ()
@@ -91,7 +90,7 @@ class AllReduceWorker(SimWorker):
         return [started, collective] if announce.step >= 0 else [collective]
 
     def _enter_group(self, group: m.Group) -> list[Action]:
-        self.group, self.chunks_sent, self._in_broadcast = group, 0, bool(group.new)
+        self.group, self._in_broadcast = group, bool(group.new)
         return [Collective(group, None)] if self._in_broadcast else self._retry()
 
     def _retry(self) -> list[Action]:

@@ -79,7 +79,6 @@ class Driver:
         self._compute_s = compute_s
         self._bandwidth_bits_per_s = bandwidth_bits_per_s
         self._latency_s = latency_s
-        self.is_far = latency_s > 0
         self._layout = lay_out(register.spec, job.shards, job.piece_bytes)
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._numbers = itertools.count()
@@ -254,7 +253,7 @@ class Driver:
         worker = kind(
             rank, incarnation, self._register, layout, self._epochs, job.accumulate, late, job.interval, steps
         )
-        worker.protocol.is_remote = self.is_far
+        worker.protocol.is_remote = self._latency_s > 0
         self._add_worker(worker)
 
     def _add_worker(self, worker: SimWorker) -> None:
@@ -294,16 +293,11 @@ class Driver:
         chunks = self._layout.chunks if collective.part is None else self._layout.of_part(collective.part)
         nbytes = sum(chunk.nbytes for chunk in chunks)
         seconds = collective_time_s(nbytes, members, self._bandwidth_bits_per_s, self._latency_s, copies)
-        self._enqueue_collective(worker, seconds, partial(self._collective_done, worker, collective.group.generation))
-
-    def _enqueue_collective(self, worker: SimWorker, seconds: float, then: Callable[[], None]) -> None:
-        assert isinstance(worker, AllReduceWorker)
-        group = worker.group
-        assert group is not None
-        if group.generation not in self._collectives:
-            ranks = [member.rank for member in group.members]
-            self._collectives[group.generation] = CollectiveQueue(ranks, lambda: self.now_s, self._at)
-        self._collectives[group.generation].begin(worker.rank, seconds, then)
+        generation = collective.group.generation
+        if generation not in self._collectives:
+            ranks = [member.rank for member in collective.group.members]
+            self._collectives[generation] = CollectiveQueue(ranks, lambda: self.now_s, self._at)
+        self._collectives[generation].begin(worker.rank, seconds, partial(self._collective_done, worker, generation))
 
     def _collective_done(self, worker: SimWorker, generation: int) -> None:
         if worker in self._frozen_s:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import queue
 import socket
 import subprocess
 import sys
@@ -14,14 +15,35 @@ import pytest
 import torch
 
 import paceline
-from benchmarks.predictions import link_between
 from paceline import cli
+from paceline.atomic_files import write_private
 from paceline.comm.emulation import namespaces
+from paceline.costs.hardware import Link
+from paceline.plan.measure import remote_link
 from tests.support.models import HANGS_S, wait_for
 
 pytestmark = pytest.mark.skipif(bool(namespaces.why_unavailable()), reason=namespaces.why_unavailable())
 
 RATE_BITS_PER_S = 2e8
+
+
+def link_between(servers: str, other: str, budget_s: float) -> Link:
+    """What `paceline bench --peer` finds from one host to the one of the servers."""
+    said: queue.SimpleQueue[str] = queue.SimpleQueue()
+
+    def serve() -> None:
+        namespaces.enter(servers)
+        remote_link.serve(f"{namespaces.address(0)}:0", HANGS_S, said.put)
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    lines = [said.get(timeout=HANGS_S) for _ in range(3)]
+    token, place = lines[1].split()[3].rstrip(")"), lines[2].split()[3]
+    write_private(Path("bench.token"), token)
+    with namespaces.inside(other):
+        found = remote_link.link(place, "bench.token", budget_s)
+    thread.join(HANGS_S)
+    return found
 
 
 def test_the_link_between_two_hosts_is_as_slow_as_their_interfaces(

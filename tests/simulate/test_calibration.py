@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +14,8 @@ from rich.console import Console
 import paceline
 from paceline.artifacts.report import summary_tables
 from paceline.artifacts.report.summary import summarise
-from paceline.costs.hardware import Model
-from paceline.costs.profile_file import dump
-from paceline.plan.measure.model_step import build
-from paceline.plan.measure.parallel_compute import contended_speed
-from paceline.plan.measure.run_overhead import in_run
+from paceline.costs.profile_file import dump, load
+from paceline.plan.measure import host_profile, short_run
 from paceline.runtime.launch import launcher
 from tests.simulate.test_prediction import profile
 from tests.support.models import mse, regression, small_model
@@ -44,21 +40,28 @@ def build():
 """
 
 
-def test_a_model_is_measured_beside_itself_and_in_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_measured_profile_predicts_a_run_of_its_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("net.py").write_text(NET)
-    model = Model("net.py:build", "cpu", 64 * 64 + 64, 4 * (64 * 64 + 64), 1, 1e-4, 2e-4, 1e-4)
-    built = build("net.py:build")
-    assert 0 < contended_speed("net.py:build", built, 2, 0.2) <= 1
-    assert contended_speed("net.py:build", built, 1, 0.2) == 1
-    found = in_run("net.py:build", model, replace(profile(), models=(model,)), 0.2)
-    assert found.in_run is not None
-    assert found.in_run.computing > 0
-    assert found.in_run.exchange > 0
-    assert 0 <= found.in_run.worker_s < 1
-    assert 0 <= found.in_run.server_s < 1
-    assert found.crowded is not None
-    assert found.crowded >= 1
+    for budget in ("BUDGET_S", "SERVING_S", "RUN_S"):
+        monkeypatch.setattr(host_profile, budget, 0.1)
+    dump(host_profile.measure("here", script="net.py:build"), "hardware.toml")
+    found = load("hardware.toml")
+    assert [exchange.name for exchange in found.exchanges] == ["shm", "unix", "tcp"]
+    assert found.exchange("shm").stage.byte_s == 0 < found.exchange("tcp").stage.byte_s
+    assert min(found.serving.worker_bytes, found.serving.server_bytes) > 10**7
+    assert all(model.in_run is not None for model in found.models)
+    run = paceline.launch(short_run.train, workers=1, progress=False, args={"script": "net.py:build", "seconds": 0})
+    assert run.metrics["calibration"]["computing"] == "profile"
+    assert abs(run.metrics["calibration"]["errors"]["worker_peak_bytes"]) < 0.2
+
+
+def test_a_split_model_is_predicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    dump(profile(), "hardware.toml")
+    run = paceline.launch(train, workers=1, fsdp=2, threads=1, progress=False)
+    assert "step_s" in run.metrics["calibration"]["errors"]
+    assert "worker_peak_bytes" not in run.metrics["calibration"]["errors"]
 
 
 def test_a_run_with_a_profile_gets_its_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +72,7 @@ def test_a_run_with_a_profile_gets_its_line(tmp_path: Path, monkeypatch: pytest.
     assert line["run"] == run.folder.name
     assert line["axes"]["policy"] == "ssp:1"
     assert {"step_s", "bytes_in", "bytes_out", "worker_peak_bytes"} <= line["errors"].keys()
-    assert line["predicted"]["bytes_out"] == line["measured"]["bytes_out"]
+    assert line["predicted"]["bytes_out"] == pytest.approx(line["measured"]["bytes_out"], abs=400)
     assert run.metrics["calibration"]["computing"] == "run"  # the profile has no such model
     console = Console(width=140, record=True, file=io.StringIO())
     summary_tables.show(summarise(run.folder), console)

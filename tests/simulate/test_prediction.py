@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import heapq
-import itertools
 import json
 import multiprocessing
 from dataclasses import replace
@@ -12,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 import pytest
 import torch
 from hypothesis import example, given, settings
@@ -20,26 +17,20 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.events.event_log import read
-from paceline.artifacts.report.prediction_error import Calibration, StepProfile
+from paceline.artifacts.events.event_log import read_all
+from paceline.artifacts.report.prediction_error import Calibration, StepProfile, measured
 from paceline.artifacts.report.summary import Summary
 from paceline.costs.hardware import Device, Exchange, Host, InRun, Link, Model, Profile, Serving, Work
 from paceline.costs.profile_file import dump, load
 from paceline.errors import JobError
-from paceline.model.spec import ModelSpec
-from paceline.plan.measure.core_contention import contended_speed
+from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.plan.report.prediction_accuracy import ledger_table, read_ledger
-from paceline.protocol import messages as m
 from paceline.runtime.launch.threads import launch_threads
-from paceline.simulate import network_interfaces
-from paceline.simulate.cores import CoreScheduler
-from paceline.simulate.host_driver import HostDriver
+from paceline.simulate import simulate
 from paceline.simulate.prediction import prediction_log
-from paceline.simulate.prediction.compute_time import ComputeTime, estimate_compute_time
+from paceline.simulate.prediction.cpu_costs import ComputeTime, estimate_compute_time
 from paceline.simulate.prediction.peak_memory import CONCURRENT_UPLOADS, peak_memory_bytes
-from paceline.simulate.prediction.step_time import predict, synthetic_spec
-from paceline.simulate.step_costs import StepCosts
-from paceline.simulate.throttle import ThrottledLink
+from paceline.simulate.prediction.step_time import TCP_GOODPUT, predict
 from tests.support.models import mse, regression, small_model
 
 POLICIES = ["bsp", "quorum:1", "ssp:1", "asp"]
@@ -55,167 +46,122 @@ def profile(cores: int = 2, work: Work = SOME, **more: Any) -> Profile:
     return Profile("here", datetime.date(2026, 1, 1), host, (device,), links, (), exchanges, costs, **more)
 
 
-# Cores and links ------------------------------------------------------------------------------------------------------
+def free(cores: int = 64) -> Profile:
+    """A host on which only computing and limited links take time."""
+    return replace(profile(cores, Work()), devices=(), links=())
 
 
-class Clock:
-    """Calls on virtual time."""
-
-    def __init__(self) -> None:
-        self.now_s = 0.0
-        self._heap: list[tuple[float, int, Any]] = []
-        self._count = itertools.count()
-
-    def now(self) -> float:
-        return self.now_s
-
-    def at(self, time_s: float, call: Any) -> None:
-        heapq.heappush(self._heap, (time_s, next(self._count), call))
-
-    def run(self) -> None:
-        while self._heap:
-            self.now_s, _, call = heapq.heappop(self._heap)
-            call()
+def synthetic_spec(nbytes: int, tensors: int) -> ModelSpec:
+    bounds = [nbytes // 4 * i // tensors for i in range(tensors + 1)]
+    rows = tuple(TensorSpec(str(i), (bounds[i + 1] - bounds[i],), "float32", 0) for i in range(tensors))
+    return ModelSpec(rows, (), (OptimizerSpec("torch.optim.adamw:AdamW", ({},), elementwise=True),))
 
 
-def estimate_run(job: jobs.Job, host: Profile, nbytes: int, tensors: int, compute_s: float, **more: Any) -> StepProfile:
-    return predict(
-        job, host, synthetic_spec(nbytes, tensors, "torch.optim.adamw:AdamW"), ComputeTime(compute_s), **more
-    )
+def estimate_run(job: jobs.Job, host: Profile, nbytes: int, tensors: int, compute_s: float) -> StepProfile:
+    return predict(job, host, synthetic_spec(nbytes, tensors), ComputeTime(compute_s, together=0.9))
 
 
-def finished_s(cores: int, together: float | dict[str, float], works: list[tuple[str, float]]) -> dict[str, float]:
-    """When each thread is through with its work, done at `together` of its speed, by thread or for all."""
-    clock = Clock()
-    shared = CoreScheduler(cores, clock.now, clock.at)
-    ends: dict[str, float] = {}
-    for thread, work_s in works:
-        part = together[thread] if isinstance(together, dict) else together
-        shared.run(thread, work_s, lambda thread=thread: ends.__setitem__(thread, clock.now_s), part)  # type: ignore[misc]
-    clock.run()
-    return ends
+def free_step(compute_s: float = 1.0, nbytes: int = 4000, cores: int = 64, **settings: Any) -> StepProfile:
+    job = jobs.job(**settings)
+    model = Model("m", "cpu", nbytes // 4, nbytes, 1, compute_s / 3, 2 * compute_s / 3, 0.0, together=1.0)
+    return predict(job, free(cores), synthetic_spec(nbytes, 1), estimate_compute_time(job, free(cores), model, 1))
 
 
-def test_threads_on_enough_cores_do_not_slow_each_other() -> None:
-    assert finished_s(2, 1.0, [("a", 1.0), ("b", 3.0)]) == pytest.approx({"a": 1.0, "b": 3.0})
-
-
-def test_three_threads_share_two_cores() -> None:
-    assert finished_s(2, 1.0, [("a", 1.0), ("b", 1.0), ("c", 2.0)]) == pytest.approx({"a": 1.5, "b": 1.5, "c": 2.5})
-
-
-def test_a_thread_does_its_work_in_order() -> None:
-    assert finished_s(1, 1.0, [("a", 1.0), ("a", 2.0)]) == pytest.approx({"a": 3.0})
-
-
-def test_busy_cores_do_less() -> None:
-    assert finished_s(2, 0.5, [("a", 1.0), ("b", 1.0)]) == pytest.approx({"a": 2.0, "b": 2.0})
-
-
-def test_each_kind_of_work_is_slowed_as_it_is() -> None:
-    found = finished_s(2, {"a": 0.5, "b": 1.0}, [("a", 1.0), ("b", 1.0)])
-    assert found == pytest.approx({"a": 1.5, "b": 1.0})  # for a second at half its speed, then alone
-
-
-@pytest.mark.parametrize("part", [0.3, 0.6, 0.95])
-def test_core_contention_is_inferred_from_a_step(part: float) -> None:
-    here = profile()
-    assert here.serving is not None
-    size = (8, 1_000_000)
-
-    def step_s(workers: int) -> float:
-        job = jobs.job(workers=workers, link="unix", overlap="none", threads=1)
-        slow = replace(here, devices=(), serving=replace(here.serving, together=part))
-        return predict(
-            job, slow, synthetic_spec(4 * size[0] * size[1], size[0], "torch.optim.sgd:SGD"), ComputeTime(0.0)
-        ).step_s
-
-    found = contended_speed(here.exchanges, here.serving, here.link("unix").latency_s, 2, step_s, size)
-    assert found == pytest.approx(part, abs=0.01)
+# Compute --------------------------------------------------------------------------------------------------------------
 
 
 def test_in_run_measurements_are_used() -> None:
-    model = Model("m", "cpu", 100, 400, 1, 0.01, 0.02, 0.001)
-    alone, lived = (
-        estimate_compute_time(m, profile(), 1) for m in (model, replace(model, together=0.7, in_run=InRun(1.5, 2.0)))
+    job, model = jobs.job(workers=1, overlap="none"), Model("m", "cpu", 100, 400, 1, 0.01, 0.02, 0.001)
+    host, spec = replace(profile(cores=16), links=()), synthetic_spec(4_000_000, 8)
+    plain, corrected = (
+        predict(job, host, spec, estimate_compute_time(job, host, each, 1))
+        for each in (replace(model, together=1.0), replace(model, together=1.0, in_run=InRun(1.5, 2.0)))
     )
-    assert (alone.seconds, alone.exchange, alone.together) == (pytest.approx(0.03), 1.0, 0.9)
-    assert (lived.seconds, lived.exchange, lived.together) == (pytest.approx(0.045), 2.0, 0.7)
-    job, spec = jobs.job(workers=1, overlap="none", threads=1), synthetic_spec(4_000_000, 8)
-    once, twice = (predict(job, profile(), spec, ComputeTime(0.1, exchange=times)) for times in (1.0, 2.0))
-    assert twice.step_s - twice.compute_s == pytest.approx(2 * (once.step_s - once.compute_s), rel=0.05)
+    assert (plain.compute_s, corrected.compute_s) == pytest.approx((0.03, 0.045))
+    assert corrected.step_s - 0.045 == pytest.approx(2 * (plain.step_s - 0.03))
 
 
 def test_crowded_processes_take_longer_and_those_with_a_core_each_do_not() -> None:
     model = Model("m", "cpu", 100, 400, 1, 0.01, 0.02, 0.001, in_run=InRun(1.0, 1.0), crowded=1.6)
-    alone, more, most = (estimate_compute_time(model, profile(), 1, count) for count in (2, 4, 6))
-    assert profile().host.cores == 2
-    assert (alone.seconds, alone.exchange) == (pytest.approx(0.03), 1.0)
+    alone, more, most = (estimate_compute_time(jobs.job(workers=n), profile(cores=2), model, 1) for n in (1, 3, 5))
+    assert (alone.seconds, alone.in_run.exchange) == (pytest.approx(0.03), 1.0)
     assert alone.seconds < more.seconds < most.seconds == pytest.approx(1.6 * alone.seconds)
-    assert most.exchange == pytest.approx(1.6)
+    assert most.in_run.exchange == pytest.approx(1.6)
 
 
 def test_background_work_matters_only_without_spare_cores() -> None:
-    costs = {"seconds": 0.01, "threads": 1, "together": 1.0}
-    plain, aside = ComputeTime(**costs), ComputeTime(**costs, worker_aside_s=0.001, server_aside_s=0.002)
-
-    def step_s(workers: int, cores: int, computing: ComputeTime) -> float:
-        job = jobs.job(workers=workers, when="asp", link="unix")
-        return predict(job, profile(cores), synthetic_spec(4000, 1), computing).step_s
-
-    assert step_s(1, 8, aside) == pytest.approx(step_s(1, 8, plain), rel=0.01)
-    assert step_s(4, 2, aside) > 1.05 * step_s(4, 2, plain)
+    aside = ComputeTime(0.01, in_run=InRun(worker_s=0.001, server_s=0.002))
+    job, spec = jobs.job(workers=4, when="asp"), synthetic_spec(4000, 1)
+    assert predict(job, free(cores=8), spec, aside).step_s == pytest.approx(0.01)
+    assert predict(job, free(cores=2), spec, aside).step_s == pytest.approx(4 * 0.013 / 2)
 
 
-def test_figures_that_cannot_be_are_refused() -> None:
-    for make in (lambda: InRun(0.0), lambda: InRun(exchange=-1.0), lambda: ComputeTime(-1.0)):
-        with pytest.raises(JobError):
-            make()
+def test_accumulation_multiplies_compute() -> None:
+    assert free_step(accumulate=3).step_s == pytest.approx(3.0)
 
 
-@given(st.lists(st.floats(0.0, 5.0), min_size=1, max_size=8), st.integers(1, 4))
-def test_cores_do_all_the_work_and_no_more(works: list[float], cores: int) -> None:
-    last_s = max(finished_s(cores, 1.0, [(str(i), work_s) for i, work_s in enumerate(works)]).values())
-    assert max(max(works), sum(works) / cores) - 1e-6 <= last_s <= sum(works) + 1e-6
+def test_a_pipeline_has_its_bubble() -> None:
+    assert free_step(workers=1, pipeline=2, micro_batches=4).step_s == pytest.approx((4 + 2 - 1) / (2 * 4))
+    assert free_step(workers=1, pipeline=2).step_s == pytest.approx((8 + 2 - 1) / (2 * 8))
 
 
-@given(st.lists(st.integers(1, 3_000_000), min_size=1, max_size=5), st.floats(1e7, 1e10))
-def test_a_paced_link_keeps_its_rate_and_its_order(payloads: list[int], bits_per_s: float) -> None:
-    pace = ThrottledLink(bits_per_s)
-    left = [pace.departure_s(0.0, nbytes) for nbytes in payloads]
-    assert left == sorted(left)
-    assert left[-1] >= (sum(payloads) - 2 * (64 << 10)) * 8 / bits_per_s - 1e-9
+def test_fsdp_ranks_compute_a_batch_each_and_pay_for_their_collectives() -> None:
+    assert free_step(workers=1, fsdp=4).step_s == pytest.approx(1.0)
+    assert free_step(workers=1, fsdp=4, cores=2).step_s == pytest.approx(2.0)
+    model, host = Model("m", "cpu", 10**6, 4 * 10**6, 1, 0.01, 0.02, 0.0), replace(profile(), devices=())
+    found = estimate_compute_time(jobs.job(workers=1, fsdp=2), host, model, 1)
+    assert found.seconds == pytest.approx(0.03 + 3 * 2e6 * 2 * SOME.byte_s)  # each moves half of the model, both ways
 
 
-def received_s(bits_per_s: float, sends: list[tuple[str, str, int]]) -> list[float]:
-    """When each of some payloads, all sent at once, is there."""
-    clock, ends = Clock(), [0.0] * len(sends)
-    star = network_interfaces.NetworkInterfaces(bits_per_s, clock.now, clock.at)
-    for i, (source, target, nbytes) in enumerate(sends):
-        star.send(source, target, (source, target), nbytes, lambda i=i: ends.__setitem__(i, clock.now_s))  # type: ignore[misc]
-    clock.run()
-    return ends
+@pytest.mark.parametrize("settings", [{"tensor": 2}, {"machines": 2, "network": "100mbit"}, {"slow": {0: 2.0}}])
+def test_compute_time_without_a_formula_is_that_of_the_run(settings: dict[str, Any]) -> None:
+    host = free(cores=2)
+    if "slow" not in settings:
+        host = replace(host, models=(Model("m", "cpu", 1000, 4000, 1, 1.0, 2.0, 0.0),))
+    events = [{"kind": "model", "spec": msgspec.to_builtins(synthetic_spec(4000, 1))}]
+    events += [{"kind": "step", "step": step, "compute_s": 0.25} for step in range(8)]
+    source, step = prediction_log.predict_from_events(jobs.job(workers=1, **settings), host, events)
+    assert (source, step.compute_s, step.step_s) == ("run", pytest.approx(0.25), pytest.approx(0.25))
 
 
-def test_an_interface_is_shared_by_its_connections_which_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network_interfaces, "WINDOW_SPREAD", 0.0)
-    mb = 1 << 20
-    rate = 8.0 * mb  # a megabyte a second
-    assert received_s(rate, [("a", "c", mb), ("b", "d", 2 * mb)]) == pytest.approx([1, 2])
-    assert received_s(rate, [("a", "c", mb), ("a", "c", mb)]) == pytest.approx([1, 2])
-    assert received_s(rate, [("a", "c", mb), ("a", "d", 3 * mb)]) == pytest.approx([1.75, 4])  # by quarters
-    assert received_s(rate, [("a", "c", mb), ("b", "c", mb)]) == pytest.approx([1.75, 2])
-    assert received_s(rate, [("a", "c", mb), ("c", "a", mb)]) == pytest.approx([1, 1])  # both ways at once
+# Against the simulator ------------------------------------------------------------------------------------------------
 
 
-@given(
-    st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from("cd"), st.integers(1, 3_000_000)), min_size=1, max_size=8)
+@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.parametrize(("when", "slow"), [("bsp", {}), ("bsp", {1: 3.0}), ("ssp:2", {1: 3.0}), ("asp", {})])
+def test_a_step_takes_as_long_as_in_the_simulator(when: str, slow: dict[int, float], servers: int) -> None:
+    settings = {"workers": 3, "when": when, "slow": slow, "servers": servers, "assignment": "fixed", "overlap": "none"}
+    steps, nbytes = 100, 8_000_000
+    run = simulate(jobs.job(**settings), 3 * steps, 1, 1, 0.1, nbytes, 1e9)
+    found = free_step(0.1, nbytes, link="tcp", link_bits_per_s=1e9, **settings)
+    assert found.step_s == pytest.approx(run.seconds / steps, rel=0.02)
+
+
+# Emulated networks ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("settings", "transfers"),
+    [
+        ({}, 8),  # The server's link carries four gradients, and then four copies of the weights.
+        ({"when": "asp"}, 4),  # It carries both at once.
+        ({"servers": 2}, 4),
+        ({"servers": "colocated"}, 1.5),
+        ({"via": "allreduce"}, 1.5),
+        ({"codec": "half"}, 6),
+        ({"every": 4}, 2),
+        ({"network": "100mbit, servers: 1gbit"}, 2),
+        ({"network": "1gbit, 2: 100mbit"}, 2),
+    ],
 )
-def test_interfaces_are_busy_while_there_is_something_to_send(sends: list[tuple[str, str, int]]) -> None:
-    rate = 8e6
-    loads = [sum(n for *ends, n in sends if host in ends) * 8 / rate for host in "abcd"]
-    last_s = max(received_s(rate, sends))
-    assert max(loads) - 1e-6 <= last_s <= sum(n for *_, n in sends) * 8 / rate + 1e-6
+def test_the_busiest_link_of_an_emulated_network_decides(settings: dict[str, Any], transfers: float) -> None:
+    found = free_step(0.0, 16_000_000, **{"workers": 4, "network": "100mbit", **settings})
+    assert found.step_s == pytest.approx(transfers * 8 * 16e6 / (1e8 * TCP_GOODPUT))
+
+
+def test_an_exchange_takes_a_round_trip() -> None:
+    near, far = (free_step(network=network).step_s for network in ("1gbit", "1gbit 20ms"))
+    assert far - near == pytest.approx(0.04)
 
 
 # Steps ----------------------------------------------------------------------------------------------------------------
@@ -232,15 +178,13 @@ def test_interfaces_are_busy_while_there_is_something_to_send(sends: list[tuple[
 def test_twice_the_bandwidth_never_slows_a_step(
     when: str, workers: int, servers: Any, overlap: str, bits_per_s: float
 ) -> None:
-    """On cores enough for all: on fewer, what comes sooner may take a core from what is more urgent."""
-
     def step_s(rate: float) -> float:
         job = jobs.job(
             when=when, workers=workers, servers=servers, overlap=overlap, link="tcp", link_bits_per_s=rate, threads=1
         )
         return estimate_run(job, profile(cores=16), 2_000_000, 6, 0.01).step_s
 
-    assert step_s(2 * bits_per_s) <= step_s(bits_per_s) * 1.02 + 2e-3  # timers count whole milliseconds
+    assert step_s(2 * bits_per_s) <= step_s(bits_per_s)
 
 
 def networked(bits_per_s: float, place: str = "10.0.0.1:7000") -> Profile:
@@ -280,14 +224,14 @@ def test_a_network_to_an_address_of_version_6_is_known() -> None:
 def test_a_network_twice_as_fast_never_slows_a_step(when: str, workers: int, servers: int, overlap: str) -> None:
     job = jobs.job(when=when, workers=workers, servers=servers, overlap=overlap, link="tcp", host="10.0.0.1", threads=1)
     slow_s, fast_s = (estimate_run(job, networked(rate), 2_000_000, 6, 0.01).step_s for rate in (1e8, 2e8))
-    assert fast_s <= slow_s * 1.02
+    assert fast_s <= slow_s
 
 
 @settings(max_examples=25, deadline=None)
-@given(st.sampled_from(POLICIES), st.integers(1, 4), st.sampled_from(["none", "push", "full"]), st.booleans())
-def test_the_kinds_of_time_make_up_the_step(when: str, workers: int, overlap: str, loader: bool) -> None:
+@given(st.sampled_from(POLICIES), st.integers(1, 4), st.sampled_from(["none", "push", "full"]))
+def test_the_kinds_of_time_make_up_the_step(when: str, workers: int, overlap: str) -> None:
     job = jobs.job(when=when, workers=workers, overlap=overlap, threads=1)
-    found = estimate_run(job, profile(), 2_000_000, 6, 0.01, batch=8 if loader else 0)
+    found = estimate_run(job, profile(), 2_000_000, 6, 0.01)
     kinds = found.compute_s + found.exchange_s + found.others_s + found.update_s
     assert found.step_s == pytest.approx(kinds)
     assert found.step_s >= 0.01
@@ -299,13 +243,13 @@ def test_the_kinds_of_time_make_up_the_step(when: str, workers: int, overlap: st
 def test_a_step_over_an_all_reduce(workers: int, overlap: str) -> None:
     """Each worker updates the whole model; of the sums it has a share, whatever their number."""
     job = jobs.job(via="allreduce", workers=workers, overlap=overlap, threads=1)
-    found = estimate_run(job, profile(cores=16), 40_000_000, 6, 0.01, batch=8)
+    found = estimate_run(job, profile(cores=16), 40_000_000, 6, 0.01)
     kinds = found.compute_s + found.exchange_s + found.others_s + found.update_s
     assert found.step_s == pytest.approx(kinds)
     updates_s = SOME.step_s + 6 * SOME.tensor_s + 40_000_000 * SOME.byte_s
     assert found.step_s > 0.01 + updates_s
     assert found.step_s < 0.01 + 6 * updates_s
-    late = estimate_run(jobs.job(job, slow={0: 3.0}), profile(cores=16), 40_000_000, 6, 0.01, batch=8)
+    late = estimate_run(jobs.job(job, slow={0: 3.0}), profile(cores=16), 40_000_000, 6, 0.01)
     assert late.step_s > found.step_s + 0.005, "all wait for the slowest, though sums go on meanwhile"
 
 
@@ -341,10 +285,9 @@ def test_what_cannot_be_predicted_is_refused() -> None:
         estimate_run(jobs.job(via="shared"), profile(), 4000, 1, 0.1)
     with pytest.raises(JobError, match="serving"):
         estimate_run(jobs.job(), Profile("old", datetime.date(2026, 1, 1)), 4000, 1, 0.1)
-    with pytest.raises(JobError, match="tensor"):
-        estimate_run(jobs.job(), profile(), 3, 1, 0.1)
-    with pytest.raises(JobError, match="computing takes"):
-        estimate_run(jobs.job(), profile(), 4000, 1, -1.0)
+    spec = synthetic_spec(4000, 1)
+    with pytest.raises(JobError, match="2 optimizers"):
+        predict(jobs.job(), profile(), msgspec.structs.replace(spec, optimizers=2 * spec.optimizers), ComputeTime(0.1))
 
 
 @given(st.integers(1, 4), st.integers(100_000, 10_000_000), st.integers(1, 20))
@@ -361,31 +304,20 @@ def test_more_parameters_take_more_memory(workers: int, numel: int, tensors: int
 
 
 @pytest.mark.parametrize(("link", "servers"), [("unix", 1), ("unix", 2), ("shm", 1)])
-@pytest.mark.parametrize("when", [*POLICIES, "frozen"])
-def test_bytes_are_those_of_a_real_run(tmp_path: Path, link: str, servers: int, when: str) -> None:
-    """A worker alone, so that its steps follow no race; every step of it, to the byte. One model has buffers and a
-    frozen layer."""
-    policy = "bsp" if when == "frozen" else when
-    job = jobs.job(
-        workers=1,
-        servers=servers,
-        link=link,
-        when=policy,
-        runs=str(tmp_path),
-        name="run",
-        piece_bytes=100,
-        start_s=30.0,
-    )
+@pytest.mark.parametrize(("every", "is_frozen"), [(1, False), (1, True), (4, False)])
+def test_bytes_are_near_those_of_a_real_run(
+    tmp_path: Path, link: str, servers: int, every: int, is_frozen: bool
+) -> None:
+    """Payloads are exact, and the messages around them are estimated."""
+    job = jobs.job(workers=1, servers=servers, link=link, every=every, runs=str(tmp_path), name="run", start_s=30.0)
 
     def train(worker: Any) -> None:
-        model = small_model()
-        if when == "frozen":
-            model = torch.nn.Sequential(model, torch.nn.BatchNorm1d(2, dtype=torch.float64))
-            model[0].requires_grad_(False)
+        model = torch.nn.Sequential(small_model(), torch.nn.Linear(2, 5000), torch.nn.Linear(5000, 2)).double()
+        model[1].requires_grad_(not is_frozen)
         model, optimizer, loader = worker.prepare(
             model,
-            torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.0),
-            DataLoader(TensorDataset(*regression(60)), batch_size=5),
+            torch.optim.SGD(model.parameters(), lr=1e-4),
+            DataLoader(TensorDataset(*regression(120)), batch_size=5),
         )
         for x, y in loader:
             mse(model, x, y).backward()
@@ -393,17 +325,16 @@ def test_bytes_are_those_of_a_real_run(tmp_path: Path, link: str, servers: int, 
             optimizer.zero_grad()
 
     run = launch_threads(train, job)
-    events = read(run.folder / "events" / "worker-0.jsonl")
-    known = next(event for event in events if event["kind"] == "model")
-    spec, data = msgspec.convert(known["spec"], ModelSpec), msgspec.convert(known["data"], m.DataSpec)
-    work = StepCosts(latency_s=1e-5, shared=link == "shm")
-    driver = HostDriver(job, m.Register(spec, data), 1, lambda _worker, _step: 0.01, work)
-    driver.run()
-    for key in ("bytes_in", "bytes_out"):
-        counted = [event[key] for event in events if event["kind"] == "step"]
-        said = [getattr(step, key) for step in driver.steps]
-        assert len(said) == len(counted) - 1  # after the last, no step begins
-        assert np.diff(said).tolist() == np.diff(counted[:-1]).tolist()
+    events = read_all(run.folder)
+    _, predicted = prediction_log.predict_from_events(job, profile(), events["worker-0"])
+    found = measured(events, every)
+    assert (predicted.bytes_in, predicted.bytes_out) == pytest.approx((found.bytes_in, found.bytes_out), abs=400)
+
+
+def test_the_exchanges_of_local_steps_count_in_the_measured_step() -> None:
+    times = {"kind": "step", "compute_s": 1.0, "send_s": 0.0, "idle_s": 0.0}
+    steps = [{**times, "step": step, "wait_s": 16.0 * (step % 8 == 7)} for step in range(64)]
+    assert measured({"worker-0": steps}, every=8).step_s == pytest.approx(3.0)
 
 
 # The ledger -----------------------------------------------------------------------------------------------------------
@@ -455,7 +386,3 @@ def test_the_ledger_is_read_by_axis(tmp_path: Path) -> None:
 def test_a_profile_keeps_what_exchanges_cost(tmp_path: Path) -> None:
     dump(profile(), tmp_path / "hardware.toml")
     assert load(tmp_path / "hardware.toml") == profile()
-
-
-def test_a_sized_model_has_all_its_bytes() -> None:
-    assert sum(tensor.numel for tensor in synthetic_spec(4_000_004, 7).tensors) == 1_000_001

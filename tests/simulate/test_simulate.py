@@ -120,11 +120,13 @@ def test_a_batch_is_asked_for_while_the_one_before_is_computed(every: int) -> No
 
 
 def test_the_transfers_of_a_link_queue_and_those_of_two_do_not() -> None:
-    """Server 0 sends to each of its workers over a link of its own."""
-    one, four = (
-        simulate(Job(workers=n), 10 * n, 1, 1, 0.0, 8_000_000, 1e9).seconds for n in (1, 4)
-    )  # fmt: skip
-    assert one == pytest.approx(four)
+    """The two chunks of a model follow each other on a worker's link, and each worker has a link of its own."""
+    steps, parameters_bytes, bits_per_s = 10, 8_000_000, 1e9
+    transfers = 1 + 2 * steps + 1  # the initial upload and download, and a push and a pull in each step
+    for workers in (1, 4):
+        job = Job(workers=workers, piece_bytes=parameters_bytes // 2)
+        run = simulate(job, steps * workers, 1, 1, 0.0, parameters_bytes, bits_per_s)
+        assert run.seconds == pytest.approx(transfers * 8 * parameters_bytes / bits_per_s)
 
 
 # Equalities -----------------------------------------------------------------------------------------------------------

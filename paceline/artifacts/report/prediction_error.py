@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from paceline.artifacts.events.event_log import Event, stream
 from paceline.artifacts.report.downsampling import Downsampled
+from paceline.config.local_sgd import Every
 
 WARM_UP = 2
 """Each worker's first steps are excluded, because they import, allocate and fill caches."""
@@ -52,8 +53,8 @@ class Calibration(Struct, frozen=True):
     errors: dict[str, float]
 
 
-def mean_step(
-    steps: list[StepTimes], update_s: float, worker_peak_bytes: int = 0, server_peak_bytes: int = 0
+def _mean_step(
+    steps: list[StepTimes], update_s: float, worker_peak_bytes: int, server_peak_bytes: int
 ) -> StepProfile | None:
     """Return the interquartile mean of the steps after warm-up, if any. `update_s` is a server's mean update time."""
     settled = sorted((step for step in steps if step.step >= WARM_UP), key=lambda step: step.total_s)
@@ -72,17 +73,21 @@ def mean_step(
     )
 
 
-def measured(events: Mapping[str, Iterable[Event]]) -> StepProfile | None:
-    """Return a run's average step, or None if it made too few steps."""
+def measured(events: Mapping[str, Iterable[Event]], every: int = 1) -> StepProfile | None:
+    """Return a run's average step, or None if it made too few steps. With local steps, each `every` steps are averaged
+    first, so that the ones with an exchange do not count as outliers."""
     steps: list[StepTimes] = []
     workers: list[Event] = []
     servers: list[Event] = []
     for name, rows in events.items():
         if name.startswith("worker-"):
-            mine = Downsampled[StepTimes]()
+            mine, cycle = Downsampled[StepTimes](), list[Event]()
             for event in rows:
                 if event["kind"] == "step":
-                    mine.add(_times(int(name[7:]), event))
+                    cycle.append(event)
+                    if len(cycle) == every:
+                        mine.add(_times(int(name[7:]), cycle))
+                        cycle = []
                 elif event["kind"] == "end":
                     workers.append(event)
             steps += mine
@@ -90,16 +95,17 @@ def measured(events: Mapping[str, Iterable[Event]]) -> StepProfile | None:
             servers += [event for event in rows if event["kind"] == "end"]
     update_s = max((end["apply_s"] / end["updates"] for end in servers if end["updates"]), default=0.0)
     peaks = (max((end.get("peak_bytes", 0) for end in ends), default=0) for ends in (workers, servers))
-    return mean_step(steps, update_s, *peaks)
+    return _mean_step(steps, update_s / every, *peaks)
 
 
 def calibrate(launcher: list[Event], files: Mapping[str, Path]) -> Calibration | None:
     """Compare a run with its logged prediction. Return None if it has none, or made too few steps."""
     logged = next((event for event in launcher if event["kind"] == "prediction"), None)
-    if (
-        logged is None
-        or (found := measured({name: stream(path, "step", "end") for name, path in files.items()})) is None
-    ):
+    if logged is None:
+        return None
+    every = Every.parse(next((event.get("every", 1) for event in launcher if event["kind"] == "job"), 1)).most
+    found = measured({name: stream(path, "step", "end") for name, path in files.items()}, every)
+    if found is None:
         return None
     return compare(logged["computing"], msgspec.convert(logged["account"], StepProfile), found)
 
@@ -109,10 +115,15 @@ def compare(computing: str, predicted: StepProfile, found: StepProfile) -> Calib
     return Calibration(computing, predicted, found, {k: e for k, e in errors.items() if e is not None})
 
 
-def _times(worker: int, event: Event) -> StepTimes:
-    total_s = sum(event[key] for key in ("compute_s", "send_s", "wait_s", "idle_s"))
-    others_s, bytes_in, bytes_out = (event.get(key, 0) for key in ("others_s", "bytes_in", "bytes_out"))
-    return StepTimes(worker, event["step"], event["compute_s"], others_s, total_s, bytes_in, bytes_out)
+def _times(worker: int, events: list[Event]) -> StepTimes:
+    """Return the mean times of consecutive steps, with the first one's number and byte counts."""
+
+    def mean_s(*keys: str) -> float:
+        return float(sum(event.get(key, 0) for event in events for key in keys) / len(events))
+
+    times = mean_s("compute_s"), mean_s("others_s"), mean_s("compute_s", "send_s", "wait_s", "idle_s")
+    first = events[0]
+    return StepTimes(worker, first["step"], *times, first.get("bytes_in", 0), first.get("bytes_out", 0))
 
 
 def _step_bytes(steps: list[StepTimes], key: str) -> int:

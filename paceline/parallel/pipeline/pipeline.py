@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from paceline.config.parallel import Parallel
+from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
@@ -37,9 +37,6 @@ from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.tracing import Interceptor, Invocation, Plan, outside_use_error
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.spare_weights import SpareWeights
-
-MICRO_BATCHES_PER_RANK = 4
-"""The default, which keeps the bubble below a fifth of a step."""
 
 MAX_SPANS = 4096
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from paceline.artifacts.events.cpu_steal import StealCounter
-from paceline.costs.hardware import Device, Exchange, Link, Model, Profile, Serving
+from paceline.costs.hardware import Device, Link, Model, Profile, Serving
 from paceline.plan.measure import host_info, links, memory_bandwidth, remote_link
 from paceline.plan.measure.noise_filter import least_disturbed
 from paceline.plan.measure.timing import Sample, significant, spread
@@ -21,11 +21,10 @@ BUDGET_S = 15.0
 QUICK_BUDGET_S = 0.5
 """Total measurement time, excluding process and PyTorch startup."""
 
-EXCHANGE_S = 7.0
-"""Extra time for exchange measurements, which --quick skips."""
+SERVING_S, RUN_S = 2.0, 2.0
+"""Extra time for a server's costs and for each real run, which --quick skips."""
 
-CONTENTION_S, IN_RUN_S = 3.0, 2.0
-"""Extra time for core contention and in-run overhead, which --quick also skips."""
+MIN_TOGETHER = 0.2
 
 QUICK_COPY_BYTES = 32_000_000
 SHARES = {"peer": 4, "model": 4, "unix": 3, "loopback": 3, "shm": 2, "copy": 2, "float32": 3, "bfloat16": 3}
@@ -65,33 +64,31 @@ def measure(
     shared = memory_bandwidth.shared(next_s("shm", "shared memory"), handoff)
     device = _cpu(next_s, quick)
     local = (shared, unix, loopback)
-    costs, serving = ((), None) if quick else _exchanges(local, report)
-    profile = Profile(name, datetime.date.today(), facts, (device,), (*local, *found), models, costs, serving)
+    profile = Profile(name, datetime.date.today(), facts, (device,), (*local, *found), models)
+    if not quick:
+        report("exchange in a run", 1.0)
+        profile = _with_exchanges(profile, local)
     if workload and not quick:
-        profile = dataclasses.replace(profile, models=_with_run_overhead(script, workload, profile, report))
+        from paceline.plan.measure.short_run import in_run
+
+        report("model in a run", 1.0)
+        corrections = in_run(script, models[-1], profile, RUN_S)
+        models = tuple(dataclasses.replace(model, in_run=corrections) for model in models)
+        profile = dataclasses.replace(profile, models=models)
     report("done", 1.0)
     return dataclasses.replace(profile, host=dataclasses.replace(facts, stolen=stolen.share()))
 
 
-def _with_run_overhead(
-    script: str, workload: Workload, profile: Profile, report: Callable[[str, float], object]
-) -> tuple[Model, ...]:
-    """Add core contention and in-run overhead to the profile's models."""
-    from paceline.plan.measure.parallel_compute import contended_speed
-    from paceline.plan.measure.run_overhead import in_run
+def _with_exchanges(profile: Profile, local: tuple[Link, ...]) -> Profile:
+    """Add the costs of servers and exchanges. Matmuls on one core and on all show how much cores slow each other."""
+    from paceline.plan.measure import matmul_flops, server_cost, short_run
 
-    report("model on all cores", 1.0)
-    busy = contended_speed(script, workload, host_info.cores(), CONTENTION_S)
-    models = [dataclasses.replace(model, together=busy) for model in profile.models]
-    report("model in a run", 1.0)
-    found = in_run(script, models[-1], profile, IN_RUN_S)
-    return tuple(dataclasses.replace(model, in_run=found.in_run, crowded=found.crowded) for model in models)
-
-
-def _exchanges(local: tuple[Link, ...], report: Callable[[str, float], object]) -> tuple[tuple[Exchange, ...], Serving]:
-    from paceline.plan.measure.exchange_cost import exchanges
-
-    return exchanges({link.kind: link.latency_s for link in local}, EXCHANGE_S, lambda what: report(what, 1.0))
+    device = profile.devices[0]
+    alone_flops = matmul_flops.matmul("float32", 1, SERVING_S / 2).median
+    together = min(1.0, max(MIN_TOGETHER, device.matmul_flops["float32"] / device.cores / alone_flops))
+    serving = Serving(*server_cost.serving(SERVING_S / 2), significant(together))
+    exchanges, serving = short_run.exchanges(device, local, serving, RUN_S)
+    return dataclasses.replace(profile, exchanges=exchanges, serving=serving)
 
 
 def _build(script: str, report: Callable[[str, float], object]) -> Workload:

@@ -47,10 +47,6 @@ class Workload:
     def loss(self) -> torch.Tensor:
         return self.loss_of(self.model, self.batch)
 
-    def forward_backward(self) -> None:
-        self.model.zero_grad(set_to_none=True)
-        self.loss().backward()
-
     def loss_of(self, model: nn.Module, batch: tuple[Any, ...]) -> torch.Tensor:
         if self.function is None:
             found: torch.Tensor = model(*batch)

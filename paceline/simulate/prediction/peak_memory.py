@@ -9,7 +9,7 @@ from paceline.job import Job
 from paceline.model.layout import MIN_CHUNK_BYTES, Chunk, Layout, lay_out
 from paceline.model.spec import ModelSpec, OptimizerSpec
 from paceline.policies import BSP
-from paceline.simulate.prediction.job_axes import link_kind
+from paceline.simulate.prediction.cpu_costs import link_kind
 
 STATES = {"sgd": 0, "adagrad": 1, "rmsprop": 1, "adam": 2, "adamw": 2, "nadam": 2, "radam": 2}
 """The number of parameter-sized state tensors of each optimizer. SGD has one if it uses momentum."""
@@ -22,31 +22,32 @@ CONCURRENT_UPLOADS = 3
 """The number of receive buffers for initial weights, when all later traffic uses shared memory."""
 
 
-def peak_memory_bytes(job: Job, profile: Profile, spec: ModelSpec, activations_bytes: int = 0) -> tuple[int, int]:
-    """Return the peak memory of the largest worker and the largest server, or (0, 0) if the profile has no baseline.
+def peak_memory_bytes(job: Job, profile: Profile, spec: ModelSpec) -> tuple[int, int]:
+    """Return the peak memory of the largest worker and the largest server, or (0, 0) if it is unknown.
 
-    Mapped shared memory is included, and a colocated server counts towards its worker.
+    It is unknown for a split model, and if the profile has no baseline. Mapped shared memory is included, activations
+    are not, and a colocated server counts towards its worker.
 
     A worker holds parameters, gradients (later replaced by the final save), and buffers. Chunks that are in shared
     memory or fuse several tensors need send and receive buffers; chunks sent during backward need a send buffer.
     A server holds weights, optimizer state, one chunk's sum and up to one contribution per worker. With an asynchronous
     policy it also holds the previous version, which is still being sent.
     """
-    if profile.serving is None or not profile.serving.worker_bytes:
+    if profile.serving is None or not profile.serving.worker_bytes or job.parallel.ranks > 1:
         return 0, 0
     layout = lay_out(spec, job.shards, job.piece_bytes)
     moving = [chunk for chunk in layout.chunks if chunk.kind != "frozen"]
     moving_bytes = sum(chunk.nbytes for chunk in moving)
     whole_bytes = sum(chunk.nbytes for chunk in layout.chunks)
     if job.exchange.complete == "summed":
-        return _allreduce_peaks(profile.serving, spec, layout, activations_bytes)
+        return _allreduce_peaks(profile.serving, spec, layout)
     shared = link_kind(job) == "shm"
     early = job.overlap != "none" and job.accumulate == 1
     joined_bytes = sum(chunk.nbytes for chunk in moving if len(chunk.slices) > 1)
     sent_bytes = moving_bytes if shared or early else joined_bytes
     received_bytes = moving_bytes if shared else joined_bytes
     worker_bytes = whole_bytes + moving_bytes + sent_bytes + received_bytes
-    worker_bytes += profile.serving.worker_bytes + activations_bytes
+    worker_bytes += profile.serving.worker_bytes
     resident = layout.chunks if job.via == "shared" else moving  # servers leave frozen parameters on disk
     shards = [[chunk for chunk in resident if chunk.shard == shard] for shard in range(job.shards)]
     held = max(shards, key=lambda chunks: sum(chunk.nbytes for chunk in chunks))
@@ -63,12 +64,12 @@ def peak_memory_bytes(job: Job, profile: Profile, spec: ModelSpec, activations_b
     return _with_margin("worker", worker_bytes), _with_margin("server", server_bytes)
 
 
-def _allreduce_peaks(serving: Serving, spec: ModelSpec, layout: Layout, activations_bytes: int) -> tuple[int, int]:
+def _allreduce_peaks(serving: Serving, spec: ModelSpec, layout: Layout) -> tuple[int, int]:
     """A worker holds weights, gradients, all-reduce buffers, optimizer state and "foreach" temporaries."""
     trained_bytes = sum(chunk.nbytes for chunk in layout.chunks if chunk.kind == "param")
     whole_bytes = sum(chunk.nbytes for chunk in layout.chunks)
     worker_bytes = whole_bytes + 3 * trained_bytes + state_bytes(spec, layout.chunks)
-    worker_bytes += serving.worker_bytes + activations_bytes
+    worker_bytes += serving.worker_bytes
     return _with_margin("worker", worker_bytes), _with_margin("server", serving.server_bytes)
 
 

@@ -6,9 +6,11 @@ import fcntl
 import os
 import time
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
+from paceline import job as jobs
 from paceline.artifacts.events.best_effort_file import best_effort
 from paceline.artifacts.events.event_log import Event, EventLog, stream
 from paceline.artifacts.report.downsampling import Downsampled
@@ -17,11 +19,10 @@ from paceline.artifacts.report.summary import Summary
 from paceline.costs import profile_file
 from paceline.costs.hardware import Profile, deviation
 from paceline.errors import PacelineError
-from paceline.job import Job
+from paceline.job import Job, label
 from paceline.model.spec import ModelSpec
-from paceline.protocol import messages as m
-from paceline.simulate.prediction.compute_time import ComputeTime, estimate_compute_time, find_model
-from paceline.simulate.prediction.job_axes import axes
+from paceline.simulate.prediction import cpu_costs
+from paceline.simulate.prediction.cpu_costs import ComputeTime
 from paceline.simulate.prediction.step_time import predict
 
 PROFILE_FILE = "hardware.toml"
@@ -35,6 +36,9 @@ def log_prediction(job: Job, folder: Path, log: EventLog) -> None:
     if not Path(PROFILE_FILE).is_file():
         return
     try:
+        hosts = stream(folder / "events" / "launcher.jsonl", "hosts")
+        if job.machines == 1 and any(event["network"].endswith("connections") for event in hosts):
+            job = jobs.job(job, network="", link_bits_per_s=job.pace("worker", 0))  # There were no emulated hosts.
         path = folder / "events" / "worker-0.jsonl"
         events = [*stream(path, "start", "model"), *Downsampled(stream(path, "step"))]
         found = predict_from_events(job, profile_file.load(PROFILE_FILE), events)
@@ -52,14 +56,13 @@ def predict_from_events(job: Job, profile: Profile, worker: list[Event]) -> tupl
     steps = [event for event in worker if event["kind"] == "step" and event["step"] >= WARM_UP]
     if known is None or not steps:
         return None
-    spec, data = msgspec.convert(known["spec"], ModelSpec), msgspec.convert(known["data"], m.DataSpec)
+    spec = msgspec.convert(known["spec"], ModelSpec)
     threads = next((event["threads"] for event in worker if event["kind"] == "start"), 1)
-    if model := find_model(profile, spec, threads):
-        own = estimate_compute_time(model, profile, threads, job.workers + job.shards)
-    else:
-        own = ComputeTime(_lowest(steps), threads, jitter=_jitter(steps))
-    batch = data.batch if data.examples else 0
-    return "profile" if model else "run", predict(job, profile, spec, own, batch=batch)
+    model = cpu_costs.find_model(profile, spec, threads)
+    # The time of tensor parallelism and of distant machines depends on activation sizes, which no profile has.
+    if model is None or job.parallel.tensor > 1 or job.machines > 1:
+        return "run", predict(job, profile, spec, _observed(job, profile, steps, threads))
+    return "profile", predict(job, profile, spec, cpu_costs.estimate_compute_time(job, profile, model, threads))
 
 
 def append_to_history(folder: Path, job: Job, summary: Summary) -> None:
@@ -67,7 +70,7 @@ def append_to_history(folder: Path, job: Job, summary: Summary) -> None:
     calibration = summary.calibration
     if calibration is None:
         return
-    line = {"t": time.time(), "run": folder.name, "axes": axes(job), "stolen": summary.stolen}
+    line = {"t": time.time(), "run": folder.name, "axes": _axes(job), "stolen": summary.stolen}
     line |= msgspec.to_builtins(calibration)
     with best_effort(folder), (folder.parent / HISTORY_FILE).open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # released when the file is closed
@@ -76,13 +79,25 @@ def append_to_history(folder: Path, job: Job, summary: Summary) -> None:
         os.fsync(file.fileno())
 
 
-def _lowest(steps: list[Event]) -> float:
-    """Return the 10th percentile of compute time, which other processes have disturbed least."""
-    times = sorted(event["compute_s"] for event in steps)
-    return float(times[len(times) // 10])
+def _axes(job: Job) -> dict[str, Any]:
+    """Return the settings by which prediction errors are grouped."""
+    return {
+        "policy": label(job.when),
+        "via": job.exchange.kind,
+        "link": cpu_costs.link_kind(job),
+        "placement": job.servers.placement,
+        "link_bits_per_s": job.link_bits_per_s,
+        "overlap": job.overlap,
+        "workers": job.workers,
+        "servers": job.shards,
+    }
 
 
-def _jitter(steps: list[Event]) -> float:
-    """Estimate the relative standard deviation of compute time from its percentiles."""
+def _observed(job: Job, profile: Profile, steps: list[Event], threads: int) -> ComputeTime:
+    """Return worker 0's median compute time, without the slowdowns that the prediction applies again."""
     times = sorted(event["compute_s"] for event in steps)
-    return deviation(times[len(times) // 10], times[len(times) // 2], times[len(times) * 9 // 10])
+    low_s, median_s, high_s = (times[len(times) * tenths // 10] for tenths in (1, 5, 9))
+    together = cpu_costs.serving_costs(profile).together
+    speed = cpu_costs.relative_speed(job.workers * job.parallel.ranks * threads, profile.host.cores or 1, together)
+    seconds, jitter = median_s * speed / job.slow.get(0, 1.0), deviation(low_s, median_s, high_s)
+    return ComputeTime(seconds, threads, jitter=jitter, together=together, is_observed=True)
