@@ -14,6 +14,7 @@ from paceline.integrations.keras import PacelineCallback, load_weights, shard
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from tests.keras.models import X, Y, build
+from tests.support.slow_link import pretend_slow_link
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -67,6 +68,35 @@ def test_local_steps_and_steps_per_execution_average_the_models(launch):
     assert_weights(launch(train, every=4), average(models, [17, 16]))
     if keras.backend.backend() != "torch":
         assert_weights(launch(train, args={"steps_per_execution": 4}), average(models, [17, 16]))
+
+
+@pytest.mark.parametrize("is_slow", [False, True], ids=["fast link", "slow link"])
+def test_auto_equals_one_process_on_a_linear_loss(launch, monkeypatch, is_slow):
+    """The gradients do not depend on the weights, so it does not matter when an exchange arrives."""
+
+    def fit(data, batch, callbacks):
+        model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1, kernel_initializer="zeros")])
+        model.compile(keras.optimizers.SGD(0.02, momentum=0.9), lambda y, output: y * output)
+        model.fit(*data, batch, epochs=3, validation_data=DATA, callbacks=callbacks, **QUIET)
+        return model.get_weights()
+
+    if is_slow:
+        pretend_slow_link(monkeypatch.setattr)
+    run = launch(lambda worker: fit(shard(worker, (X, Y)), 10, [PacelineCallback(worker)]), preset="auto")
+    assert_weights(run, fit((X, Y), 20, []))
+    assert (run.metrics["updates"] < 30) == is_slow
+
+
+def test_an_elastic_run_needs_workers_with_their_own_data(launch):
+    def train(worker):
+        with pytest.raises(JobError, match=r"shard\(\) does not support elastic joining"):
+            shard(worker, DATA)
+        data = [each[worker.rank :: 2] for each in DATA]
+        build().fit(*data, 8, epochs=2, callbacks=[PacelineCallback(worker)], **QUIET)
+
+    expected = build()
+    expected.fit(*DATA, 16, epochs=2, **QUIET)
+    assert_weights(launch(train, most_workers=3), expected.get_weights())
 
 
 @pytest.mark.parametrize("settings", [{"when": "ssp:1", "codec": "int8"}, {"when": "asp"}, {"via": "gossip"}], ids=str)
@@ -253,9 +283,14 @@ def test_mistakes_raise(launch):
 
     with pytest.raises(PacelineError, match="already called fit"):
         launch(twice)
-    worker = SimpleNamespace(rank=1, world=2, job=paceline.Job(accumulate=2))
-    with pytest.raises(JobError, match="gradient_accumulation_steps"):
-        PacelineCallback(worker)
+    for settings, message in [
+        ({"parallel": "fsdp=2"}, "Keras does not support split models"),
+        ({"machines": 2}, "Keras does not support split models"),
+        ({"accumulate": 2}, "gradient_accumulation_steps"),
+    ]:
+        worker = SimpleNamespace(rank=1, world=2, job=paceline.Job(**settings))
+        with pytest.raises(JobError, match=message):
+            PacelineCallback(worker)
     for data, message in [((X, Y[:3]), "lengths"), (X[:1], "1 elements"), (iter(X), "cannot shard")]:
         with pytest.raises(DataError, match=message):
             shard(worker, data)

@@ -23,9 +23,11 @@ from pyspark.ml.tuning import CrossValidator, CrossValidatorModel
 from safetensors.torch import load_file
 from torch import nn
 
+from paceline import federated
 from paceline.errors import DataError, JobError, ModelError, SaveError, ScriptError, WorkerLost
 from paceline.integrations.spark import Partition, TorchEstimator, TorchModel, launch, task
 from tests.spark.cluster import local_cluster
+from tests.support.slow_link import pretend_slow_link
 
 
 @pytest.fixture(scope="module")
@@ -75,6 +77,24 @@ def test_an_empty_partition_works_and_nothing_lingers(spark: Any) -> None:
         yield pa.record_batch({"reused": ["paceline.integrations.spark.task" in sys.modules], "dirty": [is_dirty]})
 
     assert spark.range(0, 2, 1, 2).mapInArrow(inspect, "reused boolean, dirty boolean").collect() == [(True, False)] * 2
+
+
+def test_local_steps_weight_the_partitions_by_their_rows(spark: Any) -> None:
+    data = spark.range(0, 20, 1, 2).where("id >= 4")
+    run = launch(counter(), data, batch_size=2, every=8, outer="sgd:1.0", progress=False)
+    assert run.weights()["weight"][0].tolist() == pytest.approx([0] * 4 + [4 * 6 / 16] * 6 + [4 * 10 / 16] * 10)
+
+
+def test_auto_on_a_slow_link_counts_each_row_once_an_epoch(spark: Any) -> None:
+    count = counter()
+
+    def train(worker: Any, partition: Any) -> None:
+        pretend_slow_link()
+        count(worker, partition)
+        assert worker.steps_locally
+
+    run = launch(train, spark.range(0, 20, 1, 2), batch_size=2, preset="auto", progress=False)
+    assert run.weights()["weight"][0].tolist() == pytest.approx([4 / 2] * 20)
 
 
 def test_the_estimator_matches_mllib_on_weighted_mixed_vectors(spark: Any, tmp_path: Path) -> None:
@@ -129,10 +149,14 @@ def test_bad_input(spark: Any) -> None:
     for settings, message in [
         ({"workers": 3, "slots_s": 0}, "2 task slots"),
         ({"workers": "1:2"}, "one number"),
+        ({"fsdp": 2}, "Spark does not support split models"),
+        ({"machines": 2}, "Spark does not support split models"),
         ({"on_failure": "continue"}, "drop the rows"),
     ]:
         with pytest.raises(JobError, match=message):
             launch(counter(), data, **settings)
+    with pytest.raises(JobError, match="Spark does not support federation"):
+        launch(counter(), data, federated.Settings())
     with pytest.raises(ScriptError, match="cannot be sent"):
         launch(lambda *_: data.count(), data)
     with pytest.raises(ModelError, match="Linear object"):
