@@ -267,7 +267,7 @@ def presets_page() -> Iterator[str]:
 
 def combinations_page() -> Iterator[str]:
     yield "# What combines with what"
-    yield "A **no** is an error that gives the reason and the fix. [All exclusions](#all-exclusions) lists them."
+    yield "A **no** raises an error. [All exclusions](#all-exclusions) lists the reason and the fix of each."
     columns = combinations.CAPABILITIES
     for title, names in (("Front ends", combinations.FRONT_ENDS), ("Capabilities", columns)):
         yield f"## {title}"

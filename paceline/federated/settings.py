@@ -11,7 +11,8 @@ from functools import cached_property
 from typing import Any, Literal
 
 from paceline import codecs
-from paceline.config import values
+from paceline import job as jobs
+from paceline.config import combinations, values
 from paceline.errors import JobError, nearest
 from paceline.federated import algorithms
 from paceline.federated.secure_aggregation.fixed_point import FixedPoint
@@ -158,8 +159,10 @@ class Settings:
         """Build settings from keys in any spelling, such as "Local-Steps". Later keys win. Raises JobError."""
         names = list(values.field_types(Settings))
         given = {key if key in names else canonical(key, names, SYNONYMS): value for key, value in table.items()}
-        for key in given:
+        for key, value in given.items():
             if key not in names:
+                if key in ("preset", "parallel", "machines") or jobs.is_parallel_key(key):
+                    combinations.require("federation", jobs.job(**{key: value}))
                 raise JobError(f"unknown setting {key!r}", nearest(key, names))
         return cls(**given)
 

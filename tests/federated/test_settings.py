@@ -22,6 +22,9 @@ def test_a_file_with_overrides(tmp_path):
     ("table", "error"),
     [
         ({"ronds": 1}, "did you mean 'rounds'"),
+        ({"fsdp": 2}, "federation does not support split models"),
+        ({"machines": 2}, "federation does not support split models"),
+        ({"preset": "auto"}, "federation does not support auto"),
         ({"rounds": 0}, "rounds = 0"),
         ({"deadline_s": float("nan")}, "deadline_s = nan"),
         ({"trim": 0.3}, "trim = 0.3 conflicts with aggregator"),
