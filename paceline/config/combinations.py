@@ -163,6 +163,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
         "delayed exchanges": (_NOT_MODELLED, "leave delay out"),
         "independent updates": (_NOT_MODELLED, _SERVERS_OR_ALLREDUCE),
     },
+    "prediction": {"independent updates": (_NOT_MODELLED, f"{_USE_SERVERS}, or measure a short run")},
     # Settings
     "auto": {
         "split models": ("it tunes workers of one process", "remove the preset, and set every and codec yourself"),

@@ -142,9 +142,3 @@ def parse(value: Any, machines: int = 1) -> Parallel:
     if 1 < machines <= MAX_RANKS and all(str(given.get(key, 1)) == "1" for key in DIMENSIONS):
         return Parallel(**{**given, "pipeline": machines})
     return value if isinstance(value, Parallel) else Parallel(**given)
-
-
-def require_unsplit(job: Any, feature: str, fix: str = "leave `parallel` out") -> None:
-    """Raise JobError if the job's workers have several ranks, which `feature` cannot run."""
-    if job.parallel.ranks > 1:
-        raise JobError(f"{feature} does not support a split model (parallel = {job.parallel})", fix)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from statistics import harmonic_mean, mean
 
 from paceline.artifacts.report.prediction_error import StepProfile
+from paceline.config import combinations
 from paceline.costs import collectives, pipeline, stragglers, transfer
 from paceline.costs.hardware import Profile
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
@@ -57,8 +58,7 @@ def predict(job: Job, profile: Profile, spec: ModelSpec, computing: ComputeTime)
     Raises:
         JobError: The profile lacks a measurement, or the job uses a feature that the formulas do not cover.
     """
-    if job.exchange.complete in ("applied", "mixed"):
-        raise JobError(f'via = "{job.via}" is not predicted', 'use via = "servers", or measure a short run')
+    combinations.require("prediction", job)
     if len(spec.optimizers) > 1:
         what = f"steps of {len(spec.optimizers)} optimizers that take turns are not predicted"
         raise JobError(what, "measure a short run instead")
