@@ -38,7 +38,7 @@ from paceline.costs import (
 )
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Flops, Money, Number, Seconds, Share, UnitError
 from paceline.errors import JobError
-from paceline.plan.calc import entries
+from paceline.plan.calc.command import TOPICS
 from paceline.plan.calc.input_help import INPUT_HELP
 from paceline.plan.calc.registry import ENTRIES
 
@@ -437,7 +437,7 @@ def test_what_is_printed_gives_the_result(example: str) -> None:
 
 
 def test_every_calculation_has_an_example_here() -> None:
-    assert entries.MODULES
+    assert TOPICS
     assert set(EXAMPLES) == set(ENTRIES)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from paceline.costs import activations, compute, memory, pipeline
 from paceline.costs.units import Bytes, Count, Flops, FlopsPerSecond, Seconds
-from paceline.plan.calc import entries
+from paceline.plan.calc.command import TOPICS
 from paceline.plan.calc.registry import ENTRIES
 
 GOLDEN = Path(__file__).parents[1] / "golden"
@@ -58,7 +58,7 @@ def printed(value: float, text: str) -> bool:
 
 @pytest.mark.parametrize("row", list(rows("worked_examples.csv")), ids=lambda row: row["quantity"])
 def test_worked_examples(row: dict[str, str]) -> None:
-    assert entries.MODULES
+    assert TOPICS
     given = dict(item.split("=") for item in row["inputs"].split(","))
     if row["quantity"] in ("training_state_memory", "state_per_server"):
         assert given.pop("bytes_per_parameter") == "16"  # AdamW in mixed precision, the default

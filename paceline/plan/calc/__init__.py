@@ -1,1 +1,1 @@
-"""`paceline calc`: textbook formulas for distributed training. Importing `entries` registers all of them."""
+"""`paceline calc`: textbook formulas for distributed training. Importing `command` registers all of them."""

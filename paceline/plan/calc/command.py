@@ -14,9 +14,12 @@ from rich.text import Text
 
 from paceline.costs.units import Quantity
 from paceline.errors import JobError, nearest
-from paceline.plan.calc import entries
+from paceline.plan.calc import compute, learning, memory, network, pipelines, stragglers_and_costs
 from paceline.plan.calc.registry import ENTRIES, Answer, Entry
 from paceline.plan.cli_support import Json, plain_console
+
+TOPICS = (memory, compute, network, pipelines, learning, stragglers_and_costs)
+"""Importing these modules registers their calculations."""
 
 app = App(name="calc", help="Evaluate a distributed training formula, or list all formulas.", version_flags=[])
 
@@ -26,7 +29,7 @@ def listing(*unknown: Annotated[str, Parameter(show=False, allow_leading_hyphen=
     """List what can be calculated."""
     if unknown:
         raise JobError(f"no calculation {unknown[0]!r}", nearest(unknown[0], list(ENTRIES)))
-    groups = {module.__name__.rpartition(".")[2]: (module.__doc__ or "").split("\n")[0] for module in entries.MODULES}
+    groups = {module.__name__.rpartition(".")[2]: (module.__doc__ or "").split("\n")[0] for module in TOPICS}
     if json_:
         rows = [{"name": item.name, "summary": item.summary, "source": item.source} for item in ENTRIES.values()]
         print(json.dumps(rows, indent=2, ensure_ascii=False))

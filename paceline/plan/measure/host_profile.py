@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import os
+import platform
 from collections.abc import Callable
 from functools import partial
+from importlib import metadata
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paceline.artifacts.events.cpu_steal import StealCounter
-from paceline.costs.hardware import Device, Link, Model, Profile, Serving
-from paceline.plan.measure import host_info, links, memory_bandwidth, remote_link
+from paceline.config.cpu_count import cores
+from paceline.costs.hardware import Device, Host, Link, Model, Profile, Serving
+from paceline.plan.measure import links, memory_bandwidth, remote_link
 from paceline.plan.measure.noise_filter import least_disturbed
 from paceline.plan.measure.timing import Sample, significant, spread
 
@@ -53,7 +58,7 @@ def measure(
         behind += shares[key]
         return (QUICK_BUDGET_S if quick else BUDGET_S) * shares[key] / total
 
-    facts, stolen = host_info.facts(), StealCounter()  # before measuring raises the load
+    facts, stolen = _describe_host(), StealCounter()  # before measuring raises the load
     workload = _build(script, report) if script else None
     found: list[Link] = []
     if peer_address:
@@ -102,7 +107,7 @@ def _models(workload: Workload, budget_s: float) -> tuple[Model, ...]:
     """Measure the model with all cores, and with one thread, as workers that share a host have."""
     from paceline.plan.measure import model_step as script
 
-    counts = sorted({host_info.cores(), 1}, reverse=True)
+    counts = sorted({cores(), 1}, reverse=True)
     each_s = budget_s / len(counts)
     first, *others = (least_disturbed(partial(script.measure, workload, count, each_s)) for count in counts)
     return first, *(dataclasses.replace(model, name=f"{model.name}, {model.threads} thread") for model in others)
@@ -116,12 +121,12 @@ def _cpu(next_s: Callable[[str, str], float], quick: bool) -> Device:
 
     for dtype in matmul_flops.DTYPES:
         sizes = matmul_flops.QUICK_SIZES if quick else matmul_flops.SIZES
-        samples[dtype] = matmul_flops.matmul(dtype, host_info.cores(), next_s(dtype, f"{dtype} matmuls"), sizes)
+        samples[dtype] = matmul_flops.matmul(dtype, cores(), next_s(dtype, f"{dtype} matmuls"), sizes)
     return Device(
         name="cpu",
         kind="cpu",
-        cores=host_info.cores(),
-        memory_bytes=host_info.memory_bytes(),
+        cores=cores(),
+        memory_bytes=_memory_bytes(),
         copy_bytes_per_s=significant(copied.median),
         matmul_flops={dtype: significant(sample.median) for dtype, sample in samples.items()},
         spread={
@@ -129,3 +134,50 @@ def _cpu(next_s: Callable[[str, str], float], quick: bool) -> Device:
             **{f"matmul_flops.{dtype}": spread(sample) for dtype, sample in samples.items()},
         },
     )
+
+
+def _describe_host() -> Host:
+    """Read the host's CPU, memory and software versions from the operating system."""
+    try:
+        torch = metadata.version("torch")
+    except metadata.PackageNotFoundError:
+        torch = ""
+    return Host(
+        cpu=_processor(),
+        cores=cores(),
+        memory_bytes=_memory_bytes(),
+        system=f"{platform.system()} {platform.release()} {platform.machine()}",
+        python=platform.python_version(),
+        torch=torch,
+        load=_load(),
+    )
+
+
+def _load() -> float:
+    """Return the one-minute load average."""
+    try:
+        return round(os.getloadavg()[0], 2)
+    except OSError:
+        return 0.0
+
+
+def _memory_bytes() -> int:
+    """Return physical memory, capped by the container's limit."""
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limit = _text("/sys/fs/cgroup/memory.max").strip()
+    return min(total, int(limit)) if limit.isdecimal() else total
+
+
+def _processor() -> str:
+    for line in _text("/proc/cpuinfo").splitlines():
+        key, _, value = line.partition(":")
+        if key.strip() == "model name" and value.strip():
+            return value.strip()
+    return platform.processor() or platform.machine()
+
+
+def _text(path: str) -> str:
+    try:
+        return Path(path).read_text("utf-8", "replace")
+    except OSError:
+        return ""
