@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from paceline.artifacts.events.event_log import EventLog, Tail, read
+from paceline.artifacts.events.event_log import EventLog, read
+from paceline.artifacts.events.event_types import Now, TypedEvent
+from paceline.artifacts.events.reader import LogFollower
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report import comparison_plot, plots, summary_tables
 from paceline.artifacts.report.comparison import Comparison, compare
@@ -108,12 +110,12 @@ def test_torn_lines_are_passed_over_and_read_once_whole(tmp_path: Path) -> None:
     path.parent.mkdir()
     path.write_bytes(b'{"t": 1, "kind": "a"}\nnot json\n{"t": 2, "ki')
     assert [e["kind"] for e in read(path)] == ["a"]
-    tail = Tail(tmp_path)
-    assert [e["kind"] for _, e in tail.poll()] == ["a"]
+    follower = LogFollower(path)
+    assert follower.events() == [TypedEvent(1)]
     with path.open("ab") as file:
-        file.write(b'nd": "b"}\n')
-    assert tail.poll() == [("worker-0", {"t": 2, "kind": "b"})]
-    assert tail.poll() == []
+        file.write(b'nd": "now", "doing": "data"}\n')
+    assert follower.events() == [Now(2, "data")]
+    assert follower.events() is None
 
 
 def test_events_from_many_threads_stay_whole(tmp_path: Path) -> None:

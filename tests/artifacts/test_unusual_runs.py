@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from paceline.artifacts.events.event_log import EventLog, Tail, read
-from paceline.artifacts.live.progress import Progress
+from paceline.artifacts.events.event_log import EventLog, read
+from paceline.artifacts.events.event_types import Start, Step
+from paceline.artifacts.events.reader import LogFollower
+from paceline.artifacts.live.progress import Progress, _rate
 from paceline.artifacts.report import comparison_plot, plots, summary_tables
 from paceline.artifacts.report.comparison import Comparison, Row, compare
 from paceline.artifacts.report.comparison_verdict import conclusion
@@ -56,14 +58,14 @@ def test_a_restarted_process_loses_only_the_line_that_was_torn(tmp_path: Path) -
     path = tmp_path / "events" / "worker-0.jsonl"
     path.parent.mkdir()
     path.write_bytes(b'{"t": 1, "kind": "step"}\n{"t": 2, "ki')
-    tail = Tail(tmp_path)
-    assert [e["kind"] for _, e in tail.poll()] == ["step"]
+    follower = LogFollower(path)
+    assert follower.events() == [Step(1)]
     for incarnation in (1, 2):
         events = EventLog(path)
         events.write("start", incarnation=incarnation)
         events.close()
     assert [e.get("incarnation") for e in read(path)] == [None, 1, 2]
-    assert [e["incarnation"] for _, e in tail.poll()] == [1, 2]
+    assert [type(e) for e in follower.events()] == [Start, Start]
     assert path.read_bytes().count(b"\n\n") == 0
 
 
@@ -226,7 +228,7 @@ def test_the_rate_is_right_for_fast_and_for_slow_steps(tmp_path: Path, step_s: f
     out = io.StringIO()
     with Progress(tmp_path, Console(file=out, force_terminal=True, width=100)) as progress:
         progress.update()
-        assert progress._rate(0) == pytest.approx(4.0 / step_s, rel=0.02)
+        assert _rate(progress._totals.processes["worker-0"]) == pytest.approx(4.0 / step_s, rel=0.02)
 
 
 def test_without_a_terminal_there_is_a_line_now_and_then(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from rich.console import Console
 
 from benchmarks.watch import write_long_run
 from paceline import cli
+from paceline.artifacts.events.event_types import Notice
 from paceline.artifacts.events.resumed_runs import rewind
 from paceline.artifacts.watch import terminal
 from paceline.artifacts.watch.monitor import Monitor
@@ -100,7 +101,7 @@ def test_partial_long_and_damaged_lines(tmp_path):
         path.write_bytes(data[:end])
         log.refresh(1000, 10**9)
         expected = list(range(data[:end].count(b"\n") - 1))
-        assert [e["t"] for e in log.history("notice")] == [e["t"] for e in log.rare["notice"]] == expected
+        assert [e.t for e in log.history(Notice)] == [e.t for e in log.rare(Notice)] == expected
 
 
 def test_a_long_run_is_sampled_without_losing_rare_events(tmp_path):

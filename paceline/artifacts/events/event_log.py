@@ -1,4 +1,4 @@
-"""Write and read the JSON-lines event log of each process, also while it grows."""
+"""Write the JSON-lines event log of each process, and read it as plain dicts. `reader.py` reads typed events."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def stream(path: Path, *kinds: str) -> Iterator[Event]:
     wanted = re.compile(f'"kind": ?"(?:{"|".join(("resume", *kinds))})"'.encode()).search if kinds else None
     paused_s = 0.0
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        for event in parse(line for line in file if wanted is None or wanted(line)):
+        for event in _parse(line for line in file if wanted is None or wanted(line)):
             if event["kind"] == "resume":
                 paused_s += event["pause_s"]
             event["t"] -= paused_s
@@ -86,33 +86,6 @@ def read_all(folder: Path) -> dict[str, list[Event]]:
     return {name: read(path) for name, path in paths(folder).items()}
 
 
-class Tail:
-    """Follows all event logs of a run, like `tail -f`."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder / "events"
-        self._offsets: dict[Path, int] = {}
-
-    def skip(self) -> None:
-        """Ignore all events written so far."""
-        self._offsets = {path: path.stat().st_size for path in self._folder.glob("*.jsonl")}
-
-    def poll(self) -> list[tuple[str, Event]]:
-        """The events written since the last call, with the names of their processes."""
-        found = []
-        for path in sorted(self._folder.glob("*.jsonl")):
-            try:
-                with path.open("rb") as file:
-                    file.seek(self._offsets.get(path, 0))
-                    data = file.read()
-            except OSError:  # A network file system may be briefly unavailable.
-                continue
-            whole = data.rfind(b"\n") + 1
-            self._offsets[path] = self._offsets.get(path, 0) + whole
-            found += [(path.stem, event) for event in parse(data[:whole].split(b"\n"))]
-        return found
-
-
 def _has_partial_line(path: Path) -> bool:
     try:
         with path.open("rb") as file:
@@ -130,7 +103,7 @@ def _printable(value: Any) -> Any:
     return value if isinstance(value, int | float | None) else str(value).encode("utf-8", "backslashreplace").decode()
 
 
-def parse(lines: Iterable[bytes]) -> Iterator[Event]:
+def _parse(lines: Iterable[bytes]) -> Iterator[Event]:
     """Decode lines, and skip those that are not events."""
     for line in lines:
         try:

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
-from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import LOST, UNRECORDED
-from paceline.artifacts.events.event_log import Event, Tail
+from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.reader import LogFollower, numbered
+from paceline.artifacts.events.totals import ProcessTotals, RunTotals
 from paceline.artifacts.live.notebook import NotebookLive
-from paceline.artifacts.report.summary import KINDS
 from paceline.artifacts.report.summary_tables import table
 from paceline.log import PREFIX, notice
 
@@ -28,8 +29,6 @@ CONTROL = re.compile(
     r"|[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]"  # other controls, also of direction
 )
 COLOUR = re.compile(r"\x1b\[[\d;]*m")
-RATE_WINDOW_S = 5.0
-"""Throughput is averaged over this window, or over the last step if that took longer."""
 PLAIN_PERIOD_S = 5.0
 
 
@@ -37,11 +36,9 @@ class Progress:
     """The display, as a context manager. Call `update()` regularly. Without a terminal, it prints status lines."""
 
     def __init__(self, folder: Path, console: Console) -> None:
-        self._console = console
-        self._tail = Tail(folder)
-        self._workers: dict[int, dict[str, Any]] = {}
-        self._recent: dict[int, deque[tuple[float, float, float, int]]] = {}
-        self._versions: dict[int, int] = {}
+        self._folder, self._console = folder, console
+        self._followers: dict[str, LogFollower] = {}
+        self._totals = RunTotals()
         self._count = "{} updates"
         self._began_s = time.monotonic()
         self._printed_s = self._began_s
@@ -79,9 +76,8 @@ class Progress:
 
     def restart(self, text: str) -> None:
         """Reset the display after a rollback, and show `text`."""
-        self._tail.skip()
-        self._workers.clear()
-        self._recent.clear()
+        self._followers = {name: LogFollower(path, path.stat().st_size) for name, path in paths(self._folder).items()}
+        self._totals.processes.clear()
         self._print(text, "yellow")
 
     def _print(self, text: str, style: str = "") -> None:
@@ -106,78 +102,62 @@ class Progress:
             self._unfinished = unfinished
 
     def _poll(self) -> None:
-        for name, event in self._tail.poll():
-            self._on_event(name, event)
+        for name, path in paths(self._folder).items():
+            follower = self._followers.setdefault(name, LogFollower(path))
+            for event in _new_events(follower):
+                self._totals.add(name, event)
+                if name == "server-0":
+                    self._announce(event)
 
-    def _on_event(self, name: str, event: Event) -> None:
-        kind = event["kind"]
-        if name.startswith("worker-"):
-            rank = int(name[7:])
-            row = self._workers.setdefault(
-                rank, {"step": 0, "epoch": 0, "loss": None, "doing": "starting", "since": event["t"]}
-            )
-            if kind == "now":
-                if row["doing"] != (doing := "waiting for data" if event["doing"] == "data" else event["doing"]):
-                    row.update(doing=doing, since=event["t"])
-            elif kind == "step":
-                row.update(step=event["step"] + 1, epoch=event["epoch"], since=event["t"])
-                began_s = event["t"] - sum(event[key] for key in KINDS.values())
-                used = 0.0 if event["discarded"] else event["weight"]
-                self._recent.setdefault(rank, deque(maxlen=10_000)).append(
-                    (began_s, event["t"], used, event.get("part", 0))
-                )
-            elif kind == "log" and "loss" in event["values"]:
-                row["loss"] = event["values"]["loss"]
-            elif kind in ("end", "error"):
-                row.update(doing="finished" if kind == "end" else "failed", since=event["t"])
-        elif kind == "update":
-            self._versions[event.get("part", 0)] = event["version"]
-        elif kind == "notice":
-            self._print(event["text"], "yellow")
-        elif kind == "leave" and event["reason"] != "finished":
-            self._workers.setdefault(event["worker"], {"step": 0, "epoch": 0, "loss": None})
-            self._workers[event["worker"]].update(doing="lost", since=event["t"])
-            self._print(f"worker {event['worker']} has left: {event['reason']}", "yellow")
-        elif kind == "join" and (event["incarnation"] or self._versions):
-            self._print(f"worker {event['worker']} has joined{' again' if event['incarnation'] else ''}", "green")
+    def _announce(self, event: ev.TypedEvent) -> None:
+        match event:
+            case ev.Notice():
+                self._print(event.text, "yellow")
+            case ev.Leave() if event.reason != "finished":
+                self._print(f"worker {event.worker} has left: {event.reason}", "yellow")
+            case ev.Join() if event.incarnation or self._totals.updates:
+                self._print(f"worker {event.worker} has joined{' again' if event.incarnation else ''}", "green")
 
-    def _rate(self, rank: int) -> float:
-        """Return examples per second. The time since the last step counts only once it is unusually long."""
-        recent = self._recent.get(rank)
-        if not recent or self._workers[rank]["doing"] in ("finished", "failed", "lost"):
-            return 0.0
-        now_s = time.time()
-        while len(recent) > 1 and now_s - recent[0][1] > RATE_WINDOW_S:
-            recent.popleft()
-        last_s = recent[-1][1] - recent[-1][0]
-        until_s = now_s if now_s - recent[-1][1] > max(RATE_WINDOW_S, 2 * last_s) else recent[-1][1]
-        used = defaultdict[int, float](float)  # by optimizer group, so that examples count once
-        for *_, weight, part in recent:
-            used[part] += weight
-        return max(used.values()) / max(until_s - recent[0][0], 1e-3)
+    def _headline(self, separator: str) -> str:
+        updates = self._count.format(sum(self._totals.versions.values()))
+        return f"{time.monotonic() - self._began_s:.0f} s{separator} {updates}"
 
     def _table(self) -> Table:
-        elapsed_s = time.monotonic() - self._began_s
-        title = f"{elapsed_s:.0f} s, {self._count.format(sum(self._versions.values()))}"
-        shown = table(title, "worker", "epoch", "step", "loss", "examples/s", "activity")
+        shown = table(self._headline(","), "worker", "epoch", "step", "loss", "examples/s", "activity")
         shown.columns[5].justify = "left"
-        for rank, row in sorted(self._workers.items()):
-            loss = "-" if row["loss"] is None else f"{row['loss']:.4f}"
-            since_s = max(0.0, time.time() - row["since"])
-            doing = f"{row['doing']} {since_s:.0f} s" if since_s >= 2 else row["doing"]
-            shown.add_row(str(rank), str(row["epoch"]), str(row["step"]), loss, f"{self._rate(rank):.0f}", doing)
+        for rank, worker in numbered(self._totals.processes, "worker").items():
+            epoch, steps = (step.epoch, step.step + 1) if (step := worker.last_step) else (0, 0)
+            loss = "-" if worker.loss is None else f"{worker.loss:.4f}"
+            since_s = time.time() - worker.since_s
+            doing = _activity(worker) + (f" {since_s:.0f} s" if since_s >= 2 else "")
+            shown.add_row(str(rank), str(epoch), str(steps), loss, f"{_rate(worker):.0f}", doing)
         return shown
 
     def _line(self) -> str:
-        losses = [row["loss"] for row in self._workers.values() if row["loss"] is not None]
+        workers = numbered(self._totals.processes, "worker")
+        losses = [worker.loss for worker in workers.values() if worker.loss is not None]
         loss = f", loss {sum(losses) / len(losses):.4f}" if losses else ""
-        rate = sum(self._rate(rank) for rank in self._workers)
-        doing = ", ".join(f"{rank} {row['doing']}" for rank, row in sorted(self._workers.items()))
-        elapsed_s = time.monotonic() - self._began_s
-        return (
-            f"{elapsed_s:.0f} s: {self._count.format(sum(self._versions.values()))}, {rate:.0f} examples/s{loss}; "
-            f"workers: {doing or 'none yet'}"
-        )
+        rate = sum(map(_rate, workers.values()))
+        doing = ", ".join(f"{rank} {_activity(worker)}" for rank, worker in workers.items())
+        return f"{self._headline(':')}, {rate:.0f} examples/s{loss}; workers: {doing or 'none yet'}"
+
+
+def _new_events(follower: LogFollower) -> Iterator[ev.TypedEvent]:
+    """Yield the events that exist now, so that a fast writer cannot keep the launcher here."""
+    with contextlib.suppress(OSError):  # A network file system may be briefly unavailable.
+        size = follower.path.stat().st_size
+        while follower.offset < size and (events := follower.events()) is not None:
+            yield from events
+
+
+def _activity(worker: ProcessTotals) -> str:
+    return "waiting for data" if worker.doing == "data" else worker.doing
+
+
+def _rate(worker: ProcessTotals) -> float:
+    if worker.last_step is None or worker.doing in ("finished", "failed", "lost"):
+        return 0.0
+    return worker.throughput.recent(worker.throughput.seconds + time.time() - worker.last_step.t)
 
 
 def _prefixed(name: str, text: str) -> Text:

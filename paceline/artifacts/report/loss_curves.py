@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from operator import itemgetter
+from itertools import repeat
 from pathlib import Path
 
-from paceline.artifacts.events.event_log import Event, paths, stream
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.reader import replay
+from paceline.artifacts.events.totals import Throughput
 from paceline.artifacts.report.downsampling import Downsampled
 from paceline.artifacts.report.summary import training_start_s
 
@@ -38,54 +40,32 @@ def curve(folder: Path, window: float = WINDOW) -> Curve:
     start_s = training_start_s(files)
     if start_s is None:
         return Curve()
-    logs = heapq.merge(
-        *(_worker_events(name, path) for name, path in files.items() if name.startswith("worker-")), key=itemgetter(0)
-    )
-    updates = stream(files["server-0"], "update") if "server-0" in files else iter(())
+    logs = (zip(repeat(name), replay(path, ev.Update, ev.Step, ev.Log)) for name, path in files.items())
     points = Downsampled[tuple[float, float, float, float]]()
     metrics: defaultdict[str, Downsampled[tuple[float, float]]] = defaultdict(Downsampled)
+    applied, counters = Throughput(start_s), defaultdict[str, int](int)
     mean = weight = 0.0
-    applied = defaultdict[int, float](float, {0: 0.0})  # by optimizer group, so that examples count once
-    sent = SentBytes()
-    not_finite = logged = 0
+    sent = not_finite = logged = 0
     keep = 1 - 1 / window
-    update = next(updates, None)
-    for _, name, event in logs:
-        if event["kind"] == "step":
-            sent.add(name, event.get("bytes_out", 0))
-            continue
-        while update is not None and update["t"] <= event["t"]:
-            applied[update.get("part", 0)] += sum(part[2] for part in update["parts"])
-            update = next(updates, None)
-        seconds = event["t"] - start_s
-        for key, value in event["values"].items():
-            if value is None:  # JSON has null for a value that is not finite
-                not_finite += key == "loss"
-            elif key == "loss":
-                logged += 1
-                mean, weight = keep * mean + (1 - keep) * value, keep * weight + (1 - keep)
-                points.add((seconds, max(applied.values()), mean / weight, sent.total))
-            else:
-                metrics[key].add((seconds, value))
-    seconds_, examples, losses, sents = ([point[column] for point in points] for column in range(4))
+    for name, event in heapq.merge(*logs, key=lambda each: each[1].t):  # At equal times, the server's update is first.
+        if isinstance(event, ev.Update):
+            applied.add(event.t, event.part, sum(event.examples))
+        elif isinstance(event, ev.Step):  # A worker's counter resets when it restarts.
+            sent += event.bytes_out - (counters[name] if event.bytes_out >= counters[name] else 0)
+            counters[name] = event.bytes_out
+        elif isinstance(event, ev.Log):
+            for key, value in event.values.items():
+                if value is None:
+                    not_finite += key == "loss"
+                elif key == "loss":
+                    logged += 1
+                    mean, weight = keep * mean + (1 - keep) * value, keep * weight + (1 - keep)
+                    points.add((event.t - start_s, applied.examples, mean / weight, sent))
+                else:
+                    metrics[key].add((event.t - start_s, value))
+    seconds, examples, losses, sents = ([point[column] for point in points] for column in range(4))
     found = {name: list(values) for name, values in metrics.items()}
-    return Curve(seconds_, examples, losses, not_finite, found, sents, logged)
-
-
-class SentBytes:
-    """Sums the workers' cumulative byte counters, which reset when a worker restarts."""
-
-    def __init__(self) -> None:
-        self.total = 0
-        self._last = defaultdict[str, int](int)
-
-    def add(self, name: str, so_far: int) -> None:
-        before, self._last[name] = self._last[name], so_far
-        self.total += so_far - before if so_far >= before else so_far
-
-
-def _worker_events(name: str, path: Path) -> Iterator[tuple[float, str, Event]]:
-    return ((event["t"], name, event) for event in stream(path, "log", "step"))
+    return Curve(seconds, examples, losses, not_finite, found, sents, logged)
 
 
 def time_to(found: Curve, target: float) -> float | None:
@@ -101,5 +81,5 @@ def next_update_s(folder: Path, seconds: float) -> float:
     """Return the training time of the first update from `seconds` on, or `seconds` if none follows."""
     files = paths(folder)
     start_s = training_start_s(files) or 0.0
-    times = (event["t"] - start_s for event in stream(files["server-0"], "update"))
+    times = (event.t - start_s for event in replay(files["server-0"], ev.Update))
     return next((each for each in times if each >= seconds), seconds)

@@ -2,24 +2,9 @@
 
 from __future__ import annotations
 
-from collections import deque
-from pathlib import Path
-
-import msgspec
 from msgspec import Struct
 
-from paceline.artifacts.events.event_log import Event, stream
-
-
-class StageSpan(Struct, array_like=True):
-    """One computation of a pipeline rank. Times count from the start of the step's first span."""
-
-    rank: int
-    stage: int
-    micro_batch: int
-    kind: str
-    start_s: float
-    end_s: float
+from paceline.artifacts.events.event_types import Pipeline, StageSpan
 
 
 class Timeline(Struct):
@@ -52,22 +37,18 @@ class Timeline(Struct):
         return f"Pipeline of worker {self.worker}, step {self.step}: bubble {self.bubble:.0%}"
 
 
-def last_timeline(worker: int, path: Path) -> Timeline | None:
-    """Return the last recorded step in a worker's event file, or None if there is none."""
-    events = deque(stream(path, "pipeline"), 1)
-    return to_timeline(worker, events[0]) if events else None
-
-
-def to_timeline(worker: int, event: Event) -> Timeline | None:
-    """Convert a `pipeline` event. Return None if it has no spans."""
-    spans = msgspec.convert(event["spans"], list[StageSpan])
+def to_timeline(worker: int, event: Pipeline | None) -> Timeline | None:
+    """Convert a `pipeline` event. Return None if there is none, or it has no spans."""
+    if event is None:
+        return None
+    spans = event.spans
     seconds = max((span.end_s for span in spans), default=0.0)
     if seconds <= 0:
         return None
     ranks = 1 + max(span.rank for span in spans)
     busy_s = [sum(span.end_s - span.start_s for span in spans if span.rank == rank) for rank in range(ranks)]
     idle = [max(0.0, 1 - time_s / seconds) for time_s in busy_s]
-    return Timeline(worker, event["step"], seconds, idle, sum(idle) / ranks, spans)
+    return Timeline(worker, event.step, seconds, idle, sum(idle) / ranks, spans)
 
 
 def most_idle(timelines: list[Timeline], count: int = 4) -> list[Timeline]:

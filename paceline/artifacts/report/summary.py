@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+import math
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from msgspec import Struct
 
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import best_effort, to_json
-from paceline.artifacts.events.event_log import Event, paths, read, stream
-from paceline.artifacts.report.pipeline_timeline import Timeline, last_timeline
+from paceline.artifacts.events.event_log import paths, read
+from paceline.artifacts.events.reader import numbered, replay
+from paceline.artifacts.events.totals import ProcessTotals, RunTotals, per_second
+from paceline.artifacts.report.pipeline_timeline import Timeline, to_timeline
 from paceline.artifacts.report.prediction_error import Calibration, calibrate
 from paceline.atomic_files import atomic_write
 
-KINDS = {"computing": "compute_s", "sending": "send_s", "waiting": "wait_s", "no data": "idle_s"}
-"""Maps each activity to the field of `step` events that holds its duration."""
+SUMMARISED = (
+    *(ev.Job, ev.Hosts, ev.End, ev.Error, ev.Step, ev.Log, ev.Pipeline),
+    *(ev.Update, ev.Discard, ev.Leave, ev.Epoch, ev.Plan, ev.MissingData),
+)
 
 
 class WorkerRow(Struct):
@@ -94,91 +98,40 @@ class Summary(Struct):
     """Whether workers stepped their own models between exchanges."""
 
 
-@dataclass
-class UpdateTotals:
-    """Totals of the coordinator's events. `by_part` counts examples by optimizer group and worker, `discards` counts
-    unused contributions by worker, and `left` holds each worker's reason for leaving."""
-
-    updates: int = 0
-    last_s: float = 0.0
-    by_part: defaultdict[int, defaultdict[int, float]] = field(
-        default_factory=lambda: defaultdict(lambda: defaultdict(float))
-    )
-    staleness: Counter[int] = field(default_factory=Counter)
-    discarded: Counter[str] = field(default_factory=Counter)
-    discards: Counter[int] = field(default_factory=Counter)
-    left: dict[int, str] = field(default_factory=dict)
-    epochs: list[EpochRow] = field(default_factory=list)
-    missing_data: set[int] = field(default_factory=set)
-    plan: Event = field(default_factory=dict)
-
-    @property
-    def used(self) -> Mapping[int, float]:
-        """Examples by worker, in the optimizer group with the most, so that shared examples count once."""
-        return max(self.by_part.values(), key=lambda used: sum(used.values()), default={})
-
-    def add(self, event: Event) -> None:
-        match event["kind"]:
-            case "update":
-                self.updates += 1
-                self.last_s = event["t"]
-                used = self.by_part[event.get("part", 0)]
-                for worker, _, weight, staleness in event["parts"]:
-                    used[worker] += weight
-                    self.staleness[staleness] += 1
-            case "discard":
-                self.discarded[event["reason"]] += 1
-                self.discards[event["worker"]] += 1
-            case "plan":
-                self.plan = {key: event[key] for key in ("every", "codec")}
-            case "missing_data":
-                self.missing_data.add(event["worker"])
-            case "leave":
-                self.left[event["worker"]] = event["reason"]
-            case "epoch":
-                self.epochs.append(EpochRow(event["epoch"], event["examples"], event["used"], event["skipped"]))
-
-
 def summarise(folder: Path) -> Summary:
     """Summarise a run's events in constant memory, including those of processes that died."""
     files = paths(Path(folder))
-    launcher = read(files["launcher"]) if "launcher" in files else []
-    job = next((e for e in reversed(launcher) if e["kind"] == "job"), {})
-    end = next((e for e in reversed(launcher) if e["kind"] == "end"), {})
-    totals = UpdateTotals()
-    kinds = ("update", "discard", "leave", "epoch", "plan", "missing_data")
-    for event in stream(files["server-0"], *kinds) if "server-0" in files else ():
-        totals.add(event)
     start_s = training_start_s(files)
-    seconds = max(0.0, totals.last_s - start_s) if totals.updates and start_s is not None else 0.0
-    examples = sum(totals.used.values())
-    staleness = totals.staleness
+    totals = RunTotals(math.inf if start_s is None else start_s)
+    for name, path in files.items():
+        for event in replay(path, *SUMMARISED):
+            totals.add(name, event)
+    processes = {name: totals.processes[name] for name in files}
+    workers = numbered(processes, "worker")
+    end, staleness = _last_end(totals.processes["launcher"]), totals.staleness
     count = staleness.total()
-    when = {"kind": "auto", **totals.plan} if job.get("autotune") else job.get("when", {})
-    settings = ", ".join(f"{key}={value}" for key, value in when.items() if key != "kind")
-    policy = when.get("kind", "unknown policy") + (f"({settings})" if settings else "")
     return Summary(
         run=str(folder),
-        status=end.get("status", "unknown"),
-        error=end.get("error"),
-        policy=policy,
-        seconds=round(seconds, 3),
+        status=end.status,
+        error=end.error,
+        policy=_policy(totals),
+        seconds=round(totals.applied.seconds, 3),
         updates=totals.updates,
-        examples=examples,
-        examples_per_s=round(examples / seconds, 1) if seconds else 0.0,
+        examples=sum(totals.used.values()),
+        examples_per_s=round(totals.applied.mean(), 1),
         mean_staleness=round(sum(tau * n for tau, n in staleness.items()) / count, 3) if count else 0.0,
         max_staleness=max(staleness, default=0),
         staleness=dict(sorted(staleness.items())),
         discarded=dict(totals.discarded),
-        workers=[_worker(index, path, totals) for index, path in _numbered(files, "worker-")],
-        servers=[_server(index, path) for index, path in _numbered(files, "server-")],
-        epochs=totals.epochs,
+        workers=[_worker(rank, worker, totals) for rank, worker in workers.items()],
+        servers=[_server(index, server) for index, server in numbered(processes, "server").items()],
+        epochs=[EpochRow(e.epoch, e.examples, e.used, e.skipped) for e in totals.epochs],
         missing_data=sorted(totals.missing_data),
-        has_local_steps=str(totals.plan.get("every", job.get("every", 1))) != "1",
-        stolen=end.get("stolen", 0.0),
-        network=next((e["network"] for e in launcher if e["kind"] == "hosts"), ""),
-        calibration=calibrate(launcher, files),
-        pipelines=[found for index, path in _numbered(files, "worker-") if (found := last_timeline(index, path))],
+        has_local_steps=str((totals.plan or totals.job).every) != "1",
+        stolen=end.stolen,
+        network=totals.network,
+        calibration=calibrate(read(files["launcher"]) if "launcher" in files else [], files),
+        pipelines=[found for rank, worker in workers.items() if (found := to_timeline(rank, worker.pipeline))],
     )
 
 
@@ -200,59 +153,55 @@ def write_metrics(folder: Path) -> Summary:
 
 def shares(rows: list[WorkerRow]) -> dict[str, float]:
     """Return the fraction of these workers' time spent on each activity."""
-    spent_s = {kind: sum(getattr(row, key) for row in rows) for kind, key in KINDS.items()}
+    spent_s = {kind: sum(getattr(row, key) for row in rows) for kind, key in ev.ACTIVITIES.items()}
     total_s = sum(spent_s.values())
     return {kind: time_s / total_s if total_s else 0.0 for kind, time_s in spent_s.items()}
 
 
 def training_start_s(files: dict[str, Path]) -> float | None:
     """Return the Unix time at which the earliest step started."""
-    firsts = (next(stream(path, "step"), None) for name, path in files.items() if name.startswith("worker-"))
-    return min((e["t"] - sum(e[key] for key in KINDS.values()) for e in firsts if e is not None), default=None)
+    firsts = (next(replay(path, ev.Step), None) for path in numbered(files, "worker").values())
+    return min((step.t - step.seconds for step in firsts if step), default=None)
 
 
-def _numbered(files: dict[str, Path], prefix: str) -> list[tuple[int, Path]]:
-    return sorted((int(name.removeprefix(prefix)), path) for name, path in files.items() if name.startswith(prefix))
+def _policy(totals: RunTotals) -> str:
+    when = totals.job.when
+    if totals.job.autotune:
+        when = {"kind": "auto"} | ({"every": plan.every, "codec": plan.codec} if (plan := totals.plan) else {})
+    settings = ", ".join(f"{key}={value}" for key, value in when.items() if key != "kind")
+    return when.get("kind", "unknown policy") + (f"({settings})" if settings else "")
 
 
-def _worker(rank: int, path: Path, totals: UpdateTotals) -> WorkerRow:
-    row = WorkerRow(rank, "did not finish", examples=totals.used.get(rank, 0.0), discarded=totals.discards[rank])
-    left = totals.left.get(rank, "finished")
-    failed = None
-    for event in stream(path, "step", "log", "end", "error"):
-        match event["kind"]:
-            case "step":
-                row.steps += 1
-                row.compute_s += event["compute_s"]
-                row.send_s += event["send_s"]
-                row.wait_s += event["wait_s"]
-                row.idle_s += event["idle_s"]
-            case "log" if "loss" in event["values"]:
-                row.loss = event["values"]["loss"]
-                row.not_finite += row.loss is None
-            case "end":
-                row.status = "finished"
-                row.bytes_in += event["bytes_in"]
-                row.bytes_out += event["bytes_out"]
-            case "error":
-                failed = failed or event["message"]
-    if failed is not None:
-        row.status = f"failed: {failed}"
-    elif row.status != "finished" and left != "finished":
-        row.status = f"lost: {left}"
-    for key in KINDS.values():
-        setattr(row, key, round(getattr(row, key), 6))
-    spent_s = sum(getattr(row, key) for key in KINDS.values())
-    row.examples_per_s = round(row.examples / spent_s, 1) if spent_s else 0.0
+def _last_end(process: ProcessTotals) -> ev.End:
+    return process.ends[-1] if process.ends else ev.End(0.0)
+
+
+def _status(process: ProcessTotals, left: str = "finished") -> str:
+    if process.error is not None:
+        return f"failed: {process.error}"
+    return "finished" if process.ends else "did not finish" if left == "finished" else f"lost: {left}"
+
+
+def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
+    examples = totals.used.get(rank, 0.0)
+    spent_s: dict[str, Any] = {key: round(time_s, 6) for key, time_s in worker.spent_s.items()}
+    row = WorkerRow(
+        worker=rank,
+        status=_status(worker, totals.left.get(rank, "finished")),
+        steps=worker.steps,
+        examples=examples,
+        examples_per_s=round(per_second(examples, sum(spent_s.values())), 1),
+        discarded=totals.discards[rank],
+        loss=worker.loss,
+        not_finite=worker.not_finite,
+        bytes_in=sum(end.bytes_in for end in worker.ends),
+        bytes_out=sum(end.bytes_out for end in worker.ends),
+        **spent_s,
+    )
     row.shares = shares([row])
     return row
 
 
-def _server(index: int, path: Path) -> ServerRow:
-    last = list(stream(path, "end", "error"))
-    end = next((e for e in reversed(last) if e["kind"] == "end"), None)
-    failed = next((e["message"] for e in last if e["kind"] == "error"), None)
-    if end is None:
-        return ServerRow(index, "did not finish" if failed is None else f"failed: {failed}")
-    status = "finished" if failed is None else f"failed: {failed}"
-    return ServerRow(index, status, end["updates"], end["apply_s"], end["idle_s"], end["bytes_in"], end["bytes_out"])
+def _server(index: int, server: ProcessTotals) -> ServerRow:
+    end = _last_end(server)
+    return ServerRow(index, _status(server), end.updates, end.apply_s, end.idle_s, end.bytes_in, end.bytes_out)

@@ -10,9 +10,10 @@ from rich.table import Table
 from rich.text import Text
 
 from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, describe_steal
+from paceline.artifacts.events.event_types import ACTIVITIES
 from paceline.artifacts.report.pipeline_timeline import Timeline, most_idle
 from paceline.artifacts.report.prediction_error import Calibration
-from paceline.artifacts.report.summary import KINDS, Summary
+from paceline.artifacts.report.summary import Summary
 
 PREDICTED = {
     "step_s": "step",
@@ -110,7 +111,7 @@ def _select_columns(whole: Table, which: Sequence[int]) -> Table:
 def show(summary: Summary, console: Console) -> None:
     discards = ("discarded",) if any(row.discarded for row in summary.workers) else ()
     workers = table(
-        "Worker time breakdown", "worker", "steps", "examples", "ex/s", *KINDS, *discards, "loss", "in", "out"
+        "Worker time breakdown", "worker", "steps", "examples", "ex/s", *ACTIVITIES, *discards, "loss", "in", "out"
     )
     for row in summary.workers:
         cells = [str(row.worker), str(row.steps), number(row.examples), number(row.examples_per_s)]

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from itertools import islice
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
-import msgspec
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import LogFollower
+from paceline.artifacts.events.totals import Throughput
 
-from paceline.artifacts.events.event_log import Event
-
-BATCH_LINES = 2000
 WINDOW_S = 1.0
 
 
@@ -32,65 +31,54 @@ class PointReader:
         self.until_s = until_s
         self.has_failure = False
         """Whether a federation finished because its clients failed."""
-        self._path = path
-        self._offset, self._last_line, self._is_skipping = 0, b"", True
-        self._window: list[Event] = []
-        self._window_start_s: float | None = None
+        self._follower, self._is_skipping = LogFollower(path), True
+        self._window: list[ev.Update] = []
+        self._throughput: Throughput | None = None
 
     def read(self) -> list[Point] | None:
         """Return the points of the next lines, or None if there is no new line."""
-        with self._path.open("rb") as file:
-            file.seek(self._offset - len(self._last_line))
-            if file.read(len(self._last_line)) != self._last_line:
-                self._offset, self._last_line, self._is_skipping = file.seek(0), b"", True
-            start, points = self._offset, list[Point]()
-            for line in islice(file, BATCH_LINES):
-                if not line.endswith(b"\n"):
-                    break
-                self._offset, self._last_line = self._offset + len(line), line
-                try:
-                    points += self._convert(msgspec.json.decode(line, type=Event))
-                except (msgspec.DecodeError, LookupError, TypeError):  # A killed process leaves a partial line.
-                    continue
-        return points if self._offset > start else None
+        self._is_skipping |= self._follower.restart_if_rolled_back()
+        events = self._follower.events()
+        return None if events is None else [point for event in events for point in self._convert(event)]
 
-    def _convert(self, event: Event) -> Iterator[Point]:
-        name, time_s = self._path.stem, event["t"]
-        if self._is_skipping and time_s <= self.until_s:
+    def _convert(self, event: ev.TypedEvent) -> Iterator[Point]:
+        if self._is_skipping and event.t <= self.until_s:
             return
-        self._is_skipping, self.until_s = False, max(self.until_s, time_s)
-        match event["kind"]:
-            case "log":
-                values = {f"{key}/{name}": value for key, value in _numbers(event["values"]).items()}
-                yield Point(f"step/{name}", event["step"], time_s, values)
-            case "update" if "parts" in event and not event.get("part"):
-                self._window.append(event)
-                if self._window_start_s is None or time_s - self._window_start_s >= WINDOW_S:
-                    yield from self._close_window()
-            case "end" | "error" | "resume":
+        self._is_skipping, self.until_s = False, max(self.until_s, event.t)
+        match event:
+            case ev.Log():
+                name = self._follower.path.stem
+                yield Point(f"step/{name}", event.step, event.t, _numbers(f"{{}}/{name}", event.values))
+            case ev.Update():
+                if self._throughput:
+                    self._throughput.add(event.t, event.part, sum(event.examples))
+                if event.part == 0:  # Its versions are the axis.
+                    self._window.append(event)
+                    if not self._throughput or self._throughput.seconds >= WINDOW_S:
+                        yield from self._close_window()
+            case ev.End() | ev.Error() | ev.Resume():
                 yield from self._close_window()
-                self._window_start_s = None
-            case "finish":
-                self.has_failure = bool(event.get("failure"))
-            case "round" | "evaluation" as kind:
-                prefix = "train" if kind == "round" else kind
-                values = {f"{prefix}/{key}": value for key, value in _numbers(event.get("metrics") or {}).items()}
-                if kind == "round":
-                    fields = {key: value for key, value in event.items() if value is not None}
-                    values |= {f"round/{k}": v for k, v in _numbers(fields).items() if k not in ("t", "round")}
-                yield Point("step/round", event["round"], time_s, values)
+                self._throughput = None
+            case ev.Finish():
+                self.has_failure = bool(event.failure)
+            case ev.Round():
+                fields = {k: v for k, v in event.fields.items() if v is not None and k not in ("t", "round")}
+                values = _numbers("train/{}", event.metrics) | _numbers("round/{}", fields)
+                yield Point("step/round", event.round, event.t, values)
+            case ev.Evaluation():
+                yield Point("step/round", event.round, event.t, _numbers("evaluation/{}", event.metrics))
 
     def _close_window(self) -> Iterator[Point]:
         updates, self._window = self._window, []
-        if parts := [part for update in updates for part in update["parts"]]:
-            start_s, end_s = self._window_start_s, updates[-1]["t"]
-            values = {"run/staleness": sum(staleness for *_, staleness in parts) / len(parts)}
-            if start_s is not None and end_s > start_s:
-                values["run/examples_per_s"] = sum(weight for _, _, weight, _ in parts) / (end_s - start_s)
-            self._window_start_s = end_s
-            yield Point("step/update", updates[-1]["version"], end_s, values)
+        if ages := [each.staleness for update in updates for each in update.contributions]:
+            values = {"run/staleness": fmean(ages)}
+            if self._throughput and self._throughput.seconds:
+                values["run/examples_per_s"] = self._throughput.mean()
+            self._throughput = Throughput(updates[-1].t)
+            yield Point("step/update", updates[-1].version, updates[-1].t, values)
 
 
-def _numbers(values: Mapping[str, Any]) -> dict[str, float]:
-    """Keep the numbers. JSON stores those that are not finite as null."""
-    return {k: math.nan if v is None else float(v) for k, v in values.items() if isinstance(v, int | float | None)}
+def _numbers(template: str, values: Mapping[str, Any]) -> dict[str, float]:
+    """Keep the numbers, and name their series. JSON stores those that are not finite as null."""
+    numbers = {key: value for key, value in values.items() if isinstance(value, int | float | None)}
+    return {template.format(key): math.nan if value is None else float(value) for key, value in numbers.items()}

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean, median
 
-from paceline.artifacts.events.event_log import Event
+from paceline.artifacts.events.event_types import ClientUpdate, Job, Step
 from paceline.artifacts.watch.formatting import duration, size
 from paceline.artifacts.watch.snapshot import Finding, ServerState
 
@@ -20,22 +20,22 @@ SLOWER = 1.5
 class Profile:
     """The mean step of a worker. The first of `steps` is only the baseline of the counters."""
 
-    def __init__(self, rank: int, steps: Sequence[Event]) -> None:
+    def __init__(self, rank: int, steps: Sequence[Step]) -> None:
         self.rank, self.steps = rank, steps[1:]
-        self.compute_s = fmean([e["compute_s"] for e in self.steps])
+        self.compute_s = fmean([e.compute_s for e in self.steps])
         # The wait for an epoch's first batch includes the wait for the other workers to finish the previous epoch.
-        pairs = [(a, b) for a, b in pairwise(steps) if a["epoch"] == b["epoch"]]
+        pairs = [(a, b) for a, b in pairwise(steps) if a.epoch == b.epoch]
         # A busy coordinator or a slow link delays the assignment of a batch, which is no fault of the loader.
-        dispatch_s = sum(max(0.0, b.get("dispatch_s", 0.0) - a.get("dispatch_s", 0.0)) for a, b in pairs)
-        self.data_s = max(0.0, sum(b["idle_s"] for _, b in pairs) - dispatch_s) / len(self.steps)
-        self.exchange_s = fmean([e["send_s"] + e["wait_s"] for e in self.steps]) + dispatch_s / len(self.steps)
-        self.total_s = max(1e-9, fmean([e["compute_s"] + e["send_s"] + e["wait_s"] + e["idle_s"] for e in self.steps]))
-        self.staleness = fmean([e["staleness"] for e in self.steps])
-        moved = sum(steps[-1].get(key, 0) - steps[0].get(key, 0) for key in ("bytes_in", "bytes_out"))
+        dispatch_s = sum(max(0.0, b.dispatch_s - a.dispatch_s) for a, b in pairs)
+        self.data_s = max(0.0, sum(b.idle_s for _, b in pairs) - dispatch_s) / len(self.steps)
+        self.exchange_s = fmean([e.send_s + e.wait_s for e in self.steps]) + dispatch_s / len(self.steps)
+        self.total_s = max(1e-9, fmean([e.seconds for e in self.steps]))
+        self.staleness = fmean([e.staleness for e in self.steps])
+        moved = steps[-1].bytes_in + steps[-1].bytes_out - steps[0].bytes_in - steps[0].bytes_out
         self.nbytes = max(0, moved) / len(self.steps)
 
 
-def diagnose(steps: Mapping[int, Sequence[Event]], servers: Sequence[ServerState], job: Event) -> list[Finding] | None:
+def diagnose(steps: Mapping[int, Sequence[Step]], servers: Sequence[ServerState], job: Job) -> list[Finding] | None:
     """Return the bottlenecks, or None if a worker has made too few steps to tell."""
     workers = [Profile(rank, each) for rank, each in steps.items() if len(each) >= MIN_STEPS]
     if not workers:
@@ -44,7 +44,7 @@ def diagnose(steps: Mapping[int, Sequence[Event]], servers: Sequence[ServerState
     return [finding for finding in found if finding] or ([] if len(workers) == len(steps) else None)
 
 
-def _straggler(workers: list[Profile], job: Event) -> Finding | None:
+def _straggler(workers: list[Profile], job: Job) -> Finding | None:
     slow = max(workers, key=lambda w: w.compute_s)
     if not (fast := [w for w in workers if w.compute_s * SLOWER < slow.compute_s]):
         return None
@@ -58,8 +58,8 @@ def _straggler(workers: list[Profile], job: Event) -> Finding | None:
     return Finding("straggler", f"Worker {slow.rank} is a straggler", evidence, _wait_less(len(fast), job))
 
 
-def _wait_less(quorum: int, job: Event) -> str:
-    backend = "" if job.get("via", "servers") == "servers" else ' with via="servers"'
+def _wait_less(quorum: int, job: Job) -> str:
+    backend = "" if job.via == "servers" else ' with via="servers"'
     return f'Try when="quorum:{quorum}" or when="asp"{backend}, so that updates do not wait for the slowest worker.'
 
 
@@ -72,7 +72,7 @@ def _data(workers: list[Profile]) -> Finding | None:
     return Finding("data", "Data loading is slow", evidence, advice)
 
 
-def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Event) -> Finding | None:
+def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Job) -> Finding | None:
     """Explain the wait that all workers have. A constant straggler cannot cause it, since it waits for nobody."""
     least = min(workers, key=lambda w: w.exchange_s / w.total_s)
     if (share := least.exchange_s / least.total_s) < LOST_SHARE:
@@ -82,9 +82,8 @@ def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Event
         evidence = f"{waits}. The slowest worker changes from step to step, and adds {duration(jitter_s)} on average."
         return Finding("straggler", "Workers take turns as the straggler", evidence, _wait_less(len(workers) - 1, job))
     busy, server = max(((s.busy, s.server) for s in servers if s.busy is not None), default=(0.0, None))
-    has_servers = job.get("via", "servers") == "servers"
-    every = job.get("every", 1)
-    rarely = f"every={max(8, 2 * every)}" if isinstance(every, int) else "a larger `every`"
+    has_servers = job.via == "servers"
+    rarely = f"every={max(8, 2 * job.every)}" if isinstance(job.every, int) else "a larger `every`"
     if busy > share / 2:
         advice = f'Try servers={2 * len(servers)}, via="allreduce" or {rarely}.' if has_servers else ""
         evidence = f"{waits}, and server {server} is busy {busy:.0%} of the time."
@@ -92,10 +91,8 @@ def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Event
     evidence = f"{waits}: {duration(least.exchange_s)} a step"
     evidence += f" for {size(least.nbytes)}." if has_servers else "."
     evidence += "" if server is None else f" The busiest server is idle {1 - busy:.0%} of the time."
-    codec = ', or codec="int8" to send less' if job.get("codec", "none") == "none" else ""
-    advice = (
-        "Try a larger batch_size." if job.get("via") == "shared" else f"Try {rarely} to exchange less often{codec}."
-    )
+    codec = ', or codec="int8" to send less' if job.codec == "none" else ""
+    advice = "Try a larger batch_size." if job.via == "shared" else f"Try {rarely} to exchange less often{codec}."
     return Finding("network", "The network or exchange overhead limits throughput", evidence, advice)
 
 
@@ -106,12 +103,12 @@ def _jitter_s(own: Profile, workers: list[Profile]) -> float:
     work_s: defaultdict[tuple[int, int], defaultdict[int, float]] = defaultdict(lambda: defaultdict(float))
     for worker in workers:
         for e in worker.steps:
-            work_s[e.get("part", 0), e["version"]][worker.rank] += e["compute_s"] + e["idle_s"]
+            work_s[e.part, e.version][worker.rank] += e.compute_s + e.idle_s
     return sum(max(each.values()) - each[own.rank] for each in work_s.values() if own.rank in each) / len(own.steps)
 
 
 def _staleness(workers: list[Profile]) -> Finding | None:
-    used = [(fmean(ages), w.rank) for w in workers if (ages := [e["staleness"] for e in w.steps if not e["discarded"]])]
+    used = [(fmean(ages), w.rank) for w in workers if (ages := [e.staleness for e in w.steps if not e.discarded])]
     age, rank = max(used, default=(0.0, 0))
     if age < max(8, 2 * len(workers)):
         return None
@@ -122,11 +119,11 @@ def _staleness(workers: list[Profile]) -> Finding | None:
     return Finding("staleness", "Gradients are stale", evidence, 'Try when="ssp:3", which bounds staleness.')
 
 
-def diagnose_clients(updates: Sequence[Event]) -> list[Finding] | None:
+def diagnose_clients(updates: Sequence[ClientUpdate]) -> list[Finding] | None:
     """Find a client that delays synchronous rounds. Return None if there are too few rounds to tell."""
     rounds: defaultdict[int, dict[str, float]] = defaultdict(dict)
     for update in updates:
-        rounds[update["round"]][update["client"]] = update["seconds"]
+        rounds[update.round][update.client] = update.seconds
     ranked = [sorted((s, client) for client, s in each.items()) for each in rounds.values() if len(each) > 1]
     if not ranked:
         return None

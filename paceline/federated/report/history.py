@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from paceline.artifacts.events.event_log import Event, stream
-
-PRIVACY_FIELDS = ("epsilon", "example_epsilon", "delta", "not_covered")
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.event_log import Event
+from paceline.artifacts.events.reader import replay
 
 
 class History:
@@ -25,30 +25,27 @@ class History:
         self.client_metrics: dict[str, dict[str, float]] = {}
         self.busy_s: dict[str, float] = defaultdict(float)
         self.failures: dict[str, Counter[str]] = defaultdict(Counter)
-        self._open: list[Event] = []
-        closed: dict[str, dict[int, Event]] = {"round": {}, "evaluation": {}}
-        for event in stream(path):
-            kind = event["kind"]
-            if kind in ("update", "dropout", "rejected"):
-                self._open.append(event)
-            elif kind == "resume":
-                self.status, self._open = "unfinished", []
-            elif kind == "finish":
-                self.status = "failed" if event["failure"] else event["reason"]
-                self._close(event)
-            elif kind in closed:
-                closed[kind][event["round"]] = event
-                if kind == "evaluation":
-                    self.client_metrics = event.pop("clients", {})
-                self._close(event)
-        self.rounds, self.evaluations = (list(events.values()) for events in closed.values())
-
-    def _close(self, closing: Event) -> None:
-        if closing["kind"] != "evaluation":
-            self.privacy = {name: closing[name] for name in PRIVACY_FIELDS if name in closing}
-        for event in self._open:
-            if event["kind"] == "update":
-                self.busy_s[event["client"]] += event.get("seconds", 0.0)
-            else:
-                self.failures[f"{event['kind']} ({event['reason']})"][event["client"]] += 1
-        self._open = []
+        unclosed: list[ev.ClientEvent] = []
+        rounds, evaluations = dict[int, Event](), dict[int, Event]()
+        types = ev.ClientUpdate, ev.Dropout, ev.Rejected, ev.Resume, ev.Round, ev.Evaluation, ev.Finish
+        for event in replay(path, *types):
+            match event:
+                case ev.ClientEvent():
+                    unclosed.append(event)
+                    continue
+                case ev.Resume():
+                    self.status, unclosed = "unfinished", []
+                case ev.Round():
+                    self.privacy, rounds[event.round] = event.privacy, event.fields | {"t": event.t}
+                case ev.Evaluation():
+                    self.client_metrics = event.fields.pop("clients", {})
+                    evaluations[event.round] = event.fields | {"t": event.t}
+                case ev.Finish():
+                    self.privacy, self.status = event.privacy, "failed" if event.failure else event.reason
+            for each in unclosed:
+                if isinstance(each, ev.ClientUpdate):
+                    self.busy_s[each.client] += each.seconds
+                else:
+                    self.failures[f"{ev.kind_of(type(each))} ({each.reason})"][each.client] += 1
+            unclosed = []
+        self.rounds, self.evaluations = list(rounds.values()), list(evaluations.values())

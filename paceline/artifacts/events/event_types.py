@@ -1,0 +1,306 @@
+"""The events that the reports, the live display, `paceline watch` and the trackers read.
+
+A class's name in snake case is its `kind` in the log, and it declares only the fields that are read. Every field has a
+default, so that the logs of all releases decode. docs/reference/file-formats.md#events describes the format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+ACTIVITIES = {"computing": "compute_s", "sending": "send_s", "waiting": "wait_s", "no data": "idle_s"}
+"""Maps each activity to the field of `Step` that holds its duration."""
+
+EPSILONS = ("epsilon", "example_epsilon")
+
+
+class TypedEvent(Struct):
+    """An event at the Unix time `t`. One of an unknown kind, or with fields of other types, has only this class."""
+
+    t: float
+
+
+class _Tagged(TypedEvent, tag_field="kind", tag=lambda name: re.sub(r"\B(?=[A-Z])", "_", name).lower()):
+    """An event whose `kind` selects its class."""
+
+
+class Traffic(_Tagged):
+    """An event with the bytes that its process has moved since it started."""
+
+    bytes_in: int = 0
+    bytes_out: int = 0
+
+
+# Any process
+
+
+class Start(_Tagged):
+    rounds: int = 0
+
+
+class Resume(_Tagged):
+    pause_s: float = 0.0
+    round: int = 0
+    rounds: int = 0
+
+
+class Error(_Tagged):
+    message: str = ""
+
+
+class End(Traffic):
+    """The launcher writes the first three fields, and a server the others."""
+
+    status: str = "unknown"
+    error: str | None = None
+    stolen: float = 0.0
+    updates: int = 0
+    apply_s: float = 0.0
+    idle_s: float = 0.0
+
+
+# The launcher
+
+
+class Job(_Tagged):
+    when: dict[str, Any] = {}
+    via: str = "servers"
+    every: int | str = 1
+    codec: str = "none"
+    autotune: bool = False
+    lease_s: float | None = 0.0  # JSON stores infinity as None.
+
+
+class Hosts(_Tagged):
+    network: str = ""
+
+
+class Again(_Tagged):
+    """The run restarts after it has `lost` a process."""
+
+    lost: str = ""
+    how: str = ""
+
+
+# Workers
+
+
+class Step(Traffic):
+    """A finished step of the optimizer group `part`."""
+
+    step: int = 0
+    epoch: int = 0
+    part: int = 0
+    weight: float = 0.0
+    version: int = 0
+    staleness: int = 0
+    discarded: bool = False
+    compute_s: float = 0.0
+    send_s: float = 0.0
+    wait_s: float = 0.0
+    idle_s: float = 0.0
+    dispatch_s: float = 0.0
+
+    @property
+    def seconds(self) -> float:
+        return sum((self.compute_s, self.send_s, self.wait_s, self.idle_s))
+
+    @property
+    def examples(self) -> float:
+        return self.weight
+
+
+class Log(_Tagged):
+    """A call of `worker.log`. JSON stores a value that is not finite as None."""
+
+    step: int = 0
+    values: dict[str, float | None] = {}
+
+
+class Now(_Tagged):
+    doing: str = ""
+
+
+class StageSpan(Struct, array_like=True):
+    """One computation of a pipeline rank. Times count from the start of the step's first span."""
+
+    rank: int
+    stage: int
+    micro_batch: int
+    kind: str
+    start_s: float
+    end_s: float
+
+
+class Pipeline(_Tagged):
+    step: int = 0
+    spans: list[StageSpan] = []
+
+
+# Servers
+
+
+class Load(Traffic):
+    seconds: float = 0.0
+    busy: float = 0.0
+
+
+class Contribution(Struct, array_like=True):
+    worker: int
+    step: int
+    weight: float
+    staleness: int
+
+
+class Update(_Tagged):
+    """An update of the optimizer group `part`."""
+
+    version: int = 0
+    part: int = 0
+    contributions: list[Contribution] = msgspec.field(default_factory=list, name="parts")
+
+    @property
+    def examples(self) -> list[float]:
+        """The examples of each contribution."""
+        return [each.weight for each in self.contributions]
+
+
+class Epoch(_Tagged):
+    epoch: int = 0
+    examples: int = 0
+    used: int = 0
+    skipped: int = 0
+
+
+class Plan(_Tagged):
+    """The choice of `preset="auto"`."""
+
+    every: int | str = 1
+    codec: str = "none"
+
+
+class Join(_Tagged):
+    worker: int = 0
+    incarnation: int = 0
+
+
+class Leave(_Tagged):
+    worker: int = 0
+    reason: str = ""
+
+
+class Discard(_Tagged):
+    worker: int = 0
+    reason: str = ""
+
+
+class MissingData(_Tagged):
+    worker: int = 0
+
+
+class Notice(_Tagged):
+    text: str = ""
+
+
+class Cut(_Tagged):
+    """The checkpoint with the number `cut`."""
+
+    cut: int = 0
+
+
+class CutFailed(_Tagged):
+    cut: int = 0
+    text: str = ""
+
+
+# A federation's server
+
+
+class ClientEvent(_Tagged):
+    round: int = 0
+    client: str = ""
+    reason: str = ""
+
+
+class ClientUpdate(ClientEvent, tag="update"):
+    seconds: float = 0.0
+
+
+class Dropout(ClientEvent):
+    """A client did not answer."""
+
+
+class Rejected(ClientEvent):
+    """A client's answer was invalid."""
+
+
+class Revoked(ClientEvent):
+    """A client's key was revoked."""
+
+
+class Outcome(_Tagged):
+    """The end of a round, an evaluation or the run. `fields` is the whole event, which users and trackers get."""
+
+    round: int = 0
+    reason: str = ""
+    metrics: dict[str, float | None] = {}
+    fields: dict[str, Any] = {}
+
+    @property
+    def privacy(self) -> dict[str, Any]:
+        """The stated guarantee, if any. An infinite ε is None."""
+        return {key: self.fields[key] for key in (*EPSILONS, "delta", "not_covered") if key in self.fields}
+
+
+class Round(Outcome):
+    status: str = ""
+    updates: int = 0
+    seconds: float = 0.0
+    bytes_up: int = 0
+    bytes_down: int = 0
+
+
+class Evaluation(Outcome):
+    """The metrics of the global model."""
+
+
+class Finish(Outcome):
+    failure: str | None = None
+
+
+_TRAINING = msgspec.json.Decoder(
+    (Start | Resume | Error | End | Job | Hosts | Again | Step | Log | Now | Pipeline)
+    | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed),
+    strict=False,
+)
+_FEDERATED = msgspec.json.Decoder(
+    Start | Resume | ClientUpdate | Dropout | Rejected | Revoked | Round | Evaluation | Finish, strict=False
+)
+_UNKNOWN = msgspec.json.Decoder(TypedEvent)
+
+
+def decode(path: Path, lines: Iterable[bytes]) -> Iterator[TypedEvent]:
+    """Decode lines of the log `path`, and skip those that are not events, such as a killed process's last line."""
+    decode_line = (_FEDERATED if path.stem == "server" else _TRAINING).decode
+    for line in lines:
+        try:
+            event = decode_line(line)
+            if isinstance(event, Outcome):
+                event.fields = msgspec.json.decode(line)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+                yield _UNKNOWN.decode(line)
+        else:
+            yield event
+
+
+def kind_of(event_type: type[TypedEvent]) -> str:
+    """Return the `kind` that stands for a class in the log."""
+    return str(event_type.__struct_config__.tag)
