@@ -1,18 +1,22 @@
-"""Export a run's weights as a safetensors file that loads without paceline."""
+"""Export a run's weights as a safetensors file, or as a folder for Hugging Face's `from_pretrained`."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from math import prod
 from pathlib import Path
 
+import msgspec
 import torch
 from torch import Tensor
 
+from paceline import atomic_files
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.export_pretrained import find_pretrained, write_pretrained
+from paceline.artifacts.events import event_log
 from paceline.errors import ModelError
 from paceline.model.serialization import state_dicts
+from paceline.model.serialization.huggingface import Pretrained
 from paceline.model.serialization.model_checkpoint import SavedModel
 from paceline.model.serialization.tensor_file import save_tensors
 from paceline.model.serialization.weights_file import load_weights
@@ -21,6 +25,9 @@ logger = logging.getLogger(__name__)
 
 FILE_SUFFIXES = (".safetensors", ".st", ".pt", ".pth", ".bin")
 """A Hugging Face model is exported as a folder for `from_pretrained`, unless the name ends in one of these."""
+
+
+PRETRAINED_FIX = "call save_pretrained() in the script, or export the state dict to a file that ends in .safetensors"
 
 
 def export(run: Path, out: Path) -> str:
@@ -32,8 +39,8 @@ def export(run: Path, out: Path) -> str:
     else:
         checkpoint = checkpoint_folder.resumable(run)
         weights, which = _weights(checkpoint), f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
-    if out.suffix not in FILE_SUFFIXES and (pretrained := find_pretrained(run)) is not None:
-        write_pretrained(pretrained, weights, out)
+    if out.suffix not in FILE_SUFFIXES and (pretrained := _find_pretrained(run)) is not None:
+        _write_pretrained(pretrained, weights, out)
         return f"{which}, for from_pretrained()"
     write_plain(weights, out)
     return which
@@ -63,3 +70,32 @@ def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:
         )
         names = {name: name for name in shapes}
     return {name: saved.values(place, 0, prod(shapes[place])).view(shapes[place]) for name, place in names.items()}
+
+
+def _find_pretrained(run: Path) -> Pretrained | None:
+    """Return the description of the run's Hugging Face model, or None if it trained another model."""
+    for path in event_log.paths(run).values():
+        for event in event_log.stream(path, "pretrained"):
+            return msgspec.convert(event["model"], Pretrained)
+    return None
+
+
+def _write_pretrained(model: Pretrained, weights: Mapping[str, Tensor], out: Path) -> None:
+    """Write the folder `out`. Raises ModelError if the weights do not fit the description, and SaveError."""
+    if model.problem:
+        raise ModelError(f"cannot export for from_pretrained(): {model.problem}", PRETRAINED_FIX)
+    if missing := [name for keys in model.weights.values() for name in keys.values() if name not in weights]:
+        raise ModelError(
+            f"the run's weights lack {missing[0]}: the script removed or merged that layer", PRETRAINED_FIX
+        )
+    for file in (*model.configs, *model.weights):
+        if Path(file).is_absolute() or ".." in Path(file).parts:
+            raise ModelError(f"the exported file {file!r} would be outside {out}", PRETRAINED_FIX)
+    if model.omitted:
+        logger.warning("%s omits trained parameters outside the Hugging Face model: %s", out, ", ".join(model.omitted))
+    for file, keys in model.weights.items():
+        tensors = {key: weights[name].clone(memory_format=torch.contiguous_format) for key, name in keys.items()}
+        save_tensors(tensors, out / file, {"format": "pt"})
+    for file, text in model.configs.items():
+        with atomic_files.atomic_write(out / file) as path:
+            path.write_text(text, encoding="utf-8")

@@ -6,7 +6,7 @@ from matplotlib.image import imread
 
 from paceline import cli
 from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.report.pipeline_plot import SHADES
+from paceline.artifacts.report.plots import SHADES
 from paceline.artifacts.report.summary import load_summary, write_metrics
 from paceline.parallel.pipeline import Span
 from paceline.split_worker.loop.timeline import RankSpans, align

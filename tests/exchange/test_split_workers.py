@@ -10,7 +10,7 @@ from paceline.config.parallel import parse
 from paceline.errors import ModelError, NonFiniteError, OptimizerError
 from paceline.model.spec import ModelSpec
 from paceline.protocol import messages as m
-from paceline.protocol.coordinator.registration_checks import check_same_model_and_data
+from paceline.protocol.coordinator.startup import check_same_model_and_data
 from tests.runtime.test_joining import end, python
 from tests.scripts import split_exchange as script
 

@@ -22,7 +22,7 @@ from paceline.artifacts.events import event_log
 from paceline.comm.transport import FrameReader, connect, encode_head
 from paceline.errors import AuthError, JobError, ModelError, SaveError, ServerLost, TimedOut, TrainError
 from paceline.federated import messages as m
-from paceline.federated.deployment import keys, server_driver, waiting, wire
+from paceline.federated.deployment import keys, server_driver, wire
 from paceline.federated.deployment.connection import Connection, handshake
 from paceline.federated.run_folder import RunFolder
 from tests.support.deployment import WAIT_S, in_background, wait_for
@@ -316,7 +316,7 @@ def test_invalid_commands_leave_no_files(
 def test_waits_name_their_sites_and_time_out(federation: Federation, monkeypatch: pytest.MonkeyPatch) -> None:
     now, lines = 0.0, []
     monkeypatch.setattr(server_driver, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(waiting.logger, "info", lambda _, line: lines.append(line))
+    monkeypatch.setattr(server_driver.logger, "info", lambda text, *args: lines.append(text % args))
 
     def pass_time_until(condition: Any, step_s: float) -> None:
         def is_met() -> bool:
@@ -332,6 +332,7 @@ def test_waits_name_their_sites_and_time_out(federation: Federation, monkeypatch
     add_one(a)
     assert isinstance(receive(hung), m.Train)
     wait_for(lambda: federation.events("update", "client"))
+    lines.clear()  # the connections
     pass_time_until(lambda: lines, 5)
     assert lines[0].startswith("round 1 (train) has waited")
     assert lines[0].endswith("for hung")

@@ -16,7 +16,7 @@ from paceline.artifacts.report import comparison
 from paceline.artifacts.report.comparison_verdict import LOCAL_LOSS, conclusion
 from paceline.artifacts.report.loss_curves import WINDOW
 from paceline.errors import DataError, JobError, ScriptError
-from paceline.runtime.compare.baseline import baseline_job
+from paceline.runtime.compare.runner import baseline_job
 from paceline.runtime.launch.threads import launch_threads
 from tests.scripts import trains
 from tests.support.models import difference, mse, small_model

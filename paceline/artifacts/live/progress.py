@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -18,7 +20,6 @@ from paceline.artifacts.events.best_effort_file import LOST, UNRECORDED
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.events.reader import LogFollower, numbered
 from paceline.artifacts.events.totals import ProcessTotals, RunTotals
-from paceline.artifacts.live.notebook import NotebookLive
 from paceline.artifacts.report.summary_tables import table
 from paceline.log import PREFIX, notice
 
@@ -30,6 +31,8 @@ CONTROL = re.compile(
 )
 COLOUR = re.compile(r"\x1b\[[\d;]*m")
 PLAIN_PERIOD_S = 5.0
+
+NOTEBOOK_PAGE = '<pre style="line-height: normal; white-space: pre">{code}</pre>'
 
 
 class Progress:
@@ -174,3 +177,24 @@ def _bars(unfinished: Mapping[str, Sequence[str]]) -> Iterator[Text]:
             bar = _prefixed(name if not i else " " * len(name), line)
             bar.no_wrap, bar.overflow = True, "ellipsis"
             yield bar
+
+
+class NotebookLive:
+    """A replacement for `rich.live.Live`, which would require ipywidgets."""
+
+    def __init__(self) -> None:
+        self._output: Any = None
+
+    def start(self) -> None:
+        from IPython.display import display
+
+        self._output = display({"text/plain": "starting"}, raw=True, display_id=True)
+
+    def update(self, view: RenderableType, *, refresh: bool = True) -> None:
+        console = Console(file=io.StringIO(), record=True, width=120, force_jupyter=False, color_system="truecolor")
+        console.print(view)
+        html = console.export_html(inline_styles=True, code_format=NOTEBOOK_PAGE, clear=False)
+        self._output.update({"text/html": html, "text/plain": console.export_text()}, raw=True)
+
+    def stop(self) -> None:
+        """Leave the last view as it is."""

@@ -5,23 +5,24 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import glob
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
 from paceline.atomic_files import atomic_write
-from paceline.errors import JobError, WorkerLost, nearest
+from paceline.errors import DataError, JobError, WorkerLost, nearest
 from paceline.federated import checkpoint
 from paceline.federated.boundary import Limits
 from paceline.federated.messages import Finish
 from paceline.federated.report import FederatedRun, Progress
 from paceline.federated.run_folder import CHECKPOINT, SETTINGS, SIMULATION, RunFolder
 from paceline.federated.settings import SYNONYMS, Settings
-from paceline.federated.simulation import client_data, pool, ray_pool
+from paceline.federated.simulation import pool, ray_pool
 from paceline.federated.simulation.clients import Clients
 from paceline.federated.simulation.driver import Driver
 from paceline.federated.simulation.options import PLACEMENT, Options
@@ -98,7 +99,7 @@ def simulate(
     before, saved = (Settings(), {}) if resume is None else _read_saved(Path(resume).expanduser())
     options = Options(**saved.get("options", {}) | given_options)
     data = (saved.get("paths") or None) if data is None else data
-    names, data_of = client_data.resolve(data)
+    names, data_of = _resolve_data(data)
     if train is None or isinstance(train, str | os.PathLike):
         script: Any = loading.parse(os.fspath(train or changes.get("script", before.script)))
         changes["script"] = str(script)
@@ -115,7 +116,7 @@ def simulate(
     record = {
         "options": {name: value for name, value in vars(options).items() if name not in PLACEMENT},
         "limits": dataclasses.asdict(limits),
-        "paths": client_data.as_paths(data),
+        "paths": _as_paths(data),
         "inputs": ["data"] * (data is not None) + [f"args[{key!r}]" for key in resolved.args],
         "names": names,
     }
@@ -168,3 +169,36 @@ def _check_resumable(saved: dict[str, Any], now: dict[str, Any]) -> None:
     if saved["names"] != now["names"]:
         what = f"the {len(now['names'])} clients differ from the {len(saved['names'])} that the run was started with"
         raise JobError(what, "give the same names in the same order, or start a new run with `initial_weights`")
+
+
+def _resolve_data(data: Any) -> tuple[list[str], Callable[[int], Any]]:
+    """Return the names, or no names if `data` leaves the number of clients open. Raises DataError."""
+    if data is None or callable(data):
+        return [], data or (lambda _: None)
+    if isinstance(data, str | os.PathLike):
+        paths = sorted(glob.glob(pattern := os.path.abspath(os.path.expanduser(data))))
+        if not paths:
+            raise DataError(f"no file matches data = {pattern!r}", 'give a pattern such as "sites/*.csv"')
+        names = [Path(path).stem for path in paths]
+        if len(set(names)) < len(names):
+            common = os.path.commonpath(paths)
+            names = [os.path.relpath(path, common) for path in paths]
+        return names, paths.__getitem__
+    if not isinstance(data, Mapping | Sequence) or not data:
+        what = "data is empty" if isinstance(data, Mapping | Sequence) else f"data is a {type(data).__name__}"
+        raise DataError(what, "give a list or dict with one entry for each client; `partitions` splits a data set")
+    keys = list(data if isinstance(data, Mapping) else range(len(data)))
+    names = [str(key) for key in keys]
+    if len(set(names)) < len(names):
+        raise DataError("two keys of data are the same as text", "give each client a unique name")
+    return names, lambda index: data[keys[index]]
+
+
+def _as_paths(data: Any) -> Any:
+    """Return `data` if it names files, which a resumed run can read again. Other data is never stored."""
+    if isinstance(data, str | os.PathLike):
+        return os.path.abspath(os.path.expanduser(data))
+    entries = data.items() if isinstance(data, dict) else list(enumerate(data)) if isinstance(data, list) else []
+    if all(isinstance(value, str) and os.path.exists(value) for _, value in entries):
+        return {str(key): value for key, value in entries}
+    return None

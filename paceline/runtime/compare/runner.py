@@ -15,19 +15,28 @@ from rich.text import Text
 
 from paceline import job as jobs
 from paceline.artifacts.events.best_effort_file import best_effort
+from paceline.artifacts.events.event_log import paths, stream
 from paceline.artifacts.report import comparison_plot
 from paceline.artifacts.report.comparison import Baseline, Comparison
 from paceline.artifacts.report.comparison import compare as compare_folders
 from paceline.artifacts.report.comparison_verdict import conclusion
 from paceline.artifacts.report.summary_tables import in_seconds, print_text
 from paceline.artifacts.run import make_folder
+from paceline.config import presets
 from paceline.errors import Interrupted, JobError, PacelineError
 from paceline.job import Job
 from paceline.runtime.api.launch import launch
 from paceline.runtime.cluster import launcher_environment
-from paceline.runtime.compare.baseline import LABEL, baseline_job
 from paceline.runtime.compare.grid import methods
 from paceline.runtime.script.loading import parse, verify
+
+BASELINE_LABEL = "one worker"
+
+BASELINE_RESET = (
+    "most_workers", "servers", "assignment", "on_loss", "slow", "piece_bytes", "link", "link_bits_per_s", "network",
+    "lanes", "listen", "host", "port", "tls", "replicas", "machines",
+)  # fmt: skip
+"""Settings beyond the algorithm that only a distributed run needs."""
 
 
 class Compared:
@@ -118,9 +127,11 @@ def compare_methods(
     console = Console(stderr=True, quiet=not progress)
     first = next(iter(methods.values()))
     if baseline:
-        if LABEL in methods:
-            raise JobError(f"a method is called {LABEL!r}, as the baseline is", "give that method another name")
-        methods = {**methods, LABEL: first}
+        if BASELINE_LABEL in methods:
+            raise JobError(
+                f"a method is called {BASELINE_LABEL!r}, as the baseline is", "give that method another name"
+            )
+        methods = {**methods, BASELINE_LABEL: first}
     is_same_batch = True
     outer = make_folder(dataclasses.replace(first, name=first.name or time.strftime("compare-%Y%m%d-%H%M%S")))
     for part in ("events", "log"):
@@ -128,7 +139,7 @@ def compare_methods(
     exit_code, began_s = 0, time.monotonic()
     runs = list(_runs(methods, seeds, outer))
     for number, (label, name, job) in enumerate(runs):
-        if baseline and label == LABEL:
+        if baseline and label == BASELINE_LABEL:
             job, is_same_batch = baseline_job(job, reference=outer / runs[0][2].name)
         left_s = (time.monotonic() - began_s) / number * (len(runs) - number) if number else 0.0
         left = f", about {in_seconds(left_s)} left" if number else ""
@@ -148,7 +159,7 @@ def compare_methods(
             exit_code = exit_code or error.exit_code
     folders = {label: [outer / job.name for of, _, job in runs if of == label] for label in methods}
     begun = {label: [folder for folder in found if folder.exists()] for label, found in folders.items()}
-    alone = Baseline(LABEL, is_same_batch) if baseline and begun[LABEL] else None
+    alone = Baseline(BASELINE_LABEL, is_same_batch) if baseline and begun[BASELINE_LABEL] else None
     comparison = compare_folders({label: found for label, found in begun.items() if found}, target, alone)
     picture = outer / "compare.png"
     with best_effort(outer):
@@ -169,3 +180,32 @@ def _runs(methods: Mapping[str, Job], seeds: int, outer: Path) -> Iterator[tuple
 def _slow(job: Job) -> str:
     slowed = [f"worker {rank} made {factor:g} times slower" for rank, factor in sorted(job.slow.items())]
     return ", " + ", ".join(slowed) if slowed else ""
+
+
+def baseline_job(job: Job, reference: Path) -> tuple[Job, bool]:
+    """Return the job that trains as `job` does on one worker, and whether its global batch is known to be the same.
+
+    Batch sizes are read from `reference`, a run of `job`, because a script may compute them from the rank or the world
+    size. A job with gradient accumulation keeps the size of its micro-batches, which memory usually limits.
+    """
+    events = {
+        name: {event["kind"]: event for event in stream(path, "start", "loader", "model")}
+        for name, path in paths(reference).items()
+        if name.startswith("worker-")
+    }
+    first = events.get("worker-0", {})
+    sizes = [found["loader"]["batch_size"] for found in events.values() if "loader" in found]
+    batch_size = sum(sizes) if len(sizes) >= job.workers and all(sizes) else 0
+    accumulate = job.accumulate
+    if accumulate > 1 and batch_size % job.workers == 0:
+        batch_size, accumulate = batch_size // job.workers, accumulate * job.workers
+    defaults = Job()
+    settings = presets.PLAIN | {key: getattr(defaults, key) for key in BASELINE_RESET}
+    if job.machines > 1:  # One machine runs the model whole.
+        settings["parallel"] = {"blocks": job.parallel.blocks}
+    if not ("model" in first and first["model"]["spec"].get("tables")):  # sparse tables exist only on servers
+        settings |= {"via": "allreduce", "overlap": "none"}  # The optimizer steps in place, and nothing is sent.
+    if (job.network or job.link_bits_per_s) and "start" in first:  # each worker stood for a whole machine
+        settings["threads"] = first["start"]["threads"]
+    alone = jobs.job(job, **settings, workers=1, batch_size=batch_size, accumulate=accumulate)
+    return alone, bool(batch_size) or accumulate == job.accumulate * job.workers

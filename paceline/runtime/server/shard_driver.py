@@ -7,9 +7,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
@@ -31,12 +33,12 @@ from paceline.model.serialization.table_files import save_tables
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.shard.radial_merge import RadialMerge
 from paceline.model.shard.store import ShardStore
+from paceline.model.tensor_bytes import as_bytes
 from paceline.protocol import messages as m
 from paceline.protocol import shard as shards
 from paceline.protocol.membership.leases import Member
 from paceline.runtime.server.peer_state import Peer
 from paceline.runtime.server.shared_weights import SharedWeights
-from paceline.runtime.server.sparse_reads import SparseReads
 
 logger = logging.getLogger(__name__)
 
@@ -349,3 +351,34 @@ class ShardDriver:
         for peer, number in recipients:
             deltas = self._deltas if peer.uses_codec or not self._job.autotune else None
             peer.send_weights(self._index, self._slots, self._store, versions, number, chunks, deltas)
+
+
+@dataclass(slots=True)
+class SparseReads:
+    """Queues each request until the shard has reached the requested version."""
+
+    store: ShardStore
+    waiting: list[tuple[Link, m.PullRows, np.ndarray]] = field(default_factory=list)
+
+    def request(self, link: Link, pull: m.PullRows, payload: memoryview) -> None:
+        """Answer or queue a request. Raises FrameError if it is malformed."""
+        if not 0 <= pull.table < len(self.store.tables):
+            raise FrameError(f"there is no table {pull.table}")
+        if payload.nbytes % 8:
+            raise FrameError(f"a pull of {payload.nbytes} bytes is not a whole number of ids")
+        self.waiting.append((link, pull, np.frombuffer(payload, np.int64)))
+        self.answer()
+
+    def answer(self) -> None:
+        """Answer all requests whose version is available."""
+        waiting = []
+        for link, pull, ids in self.waiting:
+            if link.closed:
+                continue
+            table = self.store.tables[pull.table]
+            version = self.store.versions[table.spec.part]
+            if pull.after > version:
+                waiting.append((link, pull, ids))
+                continue
+            link.send(m.Rows(pull.request, version), [as_bytes(table.read(ids))])
+        self.waiting = waiting
