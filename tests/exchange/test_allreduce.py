@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline.errors import NonFiniteError, OptimizerError, TrainError, WorkerLost
-from paceline.exchange.allreduce import worker as allreduce
+from paceline.exchange.allreduce import replica_operations
 from paceline.model.dirty_tracking import DirtyTracker
 from paceline.runtime.launch.threads import launch_threads
 from tests.exchange.test_parity import STEPS, UNEVEN, one_process, shares, uneven_train
@@ -274,7 +274,7 @@ def test_epochs_that_end_unevenly_and_evaluations(tmp_path: Path) -> None:
 
 def test_replicas_that_drift_apart_are_made_equal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As processors of different kinds round differently."""
-    monkeypatch.setattr(allreduce, "COMPARE_EVERY", STEPS)
+    monkeypatch.setattr(replica_operations, "COMPARE_EVERY", STEPS)
     monkeypatch.setattr(DirtyTracker, "untracked_write", lambda _: None)
     drifted: dict[int, dict[str, torch.Tensor]] = {}
 

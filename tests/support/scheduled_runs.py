@@ -17,6 +17,7 @@ from paceline import job as jobs
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import ServerLost, Stopped, TrainError, WorkerLost
 from paceline.exchange import servers
+from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.interrupts import Interrupts
@@ -160,9 +161,8 @@ class Run:
         client.is_remote = lambda _: self.setting.far  # type: ignore[method-assign]
         meter = Meter()
         if self.setting.via == "allreduce":
-            exchange: Exchange = AllReduceExchange(
-                self.job, client, meter, lambda _: MemoryMeets(self.network, self.rooms)
-            )
+            operations = ReplicaOperations(self.job, client, meter, lambda _: MemoryMeets(self.network, self.rooms))
+            exchange: Exchange = AllReduceExchange(client, meter, operations)
         else:
             exchange = servers.worker_side(self.job, client, meter)
         RunFolder(Path()).attach(client)

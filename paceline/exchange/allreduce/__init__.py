@@ -1,4 +1,8 @@
-"""The all-reduce backend, `via = "allreduce"`: workers sum their gradients, and each applies the update."""
+"""The all-reduce backend, `via = "allreduce"`: workers sum their gradients, and each applies the update.
+
+Read `worker.py`, which follows the protocol, then `operations.py`, through which it reaches the tensors.
+`replica_operations.py` implements that interface with the other modules.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import torch
 
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.config import backends
+from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.factory import DeviceGroupFactory, GroupFactory, NativeGroupFactory
@@ -16,9 +21,10 @@ from paceline.job import Job
 
 def worker_side(job: Job, client: Client, meter: Meter) -> Exchange:
     """Create the all-reduce exchange for a worker."""
-    return AllReduceExchange(
+    operations = ReplicaOperations(
         job, client, meter, lambda device: group_factory(job, client.own_host, client.token, device)
     )
+    return AllReduceExchange(client, meter, operations)
 
 
 def group_factory(job: Job, host: str, token: bytes, device: torch.device) -> GroupFactory:

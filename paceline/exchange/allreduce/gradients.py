@@ -68,22 +68,17 @@ class GradientReducer:
     """Computes the weighted average of one optimizer's gradients over a group.
 
     Gradients are scaled by their weight over an estimate of the total weight. The estimate is a power of two, so it
-    does not affect rounding. With overlap, a bucket is sent once backward has filled it and all earlier ones, using the
-    step's expected weight. `on_first` is called before the first bucket is sent.
+    does not affect rounding. With `expected_weight`, which predicts the step's weight, a bucket is sent once backward
+    has filled it and all earlier ones. `on_first` is called before the first bucket is sent.
     """
 
     def __init__(
-        self,
-        replica: Replica,
-        part: int,
-        overlaps: bool,
-        expected_weight: Callable[[], float],
-        on_first: Callable[[], object],
+        self, replica: Replica, part: int, expected_weight: Callable[[], float] | None, on_first: Callable[[], object]
     ) -> None:
-        self.overlaps = overlaps
+        self.overlaps = expected_weight is not None
         self.buckets = plan_buckets(replica.spec, part)
         self._replica = replica
-        self._expected_weight = expected_weight
+        self._expected_weight = expected_weight or (lambda: 0.0)
         self._on_first = on_first
         self._group: Group | None = None
         self._buffers: list[Tensor] = []
@@ -97,7 +92,7 @@ class GradientReducer:
         self._resent_steps = 0
         self._lock = threading.Lock()
         self._is_on_cpu = replica.device.type == "cpu"
-        for number, bucket in enumerate(self.buckets if overlaps else ()):
+        for number, bucket in enumerate(self.buckets if self.overlaps else ()):
             for index in bucket.tensors:
                 hook = functools.partial(_gradient_hook, weakref.ref(self), number)
                 on_gradient(replica.parameter(index), hook)

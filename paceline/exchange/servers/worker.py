@@ -16,6 +16,7 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.codecs import parse
 from paceline.codecs.core import BLOCK
 from paceline.comm import transport
+from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client, ShardFrame
 from paceline.exchange.common.frozen_archive import FrozenArchive
@@ -75,9 +76,10 @@ class ServerExchange(Exchange):
     def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> Exchange:
         job, client = self._job, self._client
         if runs_on_workers(job, model, optimizers, client.rank):
-            return AllReduceExchange(
+            operations = ReplicaOperations(
                 job, client, self._meter, lambda device: RelayedGroupFactory(client, job.shards, device)
             )
+            return AllReduceExchange(client, self._meter, operations)
         return self
 
     def join(

@@ -1,1 +1,11 @@
-"""The exchange of a worker whose model is split over several ranks."""
+"""The exchange of a worker whose model is split over several ranks.
+
+Read it in this order:
+
+1. `commands.py` lets the leader drive the other ranks.
+2. `rank_shards.py` presents one rank's tensors as a model, and `whole_model.py` addresses the tensors of all ranks.
+3. `worker.py` chooses and runs the leader's exchange.
+4. If the ranks step their own shards, `sharded.py`, `allreduce.py` or `pooled.py` has its tensor operations.
+5. Otherwise, it acts on the copy in `mirror.py`, and `local_sgd.py` makes any local steps.
+6. `state_view.py` and `checkpoints.py` give the script and the files whole tensors.
+"""

@@ -7,30 +7,32 @@ concerns the whole model: whether a sum has succeeded, whether the script has ma
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import Any
 
 import msgspec
 import torch
+from torch import nn
+from torch.optim import Optimizer
 
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.comm import transport
 from paceline.config.parallel import DIMENSIONS
-from paceline.exchange.allreduce.gradients import GradientReducer
-from paceline.exchange.allreduce.model_buffers import BufferSync
+from paceline.exchange.allreduce import group_factory
 from paceline.exchange.allreduce.model_edits import EditTracker, RepeatedEditFilter
-from paceline.exchange.allreduce.worker import AllReduceExchange, Part, Update
+from paceline.exchange.allreduce.operations import Update
+from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.base import GroupBroken
-from paceline.exchange.groups.step_metadata import ADOPTED, StepMetadata, digest
+from paceline.exchange.groups.step_metadata import ADOPTED, digest
 from paceline.exchange.interfaces import Contribution
 from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.sharded import ShardedExchange
+from paceline.split_worker.exchange.sharded import ShardedOperations
 from paceline.split_worker.exchange.whole_model import WholeModel
 
 POLL_S = 0.2
@@ -58,110 +60,114 @@ class LeadersEditFilter(RepeatedEditFilter):
         return
 
 
-class SplitAllReduce(ShardedExchange):
-    """Overrides each operation on tensors with a command, whose handler runs the inherited one on every rank."""
-
-    _edits: WorkerEdits
+class SplitAllReduce(ShardedOperations):
+    """Turns each operation into a command, whose handler runs the unsplit operation on every rank's shards."""
 
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
-        super().__init__(job, client, meter, whole, commands)
-        self._mesh = mesh = commands.mesh
-        self._buffers, self._edits = BufferSync(self._replica), WorkerEdits(self._replica, self._optimizers)
-        self._repeats = RepeatedEditFilter() if mesh.is_leader else LeadersEditFilter()
-        for part, optimizer in enumerate(self._optimizers):
-            self._parts.append(Part(optimizer, GradientReducer(self._replica, part, False, lambda: 0.0, lambda: None)))
-            self._edits.track_optimizer(part)
-        self._thread = futures.ThreadPoolExecutor(1, "paceline-allreduce", _select_device, (mesh.device,))
+        super().__init__(job, client, whole, commands)
+        self._mesh, self._host = commands.mesh, ""
+        self._edits = WorkerEdits(self.replica, self.optimizers)
+        self._repeats = RepeatedEditFilter() if self._mesh.is_leader else LeadersEditFilter()
+        self._local = local = ReplicaOperations(
+            job, client, meter, lambda device: group_factory(job, self._host, client.token, device), whole.shards.step
+        )
+        self.progress = local.progress
+        local.attach(self.replica, self.optimizers, self._edits, self._repeats)
+        for part in range(len(self.optimizers)):
+            local.track_optimizer(part)
+        self._thread = futures.ThreadPoolExecutor(1, "paceline-allreduce", _select_device, (self._mesh.device,))
         self._listen = commands.register("listen", self._on_listen)
         self._connect_all = commands.register("connect", self._on_connect)
         self._find_edits = commands.register("find edits", self._on_find_edits)
         self._sum_all = commands.register("all-reduce", self._on_sum)
         self._apply_all = commands.register("apply", self._on_apply)
-        self._mark_all_synced = commands.register("mark synced", self._mark_synced)
+        self._mark_all_synced = commands.register("mark synced", local.mark_synced)
 
     # The leader -------------------------------------------------------------------------------------------------------
 
-    def _registration(self, data: m.DataSpec) -> m.Register:
+    def open(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
+    ) -> m.Register:
         found = self._listen(transport.host(), self._client.own_host)
         endpoints = msgspec.convert(found, tuple[tuple[str, str, m.Gpu | None], ...])
-        split = self._shards.split
+        split = self._whole.shards.split
         regions = digest([repr([shard.regions for shard in [*split.shards, *split.buffers]]).encode()])
         sizes = ",".join(f"{dim}={size}" for dim in DIMENSIONS if (size := getattr(self._mesh.parallel, dim)) > 1)
         label = f"{sizes} (shard layout {int(regions):x})"
         return m.Register(self.spec, data, *endpoints[0], split=label, endpoints=endpoints)
 
-    def _connect(self, group: m.Group) -> None:
+    def connect(self, group: m.Group) -> None:
         if not all(self._connect_all(group)):
             raise GroupBroken("a rank could not enter its group")
 
-    def _all_reduce(self, contribution: Contribution) -> Update:
-        self._begin(contribution.part)
+    def describe(self, group: m.Group) -> str:
+        return self._local.describe(group)
+
+    def reduce(self, contribution: Contribution) -> Update:
+        progress = self.progress
+        self._client.send(progress.started(contribution.part))
         self._find_edits()
         if self._edits.digest() not in (0.0, ADOPTED):
-            self._repeats.record_edit(sum(self.steps))
-        progress = self.steps, self._versions, self._is_late, self._repeats.last_new_edit
+            self._repeats.record_edit(sum(progress.steps))
+        shared = progress.steps, progress.versions, progress.is_late, self._repeats.last_new_edit
         limits = contribution.max_norm, contribution.max_value
-        has_average = self._sum_all(contribution.part, contribution.weight, *limits, progress)
+        has_average = self._sum_all(contribution.part, contribution.weight, *limits, shared)
         if None in has_average:
             raise GroupBroken("a rank's group has broken")
         if any(has_average) and not all(has_average):  # The sum overflowed on some ranks.
             return dataclasses.replace(self._update, weight=0.0, is_finite=False, present=None)
         return self._update
 
-    def _apply(self, index: int, update: Update) -> None:
-        self._apply_all(index, update.present is not None)
+    def apply(self, part: int, update: Update) -> float | None:
+        return self._apply_all(part, update.present is not None)[0]
 
-    def _restore(self, saved: SavedModel) -> None:
-        super()._restore(saved)
-        self._mark_all_synced()
+    def discard(self, part: int) -> None:
+        self._local.discard(part)
+
+    def mark_epoch_boundary(self) -> None:
+        self._local.mark_epoch_boundary()
 
     def publish_edits(self) -> None:
         self._find_edits()
-        super().publish_edits()
+        self._local.publish_edits()
+
+    def restore(self, saved: SavedModel) -> None:
+        super().restore(saved)
+        self._mark_all_synced()
 
     def snapshot(self) -> tuple[ModelWriter, float]:
-        assert self._group is not None
+        assert self._local.group is not None
         self._find_edits()
-        return self._snapshot(self._group.rank, self._group.size), self._edits.digest()
+        return self._snapshot(self._local.group.rank, self._local.group.size), self._edits.digest()
 
     # All ranks --------------------------------------------------------------------------------------------------------
 
     def _on_listen(self, leaders_machine: str, leaders_address: str) -> tuple[str, str, m.Gpu | None]:
         self._host = leaders_address if transport.host() == leaders_machine else transport.own_address()
-        self._factory, self._is_open = self._make_factory(self._mesh.device), True
-        return self._factory.address, transport.host(), self._factory.gpu
+        return self._local.listen(self._mesh.device)
 
     def _on_connect(self, message: Any) -> bool:
         group = msgspec.convert(message, m.Group)
         peers = tuple(m.GroupMember(w.rank, w.incarnation, *w.endpoints[self._mesh.rank]) for w in group.members)
         self._whole.refresh_locally()
-        return self._together(lambda: AllReduceExchange._connect(self, msgspec.structs.replace(group, members=peers)))
+        return self._together(lambda: self._local.connect(msgspec.structs.replace(group, members=peers)))
 
     def _on_find_edits(self) -> None:
         self._whole.refresh_locally()
         self._edits.agree(self._mesh)
 
-    def _on_sum(self, part: int, weight: float, norm: float | None, value: float | None, progress: Any) -> bool | None:
+    def _on_sum(self, part: int, weight: float, norm: float | None, value: float | None, shared: Any) -> bool | None:
         """Return whether there is an average to apply, or None if a group has broken."""
-        self.steps[:], self._versions, self._is_late, self._repeats.last_new_edit = progress
+        self.progress.steps[:], self.progress.versions, self.progress.is_late, self._repeats.last_new_edit = shared
         contribution = Contribution(part, weight, (), max_norm=norm, max_value=value)
 
         def reduce() -> None:
-            self._update = AllReduceExchange._all_reduce(self, contribution)
+            self._update = self._local.reduce(contribution)
 
         return self._update.present is not None if self._together(reduce) else None
 
-    def _clip(self, gradients: GradientReducer, limits: StepMetadata, others_squared: float) -> None:
-        """The norm needs all ranks, so clipping waits for the step."""
-        self._limits = limits.max_norm, limits.max_value
-
-    def _on_apply(self, part: int, has_average: bool) -> None:
-        AllReduceExchange._apply(
-            self, part, self._update if has_average else dataclasses.replace(self._update, present=None)
-        )
-
-    def _step_optimizer(self, part: int) -> None:
-        self._norm = self._shards.step(part, *self._limits)
+    def _on_apply(self, part: int, has_average: bool) -> float | None:
+        return self._local.apply(part, self._update if has_average else dataclasses.replace(self._update, present=None))
 
     def _together(self, operation: Callable[[], None]) -> bool:
         """Run an operation on this rank's group, and return whether it has succeeded on all ranks.
@@ -174,15 +180,18 @@ class SplitAllReduce(ShardedExchange):
             has_failed = (is_done and future.exception() is not None) or self._client.is_group_stale
             done, failed = self._mesh.sum([is_done, has_failed], "all-reduce")
             if failed:
-                self._abort()
+                self.abort()
             if done == self._mesh.size:
                 break
         if not isinstance(future.exception(), GroupBroken):
             future.result()
         return not failed
 
+    def abort(self) -> None:
+        self._local.abort()
+
     def close(self) -> None:
-        super().close()
+        self._local.close()
         self._thread.shutdown(wait=False)
 
 

@@ -12,6 +12,7 @@ from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
+from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
 from paceline.job import Job
@@ -23,11 +24,28 @@ from paceline.protocol import messages as m
 from paceline.protocol.manifest import STAGE_PREFIX, stage_file
 from paceline.split_worker.exchange import checkpoints
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.sharded import SingleWorkerExchange
+from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.whole_model import WholeModel
 
 
-class PooledExchange(SingleWorkerExchange):
+class PooledExchange(AllReduceExchange):
+    """Adds stage files to the protocol of a single worker."""
+
+    def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
+        self._stages = PooledOperations(job, client, meter, whole, commands)
+        super().__init__(client, meter, self._stages)
+
+    def save_stages(self, number: int) -> m.CheckpointSaved:
+        return self._stages.save(number)
+
+    def resume_from(self, model: Sequence[Path]) -> None:
+        if any(path.name.startswith(STAGE_PREFIX) for path in model):
+            self._stages.resumed = checkpoint_folder.load(model[0].parent)
+            model = [path for path in model if path.name == ARCHIVE]
+        super().resume_from(model)
+
+
+class PooledOperations(SingleWorkerOperations):
     """A checkpoint that has no stage files is restored through the leader, like that of any split worker."""
 
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
@@ -35,7 +53,8 @@ class PooledExchange(SingleWorkerExchange):
         assert isinstance(commands.mesh, LinkMesh)
         assert whole.shards.split.pipeline is not None
         self._mesh, self._pipeline = commands.mesh, whole.shards.split.pipeline
-        self._resumed: checkpoint_folder.Checkpoint | None = None
+        self.resumed: checkpoint_folder.Checkpoint | None = None
+        """The resumed checkpoint, if it has stage files."""
         self._own_files: SavedModel | None = None
         self._step_all = commands.register_one_way("step", whole.shards.step)
         self._save_all = commands.register("save stages", self._on_save)
@@ -44,7 +63,8 @@ class PooledExchange(SingleWorkerExchange):
 
     # The leader -------------------------------------------------------------------------------------------------------
 
-    def save_stages(self, number: int) -> m.CheckpointSaved:
+    def save(self, number: int) -> m.CheckpointSaved:
+        """Let each machine write its stage file of a checkpoint."""
         self._whole.refresh()
         try:
             parts = self._save_all(number, sorted(self._still_archived()))
@@ -52,19 +72,13 @@ class PooledExchange(SingleWorkerExchange):
             return m.CheckpointSaved(number, problem=error.what)
         return m.CheckpointSaved(number, msgspec.convert(parts, tuple[m.CheckpointFile, ...]))
 
-    def resume_from(self, model: Sequence[Path]) -> None:
-        if any(path.name.startswith(STAGE_PREFIX) for path in model):
-            self._resumed = checkpoint_folder.load(model[0].parent)
-            model = [path for path in model if path.name == ARCHIVE]
-        super().resume_from(model)
-
-    def _restore(self, saved: SavedModel) -> None:
-        if self._resumed is None:
-            super()._restore(saved)
+    def restore(self, saved: SavedModel) -> None:
+        if self.resumed is None:
+            super().restore(saved)
             return
-        stored = self._open_all(self._resumed.manifest.number, self._resumed.stages)
+        stored = self._open_all(self.resumed.manifest.number, self.resumed.stages)
         self._load_all(stored)
-        saved.download = self._archive.download
+        saved.download = self.archive.download
         loaded = {name for names, _, _ in stored for name in names}
         checkpoints.restore(self._whole, saved, loaded | self._still_archived())
 
@@ -76,7 +90,7 @@ class PooledExchange(SingleWorkerExchange):
         shards = [whole.shard(name) for name in whole.specs.keys() - set(archived)]
         writer = ModelWriter(whole.spec, self._pipeline.cuts)
         values = {shard.name: shard.value for shard in shards if shard.is_primary}
-        checkpoints.add_tensors(writer, whole.spec, values, self._shards.state)
+        checkpoints.add_tensors(writer, whole.spec, values, whole.shards.state)
         return m.CheckpointFile(file, *writer.write(self._client.folder.stages.path(number, file)))
 
     def _on_open(self, number: int, stages: object) -> tuple[list[str], tuple[int, ...], bool]:

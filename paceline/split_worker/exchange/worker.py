@@ -16,6 +16,7 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import OptimizerError
 from paceline.exchange import allreduce
 from paceline.exchange.allreduce.model_edits import encode_settings
+from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.step_metadata import digest
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
@@ -38,7 +39,7 @@ from paceline.split_worker.exchange.local_sgd import SplitLocalSGD
 from paceline.split_worker.exchange.mirror import Mirror
 from paceline.split_worker.exchange.pooled import PooledExchange
 from paceline.split_worker.exchange.rank_shards import RankShards
-from paceline.split_worker.exchange.sharded import SingleWorkerExchange
+from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.state_view import StateView
 from paceline.split_worker.exchange.whole_model import WholeModel
 
@@ -98,11 +99,13 @@ class SplitExchange(Exchange):
         elif job.is_pooled:
             self._inner = PooledExchange(*context, whole, commands)
         elif job.max_workers == 1:
-            self._inner = SingleWorkerExchange(*context, whole, commands)
+            self._inner = AllReduceExchange(
+                self._client, self._meter, SingleWorkerOperations(*context, whole, commands)
+            )
         else:
             if split.pipeline is not None:
                 split.pipeline.disable_balancing()  # Measurements would give each worker its own cuts.
-            self._inner = SplitAllReduce(*context, whole, commands)
+            self._inner = AllReduceExchange(self._client, self._meter, SplitAllReduce(*context, whole, commands))
         self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
 
     # Running the inner exchange ---------------------------------------------------------------------------------------

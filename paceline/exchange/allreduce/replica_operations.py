@@ -1,0 +1,347 @@
+"""The tensor operations of an all-reduce: sum the gradients over a group, reconcile edits, step and save."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from paceline.artifacts.events.time_breakdown import Meter
+from paceline.comm import transport
+from paceline.costs.units import Bytes
+from paceline.exchange.allreduce import joint_clipping
+from paceline.exchange.allreduce.custom_optimizers import identical_step, training_mode
+from paceline.exchange.allreduce.gradients import GradientReducer
+from paceline.exchange.allreduce.model_buffers import BufferSync
+from paceline.exchange.allreduce.model_edits import (
+    EditTracker,
+    RepeatedEditFilter,
+    edit_source,
+    encode_settings,
+    override_hyperparameters,
+    warn_if_missed,
+)
+from paceline.exchange.allreduce.operations import TensorOperations, Update
+from paceline.exchange.client.connection import Client
+from paceline.exchange.common.checkpoint_restore import restore_replica
+from paceline.exchange.common.frozen_archive import FrozenArchive
+from paceline.exchange.common.optimizer_control import step_optimizer
+from paceline.exchange.groups.base import Group, GroupBroken
+from paceline.exchange.groups.factory import GroupFactory
+from paceline.exchange.groups.state_broadcast import broadcast_bytes, broadcast_state
+from paceline.exchange.groups.step_metadata import (
+    ADOPTED,
+    MetadataGather,
+    StepMetadata,
+    differ,
+    digest,
+    furthest,
+    total_weight,
+)
+from paceline.exchange.interfaces import Contribution, check_finite
+from paceline.job import Job
+from paceline.model.describe import check_step, describe, is_standard
+from paceline.model.layout import Chunk, lay_out
+from paceline.model.optimizers.snapshot import is_flat, snapshot
+from paceline.model.replica.cpu import Replica
+from paceline.model.replica.device_transfer import can_overlap
+from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
+from paceline.model.serialization.optimizer_state import State, slice_state
+from paceline.model.sparse.embedding import refuse_embeddings
+from paceline.model.spec import FROZEN
+from paceline.protocol import messages as m
+
+COMPARE_EVERY = 1000
+"""Replicas are compared at this interval of updates, because different processors may round differently."""
+
+
+@dataclass(slots=True)
+class Part:
+    """An optimizer with its communication buffers."""
+
+    optimizer: Optimizer
+    gradients: GradientReducer
+    board: MetadataGather | None = None
+
+
+class ReplicaOperations(TensorOperations):
+    """Averages the gradients of this process's tensors over a group, and keeps the members' tensors identical.
+
+    A rank of a split worker calls `attach` and `listen` for its shards, instead of `open`.
+
+    Args:
+        make_factory: Starts to listen for peers, given the model's device.
+        sharded_step: Clips and steps in place of the optimizers, if the norm needs other processes too. It receives
+            the optimizer's index and both limits, and returns the norm.
+
+    Attributes:
+        group: The current group, if any.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        client: Client,
+        meter: Meter,
+        make_factory: Callable[[torch.device], GroupFactory],
+        sharded_step: Callable[[int, float | None, float | None], float | None] | None = None,
+    ) -> None:
+        super().__init__()
+        self.group: Group | None = None
+        self._job, self._client, self._meter = job, client, meter
+        self._make_factory, self._sharded_step = make_factory, sharded_step
+        self._is_open = False
+        self._published_digest = 0.0
+        self._parts: list[Part] = []
+
+    @property
+    def replica(self) -> Replica:
+        return self._replica
+
+    # Groups -----------------------------------------------------------------------------------------------------------
+
+    def open(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
+    ) -> m.Register:
+        fix = 'use torch.nn.Embedding instead, or via = "servers"'
+        refuse_embeddings(model, 'via = "allreduce" has no parameter servers', fix)
+        for optimizer in optimizers:
+            check_step(optimizer)
+        spec = describe(model, optimizers, here=True)
+        replica = Replica(model, lay_out(spec, 1, self._job.piece_bytes), spec)
+        overlaps = self._job.overlap != "none" and self._job.accumulate == 1 and len(optimizers) == 1
+        early_weight = expected_weight if overlaps and can_overlap(replica.device) else None
+        self.attach(replica, optimizers, EditTracker(replica, optimizers), RepeatedEditFilter(), early_weight)
+        self.archive = FrozenArchive(self._client, replica)
+        return m.Register(spec, data, *self.listen(replica.device))
+
+    def attach(
+        self,
+        replica: Replica,
+        optimizers: Sequence[Optimizer],
+        edits: EditTracker,
+        repeats: RepeatedEditFilter,
+        expected_weight: Callable[[], float] | None = None,
+    ) -> None:
+        """Act on these tensors. With `expected_weight`, gradients are sent during the backward pass."""
+        self.spec, self.optimizers, self._replica = replica.spec, optimizers, replica
+        self._buffers, self._edits, self._repeats = BufferSync(replica), edits, repeats
+        for part, optimizer in enumerate(optimizers):
+            gradients = GradientReducer(replica, part, expected_weight, functools.partial(self._begin, part))
+            self._parts.append(Part(optimizer, gradients))
+
+    def listen(self, device: torch.device) -> tuple[str, str, m.Gpu | None]:
+        """Start to accept peers. Return the address, host and GPU that they need to know."""
+        self._factory, self._is_open = self._make_factory(device), True
+        return self._factory.address, transport.host(), self._factory.gpu
+
+    def describe(self, group: m.Group) -> str:
+        return self._factory.describe(group, Bytes(sum(part.gradients.nbytes for part in self._parts)))
+
+    def connect(self, group: m.Group) -> None:
+        if self.group is not None:
+            self.group.close()
+        self.group = joined = self._factory.group(group, self._client.rank)
+        if self._client.is_group_stale:  # an abort may have arrived before this group existed
+            raise GroupBroken("the membership has changed again")
+        for part in self._parts:
+            part.gradients.set_group(joined)
+            part.board = MetadataGather(joined, len(part.gradients) + len(self._buffers))
+        self._votes = joined.empty(len(self._parts), torch.float64)
+        if group.new:
+            with training_mode(self.optimizers if self.progress.has_joined else ()):
+                self._sync_new_members(joined, group)
+
+    def _sync_new_members(self, joined: Group, group: m.Group) -> None:
+        source = [member.rank for member in group.members].index(group.source)
+        is_source = joined.rank == source
+        with self._buffers.as_last_synced() if is_source else contextlib.nullcontext():
+            broadcast_state(joined, source, self._replica, self.optimizers, buffers=True)
+        if self._client.rank in group.new:
+            self.mark_synced()
+        elif is_source and len(group.new) == len(group.members) - 1:
+            self._edits.mark_synced()  # every other member has just received the edits
+
+    def abort(self) -> None:
+        if self.group is not None:
+            self.group.abort()
+
+    def close(self) -> None:
+        if self.group is not None:
+            self.group.close()
+        if self._is_open:
+            self._factory.close()
+
+    # Steps ------------------------------------------------------------------------------------------------------------
+
+    def _begin(self, part: int) -> None:
+        self._client.send(self.progress.started(part))
+
+    def reduce(self, contribution: Contribution) -> Update:
+        group, part = self.group, self._parts[contribution.part]
+        gradients, weight, override = part.gradients, contribution.weight, contribution.gradients
+        assert group is not None
+        assert part.board is not None
+        if len(self._parts) > 1:
+            self._check_same_optimizer(contribution.part, group)
+        is_finite, steps = weight > 0, sum(self.progress.steps)
+        while True:
+            edits = self._edits.digest()
+            if self.progress.is_late and edits:  # a late joiner reloaded the initial weights, so its gradient is stale
+                weight = 0.0
+            if edits not in (0.0, ADOPTED):
+                self._repeats.record_edit(steps)
+            if sum(self.progress.versions) % COMPARE_EVERY == COMPARE_EVERY - 1:
+                edits = self._edits.full_digest()
+            is_current = gradients.finish(weight, override)
+            if weight and not math.isfinite(gradients.sum()) and self._is_non_finite(contribution):
+                weight, is_finite, is_current = 0.0, False, False
+            metadata = StepMetadata(
+                weight=weight,
+                step=steps,
+                again=not is_current,
+                max_norm=contribution.max_norm or 0.0,
+                max_value=contribution.max_value or 0.0,
+                is_late=self.progress.is_late,
+                changed=self._repeats.last_new_edit,
+                edits=edits,
+                settings=digest([encode_settings(part.optimizer)]),
+                counts=self._buffers.counters_digest(),
+                co_clipped=digest([joint_clipping.listing(contribution.co_clipped)])
+                if contribution.co_clipped
+                else 0.0,
+            )
+            sent_s = time.perf_counter()
+            moved = self._buffers.changed() if weight else [False] * len(self._buffers)
+            part.board.write(metadata, [*gradients.present(weight, override), *moved])
+            self._meter.sent()
+            group.finish()
+            gradients.reset()
+            rows, marks = part.board.read()
+            if not any(row.again for row in rows):
+                break
+        self._repeats.update(rows)
+        if differ(rows, "edits"):  # the workers made different edits
+            broadcast_state(group, source := edit_source(rows), self._replica, self.optimizers, buffers=False)
+            warn_if_missed(rows, source)
+            if group.rank != source:
+                self._edits.mark_adopted()
+        present, moved_by = marks[: len(gradients)], marks[len(gradients) :]
+        total = total_weight(rows)
+        if total and not gradients.divide(total):
+            check_finite(self._job, self._client.rank, self.progress.steps[contribution.part], "all workers together")
+            total = 0.0
+        if not total:
+            return Update(
+                0.0, is_finite and not weight, None, None, self._buffers.reduce(group, rows, moved_by), sent_s
+            )
+        first = furthest(rows)
+        others_squared = joint_clipping.squared_norm(group, rows, contribution.co_clipped)
+        limits = rows[first].max_norm, rows[first].max_value
+        norm = gradients.clip(*limits, others_squared) if self._sharded_step is None else None
+        groups = None
+        if differ(rows, "settings"):
+            groups = msgspec.msgpack.decode(broadcast_bytes(group, first, encode_settings(part.optimizer)))
+        buffers = self._buffers.reduce(group, rows, moved_by)
+        return Update(weight, is_finite, present, groups, buffers, sent_s, norm, limits)
+
+    def _check_same_optimizer(self, part: int, group: Group) -> None:
+        """Raise GroupBroken if members step different optimizers. The coordinator then ends the run."""
+        self._begin(part)
+        self._votes.zero_()
+        self._votes[part] = 1
+        group.begin(self._votes)
+        group.finish()
+        if int(self._votes[part]) < group.size:
+            raise GroupBroken("the members step different optimizers")
+
+    def _is_non_finite(self, contribution: Contribution) -> bool:
+        """Return whether this worker's gradient must be skipped. Raises NonFiniteError with `on_nan="stop"`."""
+        bad = self._replica.first_nonfinite(contribution.gradients, contribution.part)
+        check_finite(self._job, self._client.rank, self.progress.steps[contribution.part], bad)
+        return bad is not None
+
+    @torch.no_grad()
+    def apply(self, part: int, update: Update) -> float | None:
+        optimizer, norm = self.optimizers[part], update.norm
+        if update.present is not None:
+            seed = hash((self._job.seed, sum(self.progress.versions))) % 2**32 if self._job.max_workers > 1 else None
+            with (
+                self._parts[part].gradients.as_gradients(update.present),
+                override_hyperparameters(optimizer, update.groups),
+                identical_step(optimizer, seed),
+            ):
+                if self._sharded_step is None:
+                    step_optimizer(optimizer)
+                else:
+                    norm = self._sharded_step(part, *update.limits)
+        for buffer, values in update.buffers:
+            buffer.copy_(values)
+        self.mark_synced()
+        return norm
+
+    def discard(self, part: int) -> None:
+        self._parts[part].gradients.reset()
+
+    # Edits ------------------------------------------------------------------------------------------------------------
+
+    def mark_synced(self) -> None:
+        self._buffers.mark_synced()
+        self._edits.mark_synced()
+        self._published_digest = 0.0
+
+    def mark_epoch_boundary(self) -> None:
+        self._repeats.epoch_boundary = sum(self.progress.steps)
+
+    def track_optimizer(self, part: int) -> None:
+        self._edits.track_optimizer(part)
+
+    def publish_edits(self) -> None:
+        """The next all-reduce reconciles edits. If none follows, the coordinator must know whose model to save."""
+        if self._edits.digest() not in (0.0, self._published_digest):
+            self._published_digest = self._edits.digest()
+            self._repeats.record_edit(sum(self.progress.steps))
+            self._client.send(m.ModelEdited(repeats=self._repeats.last_new_edit < sum(self.progress.steps)))
+
+    # Checkpoints ------------------------------------------------------------------------------------------------------
+
+    def restore(self, saved: SavedModel) -> None:
+        restore_replica(saved, self._replica, self.optimizers, self.archive)
+
+    def snapshot(self) -> tuple[ModelWriter, float]:
+        """Replicas are identical, so each member saves one shard."""
+        assert self.group is not None
+        saving, replica = ModelWriter(self.spec), self._replica
+        layout = lay_out(self.spec, self.group.size, self._job.piece_bytes)
+        archived = self.archive.unchanged(layout)
+        for chunk in layout.of_shard(self.group.rank):
+            if chunk.index in archived:
+                continue
+            saving.add_values(chunk, memoryview(b"".join(replica.values(chunk))))
+            if chunk.kind == "param":
+                saving.add_state(chunk, self._states(chunk))
+        for part, optimizer in enumerate(self.optimizers):
+            if self.group.rank == 0 and not is_standard(optimizer):
+                trained = [replica.parameter(i) for i, t in enumerate(self.spec.tensors) if t.group != FROZEN]
+                saving.add_snapshot(part, snapshot(optimizer, stored=trained))
+        return saving, self._edits.digest()
+
+    def _states(self, chunk: Chunk) -> dict[int, State]:
+        """Copy the optimizer state of each slice of a chunk, by position."""
+        optimizer, elementwise = self.optimizers[chunk.part], self.spec.optimizers[chunk.part].elementwise
+        found = {}
+        for position, part in enumerate(chunk.slices):
+            if state := optimizer.state.get(self._replica.parameter(part.tensor)):
+                some = slice_state(
+                    {k: v for k, v in state.items() if is_flat(k, v)}, part.start, part.stop, elementwise
+                )
+                found[position] = {key: v.clone() if isinstance(v, Tensor) else v for key, v in some.items()}
+        return found
