@@ -13,9 +13,8 @@ from torch.optim import Optimizer
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.config.local_sgd.outer_optimizer import overlapped_settings
 from paceline.exchange.client.connection import Client
-from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult
-from paceline.exchange.local_sgd.worker import Fragment, LocalSGD
-from paceline.exchange.servers.worker import ServerExchange
+from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, SwitchableExchange
+from paceline.exchange.local_sgd.worker import Fragment, LocalSGD, LocalStepper
 from paceline.job import Job
 from paceline.log import notice
 from paceline.model.optimizers.outer_step import OUTER
@@ -49,14 +48,16 @@ class TunerClient:
 
 
 class AutotunedExchange:
-    """An `Exchange` that forwards to `servers` first, and to `OverlappedSteps` over them after the switch."""
+    """An `Exchange` that forwards to `backend` first, and to `OverlappedLocalSGD` over it after the switch."""
 
-    def __init__(self, job: Job, client: Client, meter: Meter, servers: ServerExchange) -> None:
+    def __init__(
+        self, job: Job, client: Client, meter: Meter, backend: SwitchableExchange, stepper: LocalStepper
+    ) -> None:
         self._rank = client.rank
         self._tuner = TunerClient(client, meter)
-        self._servers = servers
-        self._local = OverlappedLocalSGD(job, client, meter, servers, self._tuner)
-        self._active: Exchange = servers
+        self._backend = backend
+        self._local = OverlappedLocalSGD(job, client, meter, backend, stepper, self._tuner)
+        self._active: Exchange = backend
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._active, name)
@@ -67,8 +68,8 @@ class AutotunedExchange:
         return getattr(self._active, method)(*args, **kwargs)
 
     def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> AutotunedExchange | Exchange:
-        exchange = self._servers.for_optimizers(model, optimizers)
-        if exchange is self._servers:
+        exchange = self._backend.for_optimizers(model, optimizers)
+        if exchange is self._backend:
             return self
         if self._rank == 0:
             notice(
@@ -81,17 +82,17 @@ class AutotunedExchange:
         self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
     ) -> JoinResult:
         self._model, self._optimizers = model, optimizers
-        result = self._servers.join(model, optimizers, data, expected_weight)
+        result = self._backend.join(model, optimizers, data, expected_weight)
         self._follow_plan()
         return result
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        if self._active is self._servers:
+        if self._active is self._backend:
             self._tuner.report(contribution.of)
             self._follow_plan()
         result = self._active.contribute(contribution)
         if self._follow_plan():
-            self._servers.steps[contribution.part] += 1  # the worker counts this step on the new exchange only
+            self._backend.steps[contribution.part] += 1  # the worker counts this step on the new exchange only
         return result
 
     def _follow_plan(self) -> bool:
@@ -101,7 +102,7 @@ class AutotunedExchange:
         plan = self._tuner.plan
         if not plan.is_local:
             # A gradient that left during backward would be mistaken for the first model delta after a switch.
-            self._servers.allow_early_push(plan.is_final)
+            self._backend.allow_early_push(plan.is_final)
             return False
         self._local.activate(self._model, self._optimizers)
         self._active = self._local
@@ -112,33 +113,42 @@ class OverlappedLocalSGD(LocalSGD):
     """Local steps at the coordinator's interval. New weights are merged as soon as they have arrived, so a worker only
     waits if they are still missing when its next exchange is due."""
 
-    def __init__(self, job: Job, client: Client, meter: Meter, servers: ServerExchange, tuner: TunerClient) -> None:
-        super().__init__(job, client, meter, servers)
-        self._servers = servers
+    def __init__(
+        self,
+        job: Job,
+        client: Client,
+        meter: Meter,
+        backend: SwitchableExchange,
+        stepper: LocalStepper,
+        tuner: TunerClient,
+    ) -> None:
+        super().__init__(job, client, meter, backend, stepper)
+        self._backend = backend
         self._tuner = tuner
         self._warns_of_edits = True
 
     def activate(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         """Move the optimizer state from the servers into the script's optimizers, and exchange deltas from now on."""
-        servers, plan = self._servers, self._tuner.plan
-        is_late = servers.version > plan.since
+        backend, plan = self._backend, self._tuner.plan
+        is_late = backend.version > plan.since
         states = [
-            optimizer.state if is_late else servers.optimizer_state(part) for part, optimizer in enumerate(optimizers)
+            optimizer.state if is_late else backend.optimizer_state(part) for part, optimizer in enumerate(optimizers)
         ]
-        servers.publish_edits()
+        backend.publish_edits()
         for optimizer, state in zip(optimizers, states, strict=True):
             optimizer.state = defaultdict(dict, {p: kept for p, kept in state.items() if OUTER not in kept})
-        outers = self._set_up(model, optimizers, servers.spec, widen=False)
-        self.steps[:] = servers.steps
+        outers = self._set_up(model, optimizers, backend.spec, widen=False)
+        self.steps[:] = backend.steps
         self._intervals = [plan.every] * len(outers)
-        servers.exchange_deltas(self._model.anchor, outers, plan.codec)
+        backend.exchange_deltas(self._model.anchor, outers, plan.codec)
+        self._stepper.take_over()
 
     def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
         result = None
         for fragment in fragments:
             fragment.steps += 1
             is_due = fragment.steps >= self._intervals[fragment.part]
-            is_ready = not fragment.is_sent or self._servers.has_arrived(fragment.part)
+            is_ready = not fragment.is_sent or self._backend.has_arrived(fragment.part)
             if fragment.merge_at is not None and (is_due or is_ready):
                 result = self._merge(fragment)
             if is_due:

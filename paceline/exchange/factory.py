@@ -10,15 +10,19 @@ from paceline.exchange.autotuned import AutotunedExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Exchange
 from paceline.exchange.legacy import LegacyAdapter
-from paceline.exchange.local_sgd.worker import LocalSGD
+from paceline.exchange.local_sgd.worker import LocalSGD, LocalStepper
 from paceline.job import Job
 
 
-def create_exchange(job: Job, client: Client, meter: Meter) -> Exchange:
-    """Call `worker_side` in the backend's module, `paceline.exchange.<kind>`, and add local SGD if the job uses it."""
+def create_exchange(job: Job, client: Client, meter: Meter, stepper: LocalStepper | None = None) -> Exchange:
+    """Call `worker_side` in the backend's module, `paceline.exchange.<kind>`, and add local SGD if the job uses it.
+
+    `stepper` makes any local steps. The default steps the model that joins.
+    """
+    stepper = stepper or LocalStepper()
     backend = importlib.import_module(f"paceline.exchange.{job.exchange.kind}").worker_side(job, client, meter)
     if hasattr(backend, "come_back"):
         backend = LegacyAdapter(backend)
     if job.uses_local_steps:
-        return LocalSGD(job, client, meter, backend)
-    return cast(Exchange, AutotunedExchange(job, client, meter, backend) if job.autotune else backend)
+        return LocalSGD(job, client, meter, backend, stepper)
+    return cast(Exchange, AutotunedExchange(job, client, meter, backend, stepper) if job.autotune else backend)

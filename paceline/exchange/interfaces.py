@@ -233,6 +233,28 @@ class Exchange(Stepping, Lifecycle, ModelState, Checkpointing):
         return self
 
 
+class SwitchableExchange(Exchange):
+    """A backend that can change from gradients to model deltas during a run, as `preset = "auto"` requires."""
+
+    @abstractmethod
+    def allow_early_push(self, is_allowed: bool) -> None:
+        """Set whether gradients may be sent while the backward pass still runs."""
+
+    @abstractmethod
+    def exchange_deltas(self, anchor: nn.Module, outers: Sequence[Optimizer], codec: str) -> None:
+        """Replace the script's model by `anchor`, which holds the same weights, and its optimizers by `outers`.
+
+        Both directions are compressed with `codec` from now on. No exchange may be in flight.
+        """
+
+    @abstractmethod
+    def has_arrived(self, part: int) -> bool:
+        """Return whether the weights that answer the last `submit` are here, so that `collect` will not wait.
+
+        An answer that stops training does not count, because all workers must read it at the same step.
+        """
+
+
 def check_finite(job: Job, rank: int, step: int, bad: str | None) -> None:
     """Raise NonFiniteError if `bad` names a non-finite gradient and the job has `on_nan="stop"`."""
     if bad is not None and job.on_nan == "stop":

@@ -64,17 +64,44 @@ class Fragment:
     merge_at: int | None = None
 
 
+class LocalStepper:
+    """Makes the steps between exchanges, on the model that `LocalSGD` has joined with. A subclass may step a copy."""
+
+    def attach(self, model: LocalModel, replica: Replica, optimizers: Sequence[Optimizer]) -> None:
+        """Receive that model and its optimizers, before any other call."""
+        self.model, self.replica, self.optimizers = model, replica, optimizers
+
+    def step(self, contribution: Contribution) -> str | None:
+        """Clip and step, or return the name of a gradient that is not finite."""
+        norm = finite_norm(self.replica, contribution)
+        bad = self.replica.first_nonfinite(contribution.gradients, contribution.part) if norm is None else None
+        if bad is None:
+            clip_and_step(self.optimizers[contribution.part], self.replica, contribution, norm)
+        return bad
+
+    def catch_up(self) -> None:
+        """Make the model include all steps so far, because an exchange is about to read it."""
+
+    def take_over(self) -> None:
+        """Continue from the weights and optimizer state that synchronous steps have left in the model."""
+
+    def optimizer_state(self, part: int) -> LocalOptimizerState:
+        """Return the object that checkpoints an optimizer's state."""
+        return LocalOptimizerState(self.optimizers[part])
+
+
 class LocalSGD(Exchange):
-    """Steps locally, and sends pseudo-gradients through the `inner` exchange."""
+    """Steps locally with `stepper`, and sends pseudo-gradients through the `inner` exchange."""
 
     steps_locally = True
 
-    def __init__(self, job: Job, client: Client, meter: Meter, inner: Exchange) -> None:
+    def __init__(self, job: Job, client: Client, meter: Meter, inner: Exchange, stepper: LocalStepper) -> None:
         self.steps: list[int] = []
         self._job = job
         self._client = client
         self._meter = meter
         self._inner = inner
+        self._stepper = stepper
         self._every: Every = job.interval
         self._interval = 1
         """The current number of steps between exchanges."""
@@ -119,6 +146,7 @@ class LocalSGD(Exchange):
         self._optimizers = optimizers
         self.steps, self._flushed_steps, self._flushed_run_steps = ([0] * len(optimizers) for _ in range(3))
         self._model = LocalModel(model, self._replica, widen)
+        self._stepper.attach(self._model, self._replica, optimizers)
         return self._make_fragments(dict(self._model.anchor.named_parameters()))
 
     def _make_fragments(self, anchors: dict[str, nn.Parameter]) -> list[Optimizer]:
@@ -162,7 +190,7 @@ class LocalSGD(Exchange):
         fragments = [fragment for fragment in self._fragments if fragment.optimizer == part]
         replica.check_identity()
         self._publish_edits()
-        bad = self._step_if_finite(contribution) if contribution.weight > 0 else None
+        bad = self._stepper.step(contribution) if contribution.weight > 0 else None
         check_finite(self._job, self._client.rank, self.steps[part], bad)
         if contribution.weight > 0 and bad is None:
             self._meter.computed()
@@ -175,14 +203,6 @@ class LocalSGD(Exchange):
             self._client.send(m.ReturnBatches(contribution.grants, skip=True))
         result = StepResult(discarded=bad is not None)
         return self._synchronise(contribution, fragments) or result
-
-    def _step_if_finite(self, contribution: Contribution) -> str | None:
-        """Step the local model, or return the name of a gradient that is not finite."""
-        norm = finite_norm(self._replica, contribution)
-        bad = self._replica.first_nonfinite(contribution.gradients, contribution.part) if norm is None else None
-        if bad is None:
-            clip_and_step(self._optimizers[contribution.part], self._replica, contribution, norm)
-        return bad
 
     def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
         """After a step, merge and send those of the optimizer's fragments that are due."""
@@ -228,6 +248,7 @@ class LocalSGD(Exchange):
 
     def _exchange(self, fragment: Fragment, delay: int = 0) -> StepResult | None:
         """Send a fragment's pseudo-gradient. Without a `delay`, wait for the result and merge it."""
+        self._stepper.catch_up()
         self._receive_all()  # only one fragment may be in flight, even if the interval has just changed
         fragment.outer.param_groups[0].update(self._outer_settings())
         gradients = self._model.pseudo_gradients(fragment.names, is_delayed=delay > 0)
@@ -260,6 +281,7 @@ class LocalSGD(Exchange):
         return result
 
     def _merge(self, fragment: Fragment) -> StepResult | None:
+        self._stepper.catch_up()
         result = self._receive(fragment)
         self._model.merge(fragment.names, self._job.mix)
         if fragment.merge_at is None:  # after a delay, the local buffers are newer
@@ -329,7 +351,7 @@ class LocalSGD(Exchange):
         return self._inner.snapshot()
 
     def stateful(self) -> dict[str, Any]:
-        moments = {f"moments {part}": LocalOptimizerState(optimizer) for part, optimizer in enumerate(self._optimizers)}
+        moments = {f"moments {part}": self._stepper.optimizer_state(part) for part in range(len(self._optimizers))}
         return self._inner.stateful() | moments | {"local steps": self}
 
     def state_dict(self) -> dict[str, Any]:

@@ -21,7 +21,15 @@ from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client, ShardFrame
 from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.exchange.groups.relayed import RelayedGroupFactory
-from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, OptimizerHome, StepResult, check_finite
+from paceline.exchange.interfaces import (
+    Contribution,
+    Exchange,
+    JoinResult,
+    OptimizerHome,
+    StepResult,
+    SwitchableExchange,
+    check_finite,
+)
 from paceline.exchange.servers.compression import ChunkCodec
 from paceline.exchange.servers.device_push import DevicePusher
 from paceline.exchange.servers.frozen_tensors import FrozenTensors
@@ -53,7 +61,7 @@ LOSSY_CODEC = (
 )
 
 
-class ServerExchange(Exchange):
+class ServerExchange(SwitchableExchange):
     """Exchanges with sharded parameter servers, which run copies of the script's optimizers."""
 
     optimizer_home: OptimizerHome = "servers"
@@ -168,12 +176,9 @@ class ServerExchange(Exchange):
     # Switching to local steps (`preset = "auto"`) ---------------------------------------------------------------------
 
     def allow_early_push(self, is_allowed: bool) -> None:
-        """Set whether gradients may be sent while the backward pass still runs."""
         self._pusher.is_paused = not is_allowed
 
     def exchange_deltas(self, anchor: nn.Module, outers: Sequence[Optimizer], codec: str) -> None:
-        """Replace the script's model by `anchor`, which holds the same weights, and its optimizers by `outers`. Both
-        directions are compressed with `codec` from now on. No exchange may be in flight."""
         client, layout = self._client, self._replica.layout
         chunk_codec = None if codec == "none" else ChunkCodec(parse(codec), self.spec)
         decoder = None if chunk_codec is None else DeltaDecoder(chunk_codec)
@@ -202,10 +207,6 @@ class ServerExchange(Exchange):
             self._client.wait_for(m.UseCodec)
 
     def has_arrived(self, part: int) -> bool:
-        """Whether the weights that answer the last `submit` are here, so that `collect` will not wait for them.
-
-        An answer that stops training does not count, because all workers must read it at the same step.
-        """
         return self._client.protocol.is_released and self._arrived.has_next(part)
 
     # Steps ------------------------------------------------------------------------------------------------------------

@@ -14,15 +14,14 @@ from torch.optim import Optimizer
 
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import OptimizerError
-from paceline.exchange import allreduce
 from paceline.exchange.allreduce.model_edits import encode_settings
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
+from paceline.exchange.factory import create_exchange
 from paceline.exchange.groups.step_metadata import digest
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
 from paceline.exchange.servers.optimizer_placement import need_for_servers
 from paceline.exchange.servers.optimizer_rebuild_check import rebuild_problem
-from paceline.exchange.servers.worker import ServerExchange
 from paceline.job import Job
 from paceline.log import notice
 from paceline.model import scratch
@@ -35,7 +34,7 @@ from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
 from paceline.split_worker.exchange.checkpoints import WeightsFile
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.local_sgd import SplitLocalSGD
+from paceline.split_worker.exchange.local_sgd import ShardStepper
 from paceline.split_worker.exchange.mirror import Mirror
 from paceline.split_worker.exchange.pooled import PooledExchange
 from paceline.split_worker.exchange.rank_shards import RankShards
@@ -91,11 +90,8 @@ class SplitExchange(Exchange):
         self._inner: Exchange
         if on_servers or job.uses_local_steps:
             self._mirror = Mirror(whole, commands)
-            self._inner = (
-                ServerExchange(*context) if job.exchange.kind == "servers" else allreduce.worker_side(*context)
-            )
-            if job.uses_local_steps:
-                self._inner = SplitLocalSGD(*context, self._inner, self._mirror)
+            self._stepper = ShardStepper(self._mirror)
+            self._inner = create_exchange(*context, self._stepper)
         elif job.is_pooled:
             self._inner = PooledExchange(*context, whole, commands)
         elif job.max_workers == 1:
@@ -117,8 +113,8 @@ class SplitExchange(Exchange):
             if not self._has_joined:
                 return function()
             self._collect_edits()
-            if isinstance(self._inner, SplitLocalSGD):
-                self._inner.catch_up()
+            if self._mirror is not None:
+                self._stepper.catch_up()
             result = function()
             if self._mirror is not None:
                 self._mirror.scatter()
@@ -217,11 +213,14 @@ class SplitExchange(Exchange):
 
     def _contribute(self, contribution: Contribution) -> StepResult:
         self._collect_edits()
-        if self._mirror is None or self.steps_locally:
+        if self._mirror is None:
             return self._inner.contribute(contribution)
-        gradients = self._mirror.gather_gradients() if contribution.weight > 0 else {}
-        result = self._inner.contribute(dataclasses.replace(contribution, gradients=gradients))
-        self._mirror.scatter(is_step=True)
+        if not self.steps_locally:
+            gradients = self._mirror.gather_gradients() if contribution.weight > 0 else {}
+            contribution = dataclasses.replace(contribution, gradients=gradients)
+        result = self._inner.contribute(contribution)
+        if not self._stepper.stale_parts:
+            self._mirror.scatter(is_step=True)
         return result
 
     def skip_to(self, steps: Sequence[int]) -> None:
