@@ -152,6 +152,7 @@ class OverlappedLocalSGD(LocalSGD):
             if fragment.merge_at is not None and (is_due or is_ready):
                 result = self._merge(fragment)
             if is_due:
+                self._stepper.catch_up()
                 self._receive_all()  # now all workers know the same plan
                 self._intervals[fragment.part] = every = self._tuner.plan.every
                 if fragment.part == 0:

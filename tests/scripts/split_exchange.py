@@ -10,11 +10,15 @@ import signal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
+
+from paceline.protocol import messages as m
+from paceline.protocol.coordinator.autotune import Autotuner
 
 WIDTH, VOCABULARY, GLOBAL_BATCH = 6, 11, 24
 EXAMPLES = 4 * GLOBAL_BATCH + 1  # The last step leaves all but one worker without a batch.
@@ -106,6 +110,24 @@ def in_one_process(**args: Any) -> dict[str, torch.Tensor]:
     plain = SimpleNamespace(args=args, prepare=lambda *each: each, epochs=range, evaluate=contextlib.nullcontext)
     plain.clip_grad_norm_ = nn.utils.clip_grad_norm_
     return train(plain).state_dict()
+
+
+def switches_to_local_steps(worker: Any) -> None:
+    """Dictate a slow link to the colocated coordinator. Without outer momentum, one worker then trains as usual."""
+    report = Autotuner.report
+
+    def dictated(tuner: Autotuner, rank: int, timing: m.Timing, *rest: Any) -> Any:
+        blocked_s = 0.0 if tuner.plan and tuner.plan.is_local else 0.5
+        return report(tuner, rank, m.Timing(timing.steps, 0.1 * timing.steps, blocked_s, timing.run_steps), *rest)
+
+    with (
+        mock.patch("paceline.split_worker.exchange.worker.steps_on_servers", return_value=True),  # as several workers
+        mock.patch.object(Autotuner, "report", dictated),
+        mock.patch("paceline.exchange.servers.worker.measure_link", return_value=m.LinkSpeed(1e7, 0.001)),
+        mock.patch("paceline.exchange.autotuned.overlapped_settings", return_value={"lr": 1.0, "momentum": 0.0}),
+    ):
+        train(worker)
+    assert worker.steps_locally
 
 
 def loses_a_rank(worker: Any) -> None:

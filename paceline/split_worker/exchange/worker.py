@@ -75,7 +75,7 @@ class SplitExchange(Exchange):
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
         self._evaluations: list[contextlib.ExitStack] = []
         self._status: Sequence[Any] = 0, True, []
-        """The leader's `version`, `can_checkpoint` and names of `stateful`."""
+        """The leader's `version`, `can_checkpoint`, names of `stateful`, `steps_locally` and `optimizer_home`."""
         commands.share("exchange", self._read_status, self._write_status)
 
     def attach(self, split: SplitModel) -> None:
@@ -139,11 +139,19 @@ class SplitExchange(Exchange):
 
     def _read_status(self) -> Sequence[Any]:
         if self._is_leader and self._has_joined:
-            return self._inner.version, self._inner.can_checkpoint, list(self._inner.stateful())
+            inner = self._inner
+            return inner.version, inner.can_checkpoint, list(inner.stateful()), self.steps_locally, self.optimizer_home
         return self._status
 
     def _write_status(self, status: Sequence[Any]) -> None:
         self._status = status
+        if status[3:]:  # The leader has joined.
+            self.steps_locally, self.optimizer_home = status[3:]
+
+    def _follow_inner(self) -> None:
+        """Copy what changes when `preset = "auto"` switches the leader's exchange to local steps."""
+        inner = self._inner
+        self.steps, self.steps_locally, self.optimizer_home = inner.steps, inner.steps_locally, inner.optimizer_home
 
     # Lifecycle --------------------------------------------------------------------------------------------------------
 
@@ -159,7 +167,8 @@ class SplitExchange(Exchange):
                     mirror.gather_state(part, release=True)
                 result = self._inner.join(mirror.model, mirror.optimizers, data, expected_weight)
                 mirror.scatter()
-            self.steps, self._has_joined = self._inner.steps, True
+            self._follow_inner()
+            self._has_joined = True
             return result
 
         self.steps = [0] * len(optimizers)
@@ -219,6 +228,7 @@ class SplitExchange(Exchange):
             gradients = self._mirror.gather_gradients() if contribution.weight > 0 else {}
             contribution = dataclasses.replace(contribution, gradients=gradients)
         result = self._inner.contribute(contribution)
+        self._follow_inner()
         if not self._stepper.stale_parts:
             self._mirror.scatter(is_step=True)
         return result
@@ -317,6 +327,8 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
         if problem:
             raise OptimizerError(problem, f'{ELEMENTWISE}, or via = "servers" with every = 1')
         return False
+    if problem and job.autotune:
+        raise OptimizerError(f"{problem}, so it cannot switch to local steps", f"{ELEMENTWISE}, or remove the preset")
     if problem and split.mesh.is_leader:
         notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups")
     if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
