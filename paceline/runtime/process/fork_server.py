@@ -102,7 +102,7 @@ def warm_up() -> None:
     """Import everything that workers and servers need, without initialising CUDA, which does not survive a fork."""
     import torch
 
-    for name in (".server_session", ".worker_session", ".ranks.group", "safetensors.torch"):
+    for name in (".server_session", ".worker_session", "paceline.split_worker.ranks.group", "safetensors.torch"):
         importlib.import_module(name, "paceline.runtime.process")
     with mock.patch.object(torch.cuda, "is_available", return_value=False):
         setup.warm_up_optimizers()
