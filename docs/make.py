@@ -25,7 +25,8 @@ from paceline.federated.simulation import Options
 from paceline.plan.calc.command import app as calc
 from paceline.runtime.api.serve import Serving
 from paceline.runtime.compare.runner import Compared
-from paceline.runtime.launch.joined_worker import Joined
+from paceline.train.base_worker import BaseWorker
+from paceline.train.worker import Joined
 
 REFERENCE = Path(__file__).parent / "reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
@@ -103,7 +104,7 @@ def members(item: Any) -> dict[str, Any]:
     if inspect.ismodule(item):
         found = {key: value for key, value in vars(item).items() if inspect.getmodule(value) is item}
     elif item in (*HANDLES, paceline.Run, federated.FederatedRun):
-        found = dict(vars(item))
+        found = {key: getattr(item, key) for key in (*(vars(BaseWorker) if item is paceline.Worker else ()), *vars(item))}
     else:
         return {}
     return {

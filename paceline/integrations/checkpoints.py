@@ -14,6 +14,7 @@ from paceline.integrations.lockstep import Lockstep
 from paceline.integrations.sharding import ShardedLoader
 from paceline.log import notice
 from paceline.train import rng_state
+from paceline.train.library_loop import RunLoop
 from paceline.train.resume import script_loops
 from paceline.train.resume.step_loops import NO_LOADER
 from paceline.train.resume.worker_state import Stateful
@@ -49,20 +50,19 @@ class LoopCheckpoints:
 
     def __init__(self, lockstep: Lockstep, library: LibraryState) -> None:
         self._lockstep, self._library = lockstep, library
-        context = lockstep.worker._context
-        self._state, self._loops = context.state, context.loops
-        self._loops.loader = self
-        self._saves = any(lockstep.worker.job.saves)
+        self._saves = is_resumed = False
+        if isinstance(loop := lockstep.loop, RunLoop):
+            self._state, self._loops = loop.state, loop.loops
+            self._loops.loader = self
+            self._saves, is_resumed = any(lockstep.worker.job.saves), self._state.is_replaying
         self.loader: ShardedLoader | None = None
         """The loader whose completed epochs the script replays. Trainer and Lightning skip them instead."""
-        self.saved: dict[str, Any] | None = self._saved_position()
+        self.saved: dict[str, Any] | None = self._saved_position() if is_resumed else None
         self._next_vote, self._vote_interval, self._voted_s = 0, 1, time.monotonic()
         self._postponed = 0
         self._is_checked = False
 
-    def _saved_position(self) -> dict[str, Any] | None:
-        if not self._state.is_replaying:
-            return None
+    def _saved_position(self) -> dict[str, Any]:
         saved: dict[str, Any] = self._state.position.get("library", {})
         if not saved:
             raise ScriptError("This run was saved by a plain training loop", "resume it with the same script")

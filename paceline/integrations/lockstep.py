@@ -20,6 +20,7 @@ from paceline.integrations.loss_weight import count_targets
 from paceline.job import Job
 from paceline.log import notice
 from paceline.runtime.api.join import join
+from paceline.runtime.check.plain_worker import PlainWorker
 from paceline.train.worker import Worker
 
 TIMEOUT_S = 1800.0
@@ -46,14 +47,14 @@ class Lockstep:
     """One worker of a library's training loop. Every worker must make the same calls in the same order."""
 
     def __init__(self, worker: Worker | None, timeout_s: float = TIMEOUT_S) -> None:
-        if worker is not None and not isinstance(worker, Worker):
+        if worker is not None and not isinstance(worker, Worker | PlainWorker):
             fix = (
                 "pass the train function's argument, or the result of paceline.join(). A federation needs a plain loop"
             )
             raise ScriptError(f"Expected a paceline worker, but got a {type(worker).__name__}", fix)
         self.worker = worker = worker or join()
         _check(worker.job)
-        worker._context.in_lockstep = True
+        self.loop = worker.library_loop()
         self.rank, self.world = worker.rank, worker.world
         self.timeout_s = timeout_s
         self.is_prepared = False

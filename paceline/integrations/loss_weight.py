@@ -6,17 +6,13 @@ weights. The divisor that autograd saves for the backward pass includes all thre
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 
 ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCopyBackward", "CloneBackward")
 MEAN = 1
 """ATen's code for `reduction="mean"`."""
-
-IGNORE_INDEX = -100
 
 
 def count_targets(loss: Tensor) -> float | None:
@@ -39,12 +35,3 @@ def count_targets(loss: Tensor) -> float | None:
         elif hasattr(type(node), "_saved_total_weight") and node._saved_reduction == MEAN:
             divisors.add(float(node._saved_total_weight))
     return divisors.pop() if len(divisors) == 1 else None
-
-
-def has_padding(batch: Any) -> bool:
-    """Return whether a batch contains integer labels that cross-entropy ignores by default."""
-    if isinstance(batch, Tensor):
-        return batch.dtype == torch.int64 and batch.layout == torch.strided and bool((batch == IGNORE_INDEX).any())
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    return isinstance(batch, list | tuple) and any(map(has_padding, batch))

@@ -11,11 +11,10 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.errors import DataError
 from paceline.integrations.lockstep import BatchInfo, Lockstep
-from paceline.integrations.loss_weight import has_padding
+from paceline.model.trees import count_examples, has_padding
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 from paceline.train.data.batch_sources import SEEDS_PER_JOB, SamplerProxy
 from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
-from paceline.train.data.in_flight_batches import size_of
 
 CHECKED_BATCHES = 20
 """Only the first batches of an epoch are searched for padding, because the search waits for the device."""
@@ -101,7 +100,7 @@ class ShardedLoader:
         self._window_spans_epochs, index = False, 0
         for index, batch in enumerate(self._stream() if self._sampling is None else self._loader):
             size = self._sizes.popleft()
-            examples = size_of(batch) if size is None else size
+            examples = count_examples(batch) if size is None else size
             self.pending.append(BatchInfo(examples, index < CHECKED_BATCHES and has_padding(batch)))
             yield batch
         self._window_spans_epochs = len(self.pending) <= index  # A pass that only read the data leaves all pending.

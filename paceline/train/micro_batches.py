@@ -11,8 +11,8 @@ from torch import Tensor
 
 from paceline.errors import DataError, ScriptError
 from paceline.log import notice
-from paceline.parallel.pipeline import micro_batches, trees
-from paceline.train.checks.data_usage import has_ignored_targets
+from paceline.model import trees
+from paceline.parallel.pipeline import micro_batches
 
 WEIGHT_FIX = "pass a function, such as worker.backward(loss_fn, batch, weight=lambda batch: (batch[1] != -100).sum())"
 
@@ -35,7 +35,7 @@ class BatchLoss:
             return
         if self.total is not None or has_stated_weight:
             raise DataError("the weight of a whole batch does not tell how its micro-batches share it", WEIGHT_FIX)
-        if any(map(has_ignored_targets, trees.tensors(self.batch))):
+        if trees.has_padding(self.batch):
             notice(f"targets are padded with -100, but micro-batches are weighted by their examples: {WEIGHT_FIX}")
 
     def accumulate(self, parts: int) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import types
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +13,9 @@ import torch
 from torch import nn
 
 from paceline.errors import DataError
-from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, size_of
+from paceline.log import notice
+from paceline.model.trees import count_examples
+from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches
 
 
 class Loop:
@@ -272,4 +275,32 @@ def test_a_step_on_an_unsharded_batch_raises() -> None:
     ],
 )
 def test_the_size_of_a_batch(batch: Any, examples: int | None, size: int) -> None:
-    assert size_of(batch, examples) == size
+    assert count_examples(batch, examples) == size
+
+
+@dataclasses.dataclass(slots=True)
+class Record:
+    name: str
+    x: Any
+
+
+@pytest.mark.parametrize(
+    "hold",
+    [
+        lambda x: Record("a", x),
+        lambda x: types.SimpleNamespace(name="a", x=x.numpy()),
+        lambda x: types.MappingProxyType({"inner": [Record("a", {"x": x})]}),
+    ],
+)
+def test_any_container_counts_its_rows(hold: Any) -> None:
+    assert count_examples(hold(torch.zeros(6, 2))) == 6
+
+
+def test_a_batch_of_unknown_size_warns(capsys: Any) -> None:
+    notice.cache_clear()
+    parameter, in_flight = torch.nn.Parameter(torch.zeros(())), InFlightBatches()
+    in_flight.watch([GradientTracker([parameter], types.SimpleNamespace(arrivals=0, has_gradients=False))])
+    in_flight.receive(["one text", "another"], None, None, "")
+    parameter.backward()
+    assert in_flight.take_weight() == 1
+    assert "counts as one example" in capsys.readouterr().err

@@ -14,8 +14,9 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 
 from paceline.errors import DataError, OptimizerError, Stopped
 from paceline.log import notice
+from paceline.model import trees
 from paceline.model.optimizers.introspection import nested
-from paceline.train.checks.data_usage import tensors_in
+from paceline.train.library_loop import LibraryLoop
 
 MAX_EMPTY_PASSES = 1000
 """Ends a `while True` loop over a loader that yields nothing."""
@@ -46,7 +47,7 @@ class LocalLoop:
         """The algorithm's gradient correction."""
         self.loader: Any = None
         self._length = 0  # of the loader; 0 if unknown
-        self._round = round
+        self.round = round
         self._steps_of: Counter[int] = Counter()
         self._depth = 0  # A subclass that calls super().step() can fire the hooks twice.
         self._is_iterating = False
@@ -90,10 +91,14 @@ class LocalLoop:
             self._length = len(loader)
         return LocalLoader(self)
 
-    def batches(self) -> Iterator[Any]:
-        """Yield the batches of one training pass."""
+    def check_open(self) -> None:
+        """Exit the train function if it starts a pass after the round's training has ended."""
         if self.stopped or self.empty_passes >= MAX_EMPTY_PASSES:
             self._exit()
+
+    def batches(self) -> Iterator[Any]:
+        """Yield the batches of one training pass."""
+        self.check_open()
         self._passes += self._pass_ended and self._pass_stepped
         self._pass_ended = self._pass_stepped = False
         self._unstepped_batches = count = 0
@@ -103,7 +108,7 @@ class LocalLoop:
                 self._batches += 1
                 self._unstepped_batches += 1
                 self._longest_pass = max(self._longest_pass, count)
-                self._rows += _count_rows(batch) if counts_rows else 0
+                self._rows += trees.count_examples(batch) if counts_rows else 0
                 yield batch
                 self._depth = 0  # The script may have caught an error in a step.
                 if self.stop_requested or 0 < self.max_steps <= self.steps:
@@ -112,6 +117,13 @@ class LocalLoop:
             self.empty_passes += not count
         finally:
             self._is_iterating = False
+
+    def add_batch(self, weight: float, length: int) -> None:
+        """Count a batch of a loader that a library reads, which has `length` batches."""
+        self._batches += 1
+        self._unstepped_batches += 1
+        self._length, self._longest_pass = length, self._batches
+        self._batch_weights[self._batches] = weight
 
     def add_weight(self, amount: float) -> None:
         weights, key = (self._batch_weights, self._batches) if self._is_iterating else (self._step_weights, self.steps)
@@ -158,13 +170,15 @@ class LocalLoop:
         sampler = getattr(loader.batch_sampler, "sampler", None)
         return len(sampler) if isinstance(sampler, Sized) else None
 
-    def _rotated(self) -> Iterable[Any]:
+    def first_batch(self, length: int) -> int:
         """Start further on in each round. Otherwise `max_steps` would never reach the end of unshuffled data."""
+        return (self.round - 1) * self.max_steps % length if 0 < self.max_steps < length else 0
+
+    def _rotated(self) -> Iterable[Any]:
         sampler = getattr(self.loader, "sampler", None)
         is_shuffled = isinstance(sampler, RandomSampler) and sampler.generator is None
-        if is_shuffled or not 0 < self.max_steps < self._length:
+        if is_shuffled or not (start := self.first_batch(self._length)):
             return self.loader
-        start = (self._round - 1) * self.max_steps % self._length
         return (batch for ends in ((start, None), (start,)) for batch in itertools.islice(self.loader, *ends))
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
@@ -210,6 +224,25 @@ class LocalLoop:
         raise Stopped
 
 
+class ClientLoop(LibraryLoop):
+    """Lets a library's loop report to the round's `LocalLoop`. A client trains alone, on all of its own data."""
+
+    def __init__(self, loop: LocalLoop, cleanup: contextlib.ExitStack) -> None:
+        super().__init__(cleanup)
+        self._loop, self.round = loop, loop.round
+
+    def begin_pass(self) -> bool:
+        self._loop.check_open()
+        self._loop.empty_passes += not self._loop.is_training
+        return self._loop.is_training
+
+    def first_batch(self, length: int) -> int:
+        return self._loop.first_batch(length)
+
+    def record_batch(self, weight: float, examples: int, length: int) -> None:
+        self._loop.add_batch(weight, length)
+
+
 class LocalLoader:
     """The script's loader, ended by the round's limits. Without gradients, as in `worker.evaluate`, it has no limit."""
 
@@ -225,10 +258,3 @@ class LocalLoader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_loader"), name)
-
-
-def _count_rows(batch: Any) -> int:
-    first = batch[0] if isinstance(batch, tuple | list) and batch else batch
-    if shape := getattr(first, "shape", None):
-        return shape[0]
-    return next((len(tensor) for tensor in tensors_in(batch) if tensor.ndim), 1)

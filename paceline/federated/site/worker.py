@@ -5,23 +5,22 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import math
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
-from paceline.errors import DataError, JobError, ScriptError
+from paceline.errors import JobError, ScriptError
 from paceline.federated import messages as m
+from paceline.federated.site.loop import ClientLoop
 from paceline.federated.site.session import Session
 from paceline.job import Job
 from paceline.log import notice
-from paceline.train.device import select_device
-
-Kept = TypeVar("Kept")
+from paceline.train.base_worker import BaseWorker, Kept, to_count, to_number
+from paceline.train.library_loop import LibraryLoop
 
 EMPTY_LOOP = (
     "metrics were reported after a loop over the prepared loader, which is empty while the global model is evaluated. "
@@ -29,8 +28,10 @@ EMPTY_LOOP = (
 )
 
 
-class FederatedWorker:
-    """One client in one round. It has the methods of `paceline.Worker`, so one script serves both kinds of run.
+class FederatedWorker(BaseWorker):
+    """One client in one round. It has all methods of `paceline.Worker`, so one script serves both kinds of run.
+
+    The methods that are not listed here act as in one process.
 
     The train function is called anew for each round, and for each evaluation of the global model. Only local layers and
     the objects given to `keep` outlive a call. Random numbers repeat in every call, but only until `prepare`.
@@ -38,7 +39,6 @@ class FederatedWorker:
     Attributes:
         name: The client's name.
         index: Its index in the federation, from 0. `rank` and `data_rank` are the same.
-        world: The federation's `clients` setting. A site that was added later may have a larger index.
         round: The round, from 1. It is 0 in the call that builds the initial model.
         data: The client's own data argument.
         args: The client's own settings for the script.
@@ -47,13 +47,10 @@ class FederatedWorker:
         seed: A seed that differs between clients and is the same in every round. Do not draw privacy noise from it.
     """
 
-    process_rank = local_rank = 0
-    steps_locally = True
-
     def __init__(self, session: Session, name: str, data: Any, args: dict[str, Any]) -> None:
         self.name, self.data, self.args = name, data, args
         self.index = self.rank = self.data_rank = session.task.index
-        self.world = self.data_world = session.settings.clients
+        self.record_weight = session.loop.add_weight
         self.round = session.task.round
         self.evaluating = isinstance(session.task, m.Evaluate)
         self.seed = session.seeds.setup + self.index
@@ -61,14 +58,19 @@ class FederatedWorker:
         self._has_evaluated = False
 
     @functools.cached_property
-    def job(self) -> Job:
+    def job(self) -> Job:  # type: ignore[override]
         """The default settings of an ordinary run, with this client's `args` and seed."""
         return Job(workers=self.world, args=self.args, seed=self._session.seeds.setup)
 
-    @functools.cached_property
-    def device(self) -> torch.device:
-        """The host's first GPU, or the CPU if it has none."""
-        return select_device(self.local_rank)
+    @property
+    def world(self) -> int:
+        """The federation's `clients` setting. A site that was added later may have a larger index."""
+        return self._session.settings.clients
+
+    @property
+    def steps_locally(self) -> bool:
+        """True, because a client steps its own model between rounds."""
+        return True
 
     @property
     def version(self) -> int:
@@ -97,6 +99,16 @@ class FederatedWorker:
         """
         prepared = self._session.prepare(things)
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
+
+    def _prepared_model(self, call: str) -> nn.Module:
+        return self._session.tensors.model
+
+    def _evaluating(self) -> contextlib.AbstractContextManager[None]:
+        self._has_evaluated = True
+        return super()._evaluating()
+
+    def library_loop(self) -> LibraryLoop:
+        return ClientLoop(self._loop, self._session.cleanup)
 
     def epochs(self, *bounds: int) -> Iterator[int]:
         """Count epochs like `range`, until `local_epochs` or `local_steps` are used up.
@@ -159,7 +171,7 @@ class FederatedWorker:
         Raises:
             DataError: The amount is negative or not finite.
         """
-        self._loop.add_weight(_count(amount))
+        super().weight(amount)
 
     def report(self, *, weight: float = 1.0, **values: Any) -> None:
         """Declare metrics that **are sent to the server**, without noise or masks. It gets each one's weighted mean.
@@ -178,30 +190,17 @@ class FederatedWorker:
             self.stop()  # Further empty epochs would only repeat the evaluation.
             if not self._has_evaluated and torch.is_grad_enabled():
                 notice(EMPTY_LOOP)
-        if weight := _count(weight):
+        if weight := to_count(weight):
             for name, value in values.items():
                 mean, total = self._session.metrics.get(name, (0.0, 0.0))
                 share = weight / (total + weight)
-                self._session.metrics[name] = mean + (_number(name, value) - mean) * share, total + weight
+                self._session.metrics[name] = mean + (to_number(name, value) - mean) * share, total + weight
 
     def log(self, **values: Any) -> None:
         """Record numbers or one-element tensors in the site's own event log. The server never sees them."""
-        plain = {name: _number(name, value) for name, value in values.items()}
+        plain = {name: to_number(name, value) for name, value in values.items()}
         if (log := self._session.log) is not None:
             log.write("log", round=self.round, step=self._loop.steps, evaluating=self.evaluating, values=plain)
-
-    @contextlib.contextmanager
-    def evaluate(self) -> Iterator[None]:
-        """Run a block on the current weights, in eval mode and without gradients. Call `prepare` first."""
-        model, self._has_evaluated = self._session.tensors.model, True
-        training = [module for module in model.modules() if module.training]
-        model.eval()
-        try:
-            with torch.no_grad():
-                yield
-        finally:
-            for module in training:
-                module.training = True
 
     def stop(self) -> None:
         """End this client's training in this round. A client cannot stop the federation."""
@@ -211,58 +210,6 @@ class FederatedWorker:
         """Write the whole model to a safetensors file at the site. Raises ModelError or SaveError."""
         self._session.save(Path(path))
 
-    def backward(
-        self, loss_fn: Callable[[Any], Tensor], batch: Any, weight: Any = None, *, scaler: Any = None
-    ) -> Tensor:
-        """Compute the gradient of `loss_fn(batch)`, and return the detached loss. See `Worker.backward`."""
-        from paceline.train.micro_batches import BatchLoss  # It loads the pipeline, which most scripts never need.
-
-        loss = BatchLoss(loss_fn, batch, weight, scaler)
-        if loss.total is not None:
-            self.weight(loss.total)
-        return loss.accumulate(1)
-
-    def clip_grad_norm_(self, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2.0) -> Tensor:
-        """Clip the local gradient with PyTorch's function of this name, and return its norm."""
-        return nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
-
-    def clip_grad_value_(self, parameters: Iterable[Tensor], clip_value: float) -> None:
-        """Clamp the local gradient with PyTorch's function of this name."""
-        nn.utils.clip_grad_value_(parameters, clip_value)
-
-    def without_gradient(self) -> list[str]:
-        """Return the names of the trained parameters that have no gradient."""
-        return [
-            name for name, p in self._session.tensors.model.named_parameters() if p.requires_grad and p.grad is None
-        ]
-
-    def accumulate(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context without effect, because a federation has no `accumulate` setting."""
-        return contextlib.nullcontext()
-
-    def apply_batch_size(self, loader: Any) -> Any:
-        """Return `loader`, because the server cannot choose a client's batch size."""
-        return loader
-
-    def expect_steps(self, steps: int) -> None:
-        """Do nothing, because no setting of a federation depends on the loop's length."""
-
-    def synchronize(self) -> None:
-        """Do nothing, because clients exchange weights only between rounds."""
-
-    def all_gather(self, name: str, *_: Any, **__: Any) -> NoReturn:
+    def all_gather(self, name: str, value: Any = None, timeout_s: float = 0.0, *, per_rank: bool = False) -> NoReturn:
         """Raise ScriptError, because clients send each other nothing."""
         raise ScriptError(f"all_gather({name!r}) in a federation", "send metrics to the server with worker.report()")
-
-
-def _number(name: str, value: Any) -> float:
-    try:
-        return value.item() + 0.0 if isinstance(value, Tensor) else value.__float__()  # float() would accept text
-    except (AttributeError, TypeError, RuntimeError):
-        raise DataError(f"{name} is a {type(value).__name__}", "give a number or a one-element tensor") from None
-
-
-def _count(amount: float) -> float:
-    if not 0 <= (amount := _number("the weight", amount)) < math.inf:
-        raise DataError(f"the weight is {amount}", "give the number of examples or tokens, 0 or more")
-    return amount

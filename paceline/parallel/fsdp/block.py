@@ -13,13 +13,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.utils import _apply_to_tensors
 
 from paceline.errors import ModelError
+from paceline.model import trees
 from paceline.parallel.fsdp.collectives import Collectives
 from paceline.parallel.fsdp.gathered import (
     check_unchanged,
     dense_gradient,
     forbid_direct_use,
     inherit_hooks,
-    tensors_in,
 )
 from paceline.parallel.rebinding import Slot
 
@@ -110,7 +110,7 @@ class ShardedBlock:
     def _before_forward(self, _: nn.Module, args: Any, kwargs: Any) -> None:
         self._versions = [each._version for each in self._gathered]
         # PyTorch has passed the inputs through the autograd node that reduces the gradients.
-        nodes = (each.grad_fn for each in tensors_in((args, kwargs)))
+        nodes = (each.grad_fn for each in trees.tensors((args, kwargs)))
         if torch.is_grad_enabled() and (node := next(filter(None, nodes), None)):
             node.register_prehook(self.align_gradients)
 
@@ -118,9 +118,9 @@ class ShardedBlock:
     def _after_forward(self, _: nn.Module, args: Any, output: Any) -> Any:
         for slot, gathered, version in zip(self._slots, self._gathered, self._versions, strict=True):
             check_unchanged(slot.name, gathered, version)
-        if any(map(_needs_copy, tensors_in(output))):
+        if any(map(_needs_copy, trees.tensors(output))):
             output = _apply_to_tensors(lambda each: each.clone() if _needs_copy(each) else each, output)
-        for tensor in tensors_in(output):
+        for tensor in trees.tensors(output):
             if tensor.requires_grad:
                 tensor.register_hook(self._enter_backward)
         for module in self.module.modules():  # A stored auxiliary loss may be differentiated before the output.

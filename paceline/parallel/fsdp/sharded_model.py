@@ -13,11 +13,12 @@ from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.distributed.fsdp import fully_shard
 
+from paceline.model import trees
 from paceline.model.tensor_bytes import on_gradient
 from paceline.parallel.blocks import has_forward
 from paceline.parallel.fsdp.block import ShardedBlock
 from paceline.parallel.fsdp.collectives import Collectives
-from paceline.parallel.fsdp.gathered import dense_gradient, tensors_in
+from paceline.parallel.fsdp.gathered import dense_gradient
 from paceline.parallel.fsdp.outer import OuterParameter
 from paceline.parallel.rebinding import Slot
 from paceline.parallel.torch_mesh import TorchMesh
@@ -150,7 +151,7 @@ class ShardedModel:
         if self._calls:
             return
         self._release()
-        for tensor in tensors_in(output):
+        for tensor in trees.tensors(output):
             if tensor.grad_fn is not None:
                 tensor.register_hook(self._on_backward)
         if isinstance(error := sys.exception(), RuntimeError) and "DTensor" in str(error):

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from paceline.errors import ModelError
-from paceline.parallel.pipeline import trees
+from paceline.model import trees
 from paceline.parallel.pipeline.tracing import Invocation
 
 

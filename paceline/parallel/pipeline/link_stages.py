@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.parallel.pipeline import randomness, trees
+from paceline.model import trees
+from paceline.parallel.pipeline import randomness
 from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.schedule import Direction, Order, Task
 from paceline.parallel.pipeline.stages import Span, StageRunner

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from paceline.errors import ModelError
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, flat, from_bytes
+from paceline.model.trees import Placeholder
 from paceline.parallel.link_mesh import TENSORS, LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline.huggingface import MissingCache
-from paceline.parallel.pipeline.trees import Placeholder
 from paceline.parallel.torch_mesh import TorchMesh
 
 FRAME_BYTES = 4096

@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from paceline.errors import ScriptError
-from paceline.parallel.pipeline import trees
+from paceline.model import trees
 
 
 @dataclass

@@ -15,6 +15,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
+from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import (
@@ -24,7 +25,6 @@ from paceline.parallel.pipeline import (
     randomness,
     remote_outputs,
     replicated,
-    trees,
 )
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, Overlap
 from paceline.parallel.pipeline.memory import MemoryPlan

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ScriptError
-from paceline.parallel.pipeline import huggingface, randomness, trees
+from paceline.model import trees
+from paceline.parallel.pipeline import huggingface, randomness
 from paceline.parallel.pipeline.stages import StageRunner
 
 GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]

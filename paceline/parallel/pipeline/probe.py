@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError, PacelineError
+from paceline.model import trees
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline import huggingface, randomness, trees
+from paceline.parallel.pipeline import huggingface, randomness
 from paceline.parallel.pipeline.messages import Channel, encode
 from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, take_rows
 from paceline.parallel.pipeline.placement import Placement, Unit

@@ -18,10 +18,11 @@ from torch.utils._pytree import tree_map_only
 from paceline.costs.units import Bytes
 from paceline.errors import ScriptError
 from paceline.log import notice
-from paceline.parallel.pipeline import huggingface, plain_loop, randomness, trees
+from paceline.model import trees
+from paceline.model.trees import Placeholder
+from paceline.parallel.pipeline import huggingface, plain_loop, randomness
 from paceline.parallel.pipeline.messages import Channel, decode, encode
 from paceline.parallel.pipeline.stages import StageRunner
-from paceline.parallel.pipeline.trees import Placeholder
 
 EAGER_BYTES = 64 << 10
 """An output of up to this size is sent without being asked for."""

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
+from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import trees
 from paceline.parallel.pipeline.link_stages import Overlap
 from paceline.parallel.pipeline.memory import MemoryPlan, Room, describe_machines, overflow_bytes
 from paceline.parallel.pipeline.messages import Channel

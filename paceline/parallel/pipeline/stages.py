@@ -17,7 +17,8 @@ from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from paceline.errors import ModelError
-from paceline.parallel.pipeline import huggingface, randomness, trees
+from paceline.model import trees
+from paceline.parallel.pipeline import huggingface, randomness
 from paceline.parallel.pipeline.messages import Channel, TransferQueue
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
 from paceline.parallel.pipeline.probe import changed_path_error

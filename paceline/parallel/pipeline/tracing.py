@@ -17,11 +17,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.errors import ModelError
+from paceline.model import trees
+from paceline.model.trees import Placeholder
 from paceline.parallel.blocks import has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper
-from paceline.parallel.pipeline import trees
 from paceline.parallel.pipeline.placement import Unit
-from paceline.parallel.pipeline.trees import Placeholder
 
 Entry = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
 

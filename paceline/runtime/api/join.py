@@ -15,11 +15,12 @@ from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import external_launcher
 from paceline.runtime.launch.joined_machine import MachineOptions
-from paceline.runtime.launch.joined_worker import Joined, begin
+from paceline.runtime.launch.joined_worker import begin
 from paceline.runtime.launch.script_restart import RestartableJoin
 from paceline.runtime.process.interpreter import LAUNCHED
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.runtime.script.loading import load, parse, stop_loading, verify
+from paceline.train.worker import Joined
 
 logger = logging.getLogger(__name__)
 

@@ -32,9 +32,9 @@ from paceline.runtime.check.report import Finding, NotComparable
 from paceline.runtime.check.trace import Call, Trace
 from paceline.runtime.script.loading import TrainFunction
 from paceline.train import rng_state
+from paceline.train.base_worker import BaseWorker
 from paceline.train.data.batch_size import batch_size_of
 from paceline.train.optim.wrappers import PreparedScheduler
-from paceline.train.worker import Worker
 
 HALF_TOLERANCE = 0.1
 NOISE, HALF_NOISE = 1e-4, 1e-2
@@ -63,11 +63,12 @@ class Reference:
         self._noise: dict[str, Tensor] = {}
         self._after_backward: dict[str, float] = {}
 
-    def __call__(self, train: TrainFunction, idle: Worker) -> None:
+    def __call__(self, train: TrainFunction, idle: BaseWorker) -> None:
         self._steps = {step: self._paired_calls(step) for step in self._trace.steps}
         self.gathered = [each for pairs in self._steps.values() for call, _ in pairs for each in call.gathered]
         try:
-            self._run(train, PlainWorker(idle, self._job, self))
+            with (worker := PlainWorker(self._job, self)).cleanup:
+                self._run(train, worker)
         except SystemExit:  # including Stopped
             pass
         except NotComparable as reason:
@@ -75,7 +76,7 @@ class Reference:
         self._result.write_bytes(msgspec.json.encode(self._finding or self._conclude()))
 
     @runs_script
-    def _run(self, train: TrainFunction, worker: Worker) -> None:
+    def _run(self, train: TrainFunction, worker: BaseWorker) -> None:
         train(worker)
 
     def _conclude(self) -> Finding:
@@ -271,7 +272,7 @@ class GlobalBatchReference(Reference):
     """Another batch size rounds differently, which can flip a ReLU."""
 
     @runs_script
-    def _run(self, train: TrainFunction, worker: Worker) -> None:
+    def _run(self, train: TrainFunction, worker: BaseWorker) -> None:
         try:
             with torch.compiler.set_stance("force_eager"), _Calls(self._on_call):
                 train(worker)

@@ -25,10 +25,11 @@ from paceline.runtime.cluster import invitation, rendezvous, requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.cluster.rendezvous import Rendezvous, ServedRun
 from paceline.runtime.launch import joined_ranks, server_daemon
-from paceline.runtime.launch.joined_worker import Joined, JoinedRank, acquire_slot, begin
+from paceline.runtime.launch.joined_worker import JoinedRank, acquire_slot, begin
 from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
 from paceline.runtime.script import globals_transfer
 from paceline.runtime.script.loading import Script, main_script
+from paceline.train.worker import Joined
 
 UNSEEDED_WARNING = (
     "each process used different random numbers before the run started. If they split or select "

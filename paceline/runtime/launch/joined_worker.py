@@ -10,13 +10,12 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple
 
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
-from paceline.errors import JobError, PacelineError, Stopped, Suspended
+from paceline.errors import JobError, PacelineError, Suspended
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.join_handshake import download_checkpoint, request_slot
 from paceline.exchange.client.run_files import RemoteRunFolder, RunFolder
@@ -29,30 +28,7 @@ from paceline.runtime.process.spec import ProcessSpec
 from paceline.runtime.process.worker_session import Session, run_worker
 from paceline.split_worker.machines.group import MachineGroup
 from paceline.split_worker.ranks.lifetime import GroupLifetime
-from paceline.train.worker import Worker
-
-
-class Joined(Worker):
-    """The worker that `paceline.join()` returns. It leaves the run when its `with` block or the script ends."""
-
-    _leave: Callable[[BaseException | None], object]
-
-    def leave(self) -> None:
-        """Leave the run. The last worker to leave saves the final weights.
-
-        Raises:
-            PacelineError: The run has failed.
-        """
-        self._leave(None)
-
-    def __enter__(self) -> Joined:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
-        self._leave(error)
-        return isinstance(error, Stopped)
+from paceline.train.worker import Joined
 
 
 def begin(

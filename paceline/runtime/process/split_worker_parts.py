@@ -14,7 +14,7 @@ from paceline.parallel.mesh import RankMesh
 from paceline.runtime.process.worker_parts import WorkerParts
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
-from paceline.split_worker.loop.worker import split_kind
+from paceline.split_worker.loop.worker import JoinedSplitWorker, SplitWorker
 from paceline.split_worker.loop.worker_state import SplitWorkerState
 from paceline.split_worker.ranks.root_cause import forward_failures, root_cause
 from paceline.train.resume.worker_state import WorkerState
@@ -41,7 +41,7 @@ class SplitWorkerParts(WorkerParts):
         return SplitWorkerState(*args)
 
     def worker_class(self, kind: type[Worker]) -> type[Worker]:
-        return split_kind(kind)
+        return SplitWorker if kind is Worker else JoinedSplitWorker
 
     def fail_ranks(self, error: PacelineError) -> PacelineError:
         self._commands.is_abandoned = True  # The other ranks may be in any collective, or gone.

@@ -21,7 +21,7 @@ from paceline.split_worker.loop import same_inputs
 from paceline.split_worker.loop.batch_weight import BatchWeight
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.metrics import LogCall, write_means
-from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, SparseArrivals, size_of
+from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, SparseArrivals
 
 
 class GradientStatus(Struct, array_like=True):
@@ -153,7 +153,7 @@ class SplitInFlightBatches(InFlightBatches):
     def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
         mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
         hashes = [same_inputs.checksum(each) if is_shared else 0 for each in (batch, torch.get_rng_state())]
-        own = [0 if examples == 0 else size_of(batch, examples), order_digest, *hashes]
+        own = [0 if examples == 0 else self.size_of(batch, examples), order_digest, *hashes]
         is_settled = not (self.model_calls.passes or any(each.reached for each in self._batches))
         if isinstance(mesh, LinkMesh) and is_settled:  # The next pooling is soon enough for the observations.
             offer = same_inputs.offer(batch) if mesh.is_leader else None
@@ -168,11 +168,25 @@ class SplitInFlightBatches(InFlightBatches):
                 "seed it alike on all ranks, with worker.job.seed. If each fsdp rank has its own data, call "
                 "prepare(..., shard=False, per_rank=True)",
             )
-        if same_inputs.mismatch(mesh, rngs):
-            same_inputs.align_rng(mesh)
-        if same_inputs.mismatch(mesh, batches):
-            batch = same_inputs.align_batch(mesh, batch)
-        return self._add_pooled(batch, sizes, grant)
+        return self._add_pooled(self._aligned(batch, batches, rngs), sizes, grant)
+
+    def align(self, batch: Any) -> Any:
+        mesh = self._mesh
+        if mesh.size == len(self._readers):
+            return batch
+        own = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())]
+        if isinstance(mesh, LinkMesh):
+            offer = same_inputs.offer(batch) if mesh.is_leader else None
+            first, offer = mesh.broadcast([own, offer], name="the next batch")
+            if offer is not None:
+                return same_inputs.adopt(offer, batch, own[0] != first[0], own[1] != first[1])
+        return self._aligned(batch, *zip(*mesh.all_gather("the next batch", own), strict=True))
+
+    def _aligned(self, batch: Any, batches: Sequence[int], rngs: Sequence[int]) -> Any:
+        """Take the first reader's random state and batch, if the ranks' hashes of them differ."""
+        if same_inputs.mismatch(self._mesh, rngs):
+            same_inputs.align_rng(self._mesh)
+        return same_inputs.align_batch(self._mesh, batch) if same_inputs.mismatch(self._mesh, batches) else batch
 
     def _add_pooled(self, batch: Any, sizes: Sequence[int], grant: int | None) -> Any:
         self.rank_weight.on_batch([sizes[rank] for rank in self._readers])

@@ -13,13 +13,12 @@ from torch import Tensor
 
 from paceline.errors import DataError
 from paceline.log import notice
+from paceline.model import trees
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
 from paceline.train import rng_state
-from paceline.train.checks.data_usage import tensors_in
-from paceline.train.data.in_flight_batches import size_of
 
 FIRST_STEPS, EVERY_STEPS = 10, 100
 """Model inputs are compared in the first steps and then now and again, because reading a GPU tensor stalls the host."""
@@ -35,7 +34,7 @@ SEED_FIX = "seed all generators with worker.seed, and select data by worker.data
 def checksum(data: Any) -> int:
     """Hash the tensors in nested data. The result is 0 if there are none."""
     result = 0
-    for tensor in tensors_in(data):
+    for tensor in trees.dense_tensors(data):
         result = zlib.crc32(as_bytes(tensor), zlib.crc32(str(tensor.shape).encode(), result))
     return result
 
@@ -60,12 +59,12 @@ def align_rng(mesh: RankMesh) -> None:
 
 def align_batch(mesh: RankMesh, batch: Any) -> Any:
     """Return a copy of `batch` with the tensors of the first rank that shares it. All ranks call this."""
-    return _with_tensors(batch, _from_first_reader(mesh, list(tensors_in(batch))))
+    return _with_tensors(batch, _from_first_reader(mesh, trees.dense_tensors(batch)))
 
 
 def offer(batch: Any) -> bytes | None:
     """Encode a small batch and the random states, so that the other ranks can `adopt` them without asking."""
-    tensors = list(tensors_in(batch))
+    tensors = trees.dense_tensors(batch)
     if any(each.layout is not torch.strided for each in tensors) or sum(each.nbytes for each in tensors) > OFFER_BYTES:
         return None
     return EncodedState([tensors, _host_states()], "batch").to_bytes()
@@ -88,7 +87,7 @@ def _host_states() -> rng_state.States:
 
 def _with_tensors(batch: Any, shared: Sequence[Tensor]) -> Any:
     notice(f"pipeline or tensor ranks loaded different batches, so the first rank's is sent to all. Faster: {SEED_FIX}")
-    own = list(tensors_in(batch))
+    own = trees.dense_tensors(batch)
     if len(own) != len(shared):
         raise DataError(f"ranks that share a batch loaded {len(shared)} and {len(own)} tensors", SEED_FIX)
     return copy.deepcopy(batch, {id(old): new.to(old.device) for old, new in zip(own, shared, strict=True)})
@@ -111,13 +110,13 @@ class ModelCalls:
         self._steps = self._duplicates = 0
 
     def before(self, _model: object, args: Any, kwargs: Any) -> None:
-        self.rows = size_of((args, kwargs))
+        self.rows = trees.count_examples((args, kwargs))
         is_compared = self._steps < FIRST_STEPS or self._steps % EVERY_STEPS == 0
         if is_compared and not self.inputs and torch.is_grad_enabled():
             self.inputs = checksum((args, kwargs))
 
     def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
-        for tensor in tensors_in(output):
+        for tensor in trees.dense_tensors(output):
             if tensor.grad_fn is not None:
                 tensor.register_hook(self._on_gradient)
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import PacelineError, ScriptError
 from paceline.exchange.client.all_gather import all_gather, check_plain
 from paceline.job import Job
-from paceline.parallel.pipeline import trees
+from paceline.model import trees
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
@@ -30,11 +29,11 @@ from paceline.train.micro_batches import BatchLoss
 from paceline.train.preparation import Preparation
 from paceline.train.resume import object_registry
 from paceline.train.resume.worker_state import WorkerState
-from paceline.train.worker import Worker
+from paceline.train.worker import Joined, Worker
 
 
 class SplitWorker(Worker):
-    """Overrides the calls that involve the other ranks. `Worker` documents them."""
+    """Overrides the calls that involve the other ranks. `BaseWorker` documents them."""
 
     _stepper_class = SplitStepper
     _stepper: SplitStepper
@@ -95,11 +94,9 @@ class SplitWorker(Worker):
         gather = functools.partial(all_gather, self._context.client, name, values if per_rank else value, timeout_s)
         return self._commands.lead(gather, dict[int, Any], place)
 
-    @contextlib.contextmanager
-    def evaluate(self) -> Iterator[None]:
+    def _evaluating(self) -> Any:
         self._mesh.check_in("worker.evaluate()")
-        with super().evaluate():
-            yield
+        return super()._evaluating()
 
     def _write_log(self, step: int, epoch: int, values: dict[str, float]) -> None:
         self._in_flight.log(LogCall(step, epoch, values))
@@ -119,6 +116,5 @@ class SplitWorker(Worker):
         return super().finish(failed, self._in_flight.pool("the end of the script", early)[0])
 
 
-def split_kind(kind: type[Worker]) -> type[Worker]:
-    """Return the split version of `Worker`, or of a subclass that keeps its constructor."""
-    return SplitWorker if kind is Worker else type(kind.__name__, (kind, SplitWorker), {})
+class JoinedSplitWorker(Joined, SplitWorker):
+    """One rank of a split worker that `paceline.join()` returns."""

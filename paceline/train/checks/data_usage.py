@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Iterator, Mapping
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from paceline.log import notice
-
-IGNORE_INDEX = -100
-"""The target that PyTorch's losses skip by default."""
+from paceline.model import trees
 
 STEPS_WITHOUT_LOADER = 10
 """A script may warm up for fewer steps than this before it reads its loader."""
@@ -73,32 +66,12 @@ class PaddingCheck:
         if not self.is_active or self._has_padding or self._batches >= SCANNED_ON_CPU:
             return
         self._batches += 1
-        tensors = list(tensors_in(batch))
+        tensors = trees.dense_tensors(batch)
         if self._batches <= SCANNED_ON_DEVICE or all(tensor.is_cpu for tensor in tensors):
-            self._has_padding = any(map(has_ignored_targets, tensors))
+            self._has_padding = trees.has_padding(tensors)
 
     def on_step(self) -> None:
         """Warn if a batch had padding: the script has had its chance to give a weight by now."""
         if self.is_active and self._has_padding:
             self.is_active = False
             notice(PADDED)
-
-
-def has_ignored_targets(tensor: Tensor) -> bool:
-    return tensor.dtype in (torch.int64, torch.int32) and tensor.numel() > 0 and int(tensor.min()) == IGNORE_INDEX
-
-
-def tensors_in(data: Any, depth: int = 6) -> Iterator[Tensor]:
-    """Yield the dense tensors in mappings, sequences and dataclasses that are nested up to `depth` levels."""
-    if isinstance(data, Tensor):
-        if data.layout is torch.strided and not data.is_nested:
-            yield data
-        return
-    if isinstance(data, Mapping):
-        data = [data[key] for key in sorted(data, key=str)]
-    elif dataclasses.is_dataclass(data):
-        data = [getattr(data, field.name, None) for field in dataclasses.fields(data)]
-    if depth and isinstance(data, list | tuple):
-        for item in data:
-            if not isinstance(item, int | float | str):
-                yield from tensors_in(item, depth - 1)

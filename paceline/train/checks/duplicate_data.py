@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.model import trees
 from paceline.protocol.dispatch.duplicate_data import STEPS_COMPARED
-from paceline.train.checks.data_usage import tensors_in
 from paceline.train.data.epoch_order import digest
 from paceline.train.patches import forward_hooks
 
@@ -55,7 +55,7 @@ class InputFingerprint:
         if id(module) in self._models:
             self._of_model = _extended(self._of_model, args[0] if args and isinstance(args[0], Tensor) else args)
         elif not self._of_layer and not self._of_model:
-            self._of_layer = _extended("", [x for x in tensors_in(args) if not x.requires_grad])
+            self._of_layer = _extended("", [x for x in trees.dense_tensors(args) if not x.requires_grad])
 
     def _after_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: Any, _output: Any = None) -> None:
         """Global pre-hooks do not receive keyword arguments. Another thread's call may omit them during `close`."""
@@ -65,7 +65,7 @@ class InputFingerprint:
 
 
 def _extended(fingerprint: str, inputs: Any) -> str:
-    for tensor in tensors_in(inputs):
+    for tensor in trees.dense_tensors(inputs):
         with contextlib.suppress(RuntimeError):  # tensors inside torch.vmap have no readable values
             values = tensor.detach().cpu()
             fingerprint = digest([fingerprint, values, str(values.sum(dtype=torch.complex128).item())])

@@ -9,21 +9,24 @@ import contextlib
 import dataclasses
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from typing import Any, Protocol
 
-import numpy as np
-import torch
 from torch import Tensor, nn
 
 from paceline.errors import DataError, ModelError
 from paceline.log import notice
+from paceline.model import trees
 from paceline.model.tensor_bytes import on_gradient
 from paceline.protocol.worker.requests import WorkerProtocol
 
 UNCOUNTED = (
     "half or more of the batches had no backward pass of their own before the next step, so they do not count "
     "in its weight. If the loop merges batches or draws them for later steps, call worker.weight(examples) in each step"
+)
+UNSIZED = (
+    "a batch holds no tensor or array that tells its size, so it counts as one example. If batches differ in size, "
+    "call worker.weight(examples) for each"
 )
 
 UNCOUNTED_STEPS = 3
@@ -176,7 +179,7 @@ class InFlightBatches:
         self._batches = [Batch(self._pass_index, self._usual_size, count=0)]
         self._passes_per_batch: dict[int, int] = {}
         self._draws_first = False
-        self._is_weighted = False
+        self._is_weighted = self._is_unsized = False
         self._uncounted_steps = self._uncounted_surplus = 0
         self._parts: Sequence[GradientTracker] = ()
 
@@ -216,7 +219,17 @@ class InFlightBatches:
 
     def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
         """Record a batch of the source, and return the batch for the loop."""
-        self.add(size_of(batch, examples), grant)
+        self.add(self.size_of(batch, examples), grant)
+        return batch
+
+    def size_of(self, batch: Any, examples: int | None) -> int:
+        """Count a batch's examples, and remember for the next step if that was impossible."""
+        if examples is None and isinstance(batch, Sized) and not isinstance(batch, Tensor | str):
+            self._is_unsized |= len(batch) > 1 and trees.first_shape(batch) is None
+        return trees.count_examples(batch, examples)
+
+    def align(self, batch: Any) -> Any:
+        """Return the batch that the ranks of a split worker share, for a loader that a library reads."""
         return batch
 
     def after_batch(self) -> None:
@@ -307,6 +320,8 @@ class InFlightBatches:
             if batch.grant is not None:
                 self.grants.append(batch.grant)
                 batch.grant = None
+        if self._is_unsized and not self._is_weighted:
+            notice(UNSIZED)
         self._check_uncounted(used)
         self._step_past(part, used)
         return weight
@@ -425,29 +440,3 @@ def _weight(batches: Sequence[Batch]) -> float:
     """Sum the stated weights, or the sizes if no weight was stated."""
     stated = [batch.stated_weight for batch in batches if batch.stated_weight is not None]
     return float(sum(stated or [batch.size for batch in batches]))
-
-
-def size_of(batch: Any, examples: int | None = None) -> int:
-    """Return a batch's size: `examples` unless collation dropped some, else its first tensor's length, else 1.
-
-    >>> size_of({"x": torch.zeros(5, 3), "y": torch.zeros(5)})
-    5
-    >>> size_of([torch.zeros(7, 4)], examples=4)  # the second dimension is the batch
-    4
-    """
-    shape = _shape(batch)
-    if not shape:
-        return examples or 1
-    return shape[0] if examples is None else examples if examples in shape else min(examples, shape[0])
-
-
-def _shape(batch: Any) -> tuple[int, ...] | None:
-    """Return the shape of the first non-scalar tensor or array in a nested batch."""
-    if isinstance(batch, torch.Tensor | np.ndarray):
-        return tuple(batch.shape) or None
-    if isinstance(batch, Mapping):
-        batch = batch.values()
-    elif not isinstance(batch, list | tuple):
-        return None
-    parts: Iterable[Any] = batch
-    return next((shape for part in parts if (shape := _shape(part)) is not None), None)

@@ -1,0 +1,63 @@
+"""What a worker does for a library's loop, which reads its own loader and counts its own steps."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from paceline.errors import Stopped
+from paceline.train.context import WorkerContext
+from paceline.train.step import Stepper
+
+
+class LibraryLoop:
+    """The loop of a process that has its data to itself. `train/lockstep/` builds on this class and its subclasses.
+
+    Attributes:
+        rank: This process's index among those that divide the data.
+        world: The number of such processes. The stages of a pipeline count as one.
+        round: The federation's round, and otherwise 0.
+        cleanup: Is closed when the worker leaves.
+    """
+
+    rank, world, round = 0, 1, 0
+
+    def __init__(self, cleanup: ExitStack) -> None:
+        self.cleanup = cleanup
+
+    def begin_pass(self) -> bool:
+        """Return whether a pass over the training data may yield batches. Raises Stopped if training has ended."""
+        return True
+
+    def first_batch(self, length: int) -> int:
+        """Return the batch with which an epoch of `length` batches starts, before it wraps around."""
+        return 0
+
+    def align(self, batch: Any) -> Any:
+        """Return the batch that all processes of this `rank` use."""
+        return batch
+
+    def record_batch(self, weight: float, examples: int, length: int) -> None:
+        """Count a micro-batch before its backward pass. An epoch has `length` of them, or 0 if that is unknown."""
+
+
+class RunLoop(LibraryLoop):
+    """The loop of a distributed run's worker. Checkpoints save its position through `state` and `loops`."""
+
+    def __init__(self, context: WorkerContext, stepper: Stepper, rank: int, world: int) -> None:
+        super().__init__(context.cleanup)
+        self.rank, self.world = rank, world
+        self.state, self.loops = context.state, context.loops
+        self._in_flight, self._stepper = context.in_flight, stepper
+        context.in_lockstep = True
+
+    def begin_pass(self) -> bool:
+        if self._in_flight.stopped:
+            raise Stopped
+        return True
+
+    def align(self, batch: Any) -> Any:
+        return self._in_flight.align(batch)
+
+    def record_batch(self, weight: float, examples: int, length: int) -> None:
+        self._stepper.add_weight(weight)
