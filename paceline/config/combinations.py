@@ -114,8 +114,6 @@ _LIBRARY_LOOP = {
     "workers at different steps": ("it logs and saves by step", 'set when = "bsp"; on a slow link, add every = "auto"'),
     "gossip": ("it needs one common model", _SERVERS_OR_ALLREDUCE),
     "accumulation": ("it accumulates by itself", "use the library's gradient accumulation setting"),
-    "split models": ("its workers are single processes", "split the model in a plain loop with worker.prepare()"),
-    "federation": ("it needs the worker of an ordinary run", "use a plain loop"),
 }
 _OWN_PRECISION = "it manages autocast and loss scaling"
 
@@ -265,13 +263,9 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
 }
 """For each feature, those that it does not support, each with the reason and the fix. The first match is reported."""
 
-_NO_GLOBAL_BATCH = "It does not compare with one process at the global batch."
 _CHECKED_WITHOUT = "The check runs two synchronous workers instead."
 
 LIMITS = {
-    ("Trainer", "paceline check"): _NO_GLOBAL_BATCH,
-    ("accelerate", "paceline check"): _NO_GLOBAL_BATCH,
-    ("Lightning", "paceline check"): _NO_GLOBAL_BATCH,
     ("Keras", "paceline check"): "It verifies only that the run resumes.",
     ("Keras", "elastic joining"): "Each worker needs its own data, because `shard` raises an error.",
     ("elastic joining", "paceline check"): _CHECKED_WITHOUT,

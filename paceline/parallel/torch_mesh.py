@@ -68,7 +68,9 @@ class TorchMesh(RankMesh):
         dist.init_process_group(backends, store=store, rank=rank, world_size=self.size)
         sys.excepthook = hook  # PyTorch's hook would label tracebacks with a rank that is not the launcher's.
         shape = tuple(getattr(parallel, dim) for dim in DIMENSIONS)
-        self.device_mesh = init_device_mesh(device.type, shape, mesh_dim_names=DIMENSIONS)
+        # No dimension reuses the default group, which a library's collectives may take over.
+        own_groups: Any = dict.fromkeys(DIMENSIONS, backends)
+        self.device_mesh = init_device_mesh(device.type, shape, mesh_dim_names=DIMENSIONS, backend_override=own_groups)
         self.control_group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
         self.stage = self
         if parallel.pipeline > 1:

@@ -37,6 +37,10 @@ class LibraryLoop:
         """Return the batch that all processes of this `rank` use."""
         return batch
 
+    def from_all_ranks(self, value: Any) -> list[Any]:
+        """Return a small value of each process of this worker."""
+        return [value]
+
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         """Count a micro-batch before its backward pass. An epoch has `length` of them, or 0 if that is unknown."""
 
@@ -58,6 +62,9 @@ class RunLoop(LibraryLoop):
 
     def align(self, batch: Any) -> Any:
         return self._in_flight.align(batch)
+
+    def from_all_ranks(self, value: Any) -> list[Any]:
+        return self._in_flight.pool("a value of each rank", value)
 
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         self._stepper.add_weight(weight)

@@ -45,9 +45,14 @@ from paceline.integrations.lightning import PacelineStrategy
 VOCABULARY, LENGTH, MAX_NORM = 20, 8, 0.5
 
 
+def share(worker: Any) -> int:
+    """The batch size of each data rank, for a global batch of 6."""
+    return 6 // worker.data_world if worker else 6
+
+
 def gpt() -> GPT2LMHeadModel:
     torch.manual_seed(0)
-    sizes = {"vocab_size": VOCABULARY, "n_positions": 16, "n_embd": 8, "n_layer": 1, "n_head": 2}
+    sizes = {"vocab_size": VOCABULARY, "n_positions": 16, "n_embd": 8, "n_layer": 2, "n_head": 2}
     return GPT2LMHeadModel(
         GPT2Config(**sizes, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, bos_token_id=1, eos_token_id=1)
     )
@@ -89,7 +94,7 @@ def trainer_script(
 ) -> tuple[Any, Any]:
     settings = {
         "output_dir": str(out),
-        "per_device_train_batch_size": 3 if worker else 6,
+        "per_device_train_batch_size": share(worker),
         "gradient_accumulation_steps": 2,
         "num_train_epochs": 2,
         "learning_rate": 0.01,
@@ -128,7 +133,7 @@ def trainer_script(
     trainer.evaluate()
     names = ["loss", "eval_loss", "learning_rate", "epoch", "step"]
     logs = {name: [entry[name] for entry in trainer.state.log_history if name in entry] for name in names}
-    if trainer.is_world_process_zero():
+    if not (worker and worker.rank):
         logs["grad_norm"] = [entry["grad_norm"] for entry in trainer.state.log_history if "grad_norm" in entry]
     return trainer.model.merge_and_unload() if kind == "merge" else trainer.model, logs | {
         "train_loss": output.training_loss
@@ -145,7 +150,7 @@ def accelerate_script(
         model = gpt()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, eps=1e-3)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
-    training, held_out = loader(3 if worker and not split else 6, examples, stream), DataLoader(rows(5), 2)
+    training, held_out = loader(6 if split else share(worker), examples, stream), DataLoader(rows(5), 2)
     model, optimizer, training, held_out, scheduler = accelerator.prepare(
         model, optimizer, training, held_out, scheduler
     )
@@ -236,7 +241,7 @@ def lightning_script(
         callbacks=[checkpoint, EarlyStopping("error", patience=1), LearningRateMonitor()],
         **overrides,
     )
-    trainer.fit(model, loader(3 if worker else 6, examples, stream), DataLoader(rows(5), 2))
+    trainer.fit(model, loader(share(worker), examples, stream), DataLoader(rows(5), 2))
     logs = {"step": trainer.global_step, "share": trainer.callback_metrics["share"].item()}
     return model, logs | trainer.validate(model, DataLoader(rows(5), 2), ckpt_path="best")[0]
 
@@ -299,7 +304,7 @@ def train(worker: Any) -> None:
     options = dict(worker.args)
     script, folder = SCRIPTS[options.pop("script")], Path(options.pop("folder"))
     model, logs = script(worker, folder / f"out-{worker.rank}", **options)
-    assert not torch.distributed.is_initialized()
+    assert not any(isinstance(each, torch.nn.parallel.DistributedDataParallel) for each in model.modules())
     torch.save((model.state_dict(), logs), folder / f"result-{worker.rank}.pt")
 
 

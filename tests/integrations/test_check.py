@@ -22,6 +22,6 @@ def test_a_correct_script_agrees(script: str, options: dict[str, Any], tmp_path:
     trained.write_text("trained")
     report = check(job(script=SCRIPT, args={"script": script, "folder": str(tmp_path), "examples": 43, **options}))
     statuses = {name: finding.status for name, finding in report.findings.items()}
-    assert statuses == {"one process": "agrees", "global batch": "not checked", "resume": "agrees"}, str(report)
+    assert statuses == dict.fromkeys(["one process", "global batch", "resume"], "agrees"), str(report)
     assert report.findings["one process"].detail == "8 steps"
     assert trained.read_text() == "trained"

@@ -11,25 +11,18 @@ import torch
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
-import paceline
 from paceline.errors import DataError, JobError, ModelError, ScriptError
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
-from paceline.integrations.lockstep import Lockstep
-from paceline.integrations.sharding import ShardedLoader
 from paceline.runtime.launch.threads import launch_threads
+from paceline.train.lockstep import Lockstep, ShardedLoader
 from tests.integrations.scripts import LanguageModel, gpt, rows
 
 
 @pytest.mark.parametrize("setting", [{"when": "asp"}, {"accumulate": 2}, {"precision": "bf16"}])
 def test_job_settings(setting: dict[str, Any], tmp_path: Path) -> None:
-    with pytest.raises(JobError, match=f"do not support {next(iter(setting))}"):
+    with pytest.raises(JobError, match=f"accelerate does not support .*{next(iter(setting))} = "):
         launch_threads(lambda worker: Accelerator(worker), workers=1, runs=str(tmp_path), **setting)
-
-
-def test_a_split_model(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match="do not support parallel = fsdp=2"):
-        paceline.launch(lambda worker: Lockstep(worker), workers=1, parallel={"fsdp": 2}, runs=str(tmp_path))
 
 
 def test_workers_with_different_data(tmp_path: Path) -> None:
@@ -51,8 +44,6 @@ def test_trainer(tmp_path: Path) -> None:
         trainer = make()
         with pytest.raises(ScriptError, match="needs a Trainer class"):
             distributed(trainer, worker)
-        with pytest.raises(ScriptError, match="cannot resume"):
-            trainer.train(resume_from_checkpoint=True)
         trainer.train()
         trainer.train()
 
@@ -61,7 +52,7 @@ def test_trainer(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "mistake", ["reads in full", "without accelerator.backward", "after the backward", "no backward"]
+    "mistake", ["for evaluation", "without accelerator.backward", "after the backward", "no backward"]
 )
 def test_accelerate(mistake: str, tmp_path: Path) -> None:
     def train(worker: Any) -> None:
@@ -69,7 +60,7 @@ def test_accelerate(mistake: str, tmp_path: Path) -> None:
         first, second = accelerator.prepare(DataLoader(rows(4)), DataLoader(rows(4)))
         model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
         backward = torch.autograd.backward if mistake.startswith("without") else accelerator.backward
-        for index, batch in enumerate(second if mistake == "reads in full" else first):
+        for index, batch in enumerate(second if mistake == "for evaluation" else first):
             if mistake == "no backward" and index == 0:
                 continue
             backward(model(**batch).loss)
@@ -81,16 +72,10 @@ def test_accelerate(mistake: str, tmp_path: Path) -> None:
         launch_threads(train, workers=1, runs=str(tmp_path))
 
 
-@pytest.mark.parametrize("mistake", ["cannot resume", "several training loaders"])
-def test_lightning(mistake: str, tmp_path: Path) -> None:
-    loader, settings = DataLoader(rows(4)), {"max_steps": 1, "default_root_dir": tmp_path}
-    alone = lightning.Trainer(**settings)
-    alone.fit(LanguageModel(), loader)
-
+def test_lightning_with_several_loaders(tmp_path: Path) -> None:
     def train(worker: Any) -> None:
-        trainer = lightning.Trainer(strategy=PacelineStrategy(worker), **settings)
-        path = alone.checkpoint_callback.best_model_path if mistake == "cannot resume" else None
-        trainer.fit(LanguageModel(), [loader, loader], ckpt_path=path)
+        trainer = lightning.Trainer(strategy=PacelineStrategy(worker), max_steps=1, default_root_dir=tmp_path)
+        trainer.fit(LanguageModel(), [DataLoader(rows(4))] * 2)
 
-    with pytest.raises((DataError, ScriptError), match=mistake):
+    with pytest.raises(DataError, match="several training loaders"):
         launch_threads(train, workers=1, runs=str(tmp_path))

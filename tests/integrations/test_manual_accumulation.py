@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.integrations.huggingface import Accelerator
-from paceline.integrations.lockstep import BatchInfo, Lockstep
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
+from paceline.train.lockstep import BatchInfo, Lockstep
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import paceline
-from paceline.errors import JobError, Suspended, WorkerLost
+from paceline.errors import DataError, Suspended, WorkerLost
 from tests.integrations.scripts import train_resumable as train
 from tests.runtime.test_joining import end, python
 from tests.support.models import difference
@@ -44,7 +44,7 @@ def test_sigterm_and_resume(script: str, stream: bool, stops: Any, settings: Any
         with pytest.raises(Suspended):
             paceline.launch(train, resume=folder)
     if script == "accelerate" and stream:
-        with pytest.raises(JobError, match="set workers = 2"):
+        with pytest.raises(DataError, match="global batch"):
             paceline.launch(train, resume=folder, workers=1)
     assert difference(paceline.launch(train, resume=folder, workers=2).weights(), whole.weights()) == 0
     for rank in range(2):

@@ -48,6 +48,17 @@ LOCAL = [
     ("accelerate", {"preset": "auto", "link": "tcp", "link_bits_per_s": 2e5}, {}),
     ("accelerate", {"every": "auto"}, {}),
     ("lightning", {"every": "auto"}, {"val_check_interval": 5}),
+    ("lightning", {"preset": "auto", "link": "tcp", "link_bits_per_s": 2e5}, {}),
+]
+
+BEST = {"num_train_epochs": 9, "load_best_model_at_end": True}
+SPLITS = [{"fsdp": 2}, {"pipeline": 2}, {"tensor": 2}, {"machines": 2}]
+SPLIT = [
+    *[("trainer", split, BEST) for split in SPLITS],
+    *[("lightning", split, {}) for split in SPLITS],
+    *[("accelerate", split, {}) for split in SPLITS],
+    *[("trainer", split, {"kind": "sft", "bf16": False}) for split in SPLITS],
+    ("trainer", {"workers": 2, "pipeline": 2, "via": "allreduce"}, {}),
 ]
 
 
@@ -59,15 +70,15 @@ def files(folder: Path) -> list[Path]:
     return sorted(path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
 
 
-def assert_equals_one_process(folder: Path, script: str, options: dict[str, Any]) -> None:
+def assert_equals_one_process(folder: Path, script: str, options: dict[str, Any], workers: int = 2) -> None:
     model, expected = scripts.SCRIPTS[script](None, folder / "alone", **options)
     assert difference(paceline.Run(folder / "run").weights(), model.state_dict()) < 1e-5
-    for rank in range(2):
+    for rank in range(workers):
         weights, logs = torch.load(folder / f"result-{rank}.pt")
         assert difference(weights, model.state_dict()) < 1e-5
         for name, value in logs.items():
             assert value == pytest.approx(expected[name], rel=1e-4), name
-    assert files(folder / "out-0") == files(folder / "alone")
+    assert [each for each in files(folder / "out-0") if each.suffix != ".paceline"] == files(folder / "alone")
     assert not files(folder / "out-1")
 
 
@@ -75,6 +86,13 @@ def assert_equals_one_process(folder: Path, script: str, options: dict[str, Any]
 def test_two_workers_equal_one_process(script: str, via: str, options: dict[str, Any], tmp_path: Path) -> None:
     paceline.launch(scripts.train, workers=2, via=via, **job(tmp_path, script, options))
     assert_equals_one_process(tmp_path, script, options)
+
+
+@pytest.mark.parametrize(("script", "split", "options"), SPLIT, ids=str)
+def test_a_split_model_equals_one_process(script: str, split: Any, options: Any, tmp_path: Path) -> None:
+    options, settings = {"examples": 25, **options}, {"workers": 1, **split}
+    paceline.launch(scripts.train, **settings, **job(tmp_path, script, options))
+    assert_equals_one_process(tmp_path, script, options, settings["workers"])
 
 
 @pytest.mark.parametrize(("script", "settings", "options"), LOCAL)

@@ -4,45 +4,65 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import math
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import accelerate
 import torch
 from torch import Tensor
 
-from paceline.errors import DataError, ScriptError, Stopped
-from paceline.integrations.checkpoints import RESUME_FIX, LoopCheckpoints
+from paceline.errors import DataError, ScriptError
 from paceline.integrations.huggingface import process_state
+from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import AcceleratorProgress
-from paceline.integrations.lockstep import TIMEOUT_S, BatchInfo, Lockstep
-from paceline.integrations.sharding import ShardedLoader
+from paceline.integrations.workers import lockstep_for
 from paceline.log import notice
-from paceline.train.checks.schedule_length import ScheduleLengthCheck
-from paceline.train.patches import clipping
-from paceline.train.resume import object_registry
-from paceline.train.resume.script_loops import RetryDetector
-from paceline.train.resume.variable_capture import register_missed_schedulers
-from paceline.train.worker import Worker
+from paceline.train.base_worker import BaseWorker
+from paceline.train.lockstep import (
+    TIMEOUT_S,
+    BatchInfo,
+    EvaluationLoader,
+    LoaderWrapper,
+    Lockstep,
+    LoopCheckpoints,
+    RetryDetector,
+    ScheduleLengthCheck,
+    ShardedLoader,
+    register_missed_schedulers,
+)
 
+LOADER_FILE = "loader.paceline"
+"""The file in the folder of `save_state` that holds the training loader's epoch and seed."""
+
+BYPASSED = (
+    "training does not use the loader that prepare() returned, so every worker trains on the same batches. To skip "
+    "batches, call the method accelerator.skip_first_batches(loader, n) instead of the function"
+)
+MULTIPLIED = (
+    "the script has multiplied by num_processes, so a prepared scheduler advances {world} times in each step, as under "
+    "DDP. To advance it once, leave it out of prepare(), and step it only if accelerator.sync_gradients"
+)
 CACHED = (
     "training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
     "may count too much. Iterate over the loader again instead"
 )
 
 
-class Accelerator(accelerate.Accelerator):
+class Accelerator(WorkerAccelerator):
     """A replacement for `accelerate.Accelerator` that trains on paceline's workers.
 
-    The first prepared loader is the training loader, and is split among the workers. Every worker reads the other
-    loaders in full, so `num_processes` is 1 and `gather_for_metrics` returns its argument.
+    The first prepared loader is the training loader, and is split among the workers. The others are for evaluation.
 
     Args:
         worker: The train function's argument. By default, `paceline.join()` is called.
         epochs: The number of epochs, from which `every="auto"` computes the length of the run.
         timeout_s: How long to wait for the other workers at a barrier.
         split_batches: Treat the training loader's batch size as the global one. It overrides `dataloader_config`.
+        divide_evaluation: Whether the workers divide the batches of an evaluation, or each compute all. By default,
+            they divide those of a loop that gathers the results of its first batch.
         **kwargs: The arguments of `accelerate.Accelerator`.
 
     Raises:
@@ -50,19 +70,23 @@ class Accelerator(accelerate.Accelerator):
         ScriptError: DeepSpeed, FSDP or another kind of model sharding is configured.
     """
 
+    _gathers_fillers = True
+    flag_tensor: Tensor | None
+
     def __init__(
         self,
-        worker: Worker | None = None,
+        worker: BaseWorker | None = None,
         *,
         epochs: float = 0,
         timeout_s: float = TIMEOUT_S,
         split_batches: bool | None = None,
+        divide_evaluation: bool | None = None,
         **kwargs: Any,
     ) -> None:
         process_state.refuse_sharding(kwargs)
-        self._lockstep = Lockstep(worker, timeout_s)
-        self.worker = self._lockstep.worker
-        self._checkpoints = LoopCheckpoints(self._lockstep, AcceleratorProgress(self))
+        lockstep = lockstep_for("accelerate", worker)
+        lockstep.timeout_s = timeout_s
+        self._checkpoints = LoopCheckpoints(lockstep, AcceleratorProgress(self))
         self._epochs = epochs
         self._training_loader: TrainingLoader | None = None
         self._schedule_checks: list[ScheduleLengthCheck] = []
@@ -72,41 +96,47 @@ class Accelerator(accelerate.Accelerator):
         if split_batches is not None:  # accelerate accepts this keyword, but ignores it.
             config = kwargs.get("dataloader_config") or accelerate.DataLoaderConfiguration()
             kwargs["dataloader_config"] = dataclasses.replace(config, split_batches=split_batches)
-        with process_state.launcher_hidden():
-            process_state.configure_process(self._lockstep, kwargs.get("cpu", False))
-            super().__init__(**kwargs)
-        self.dataloader_config.dispatch_batches = False  # Dispatching needs a torch.distributed process group.
+        process_state.configure_process(lockstep, kwargs.get("cpu", False))
+        super().__init__(lockstep, divide_evaluation, **kwargs)
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         """Prepare as accelerate does. Training starts together once an optimizer and its model are prepared."""
         prepared = super().prepare(*args, **kwargs)
-        for each in filter(None, (self.scaler, *(wrapper.scheduler for wrapper in self._schedulers))):
-            object_registry.register(each)
-        wrappers = [wrapper for wrapper in self._optimizers if not getattr(wrapper.optimizer, "is_prepared", False)]
+        self._lockstep.keep(self.scaler, *(wrapper.scheduler for wrapper in self._schedulers))
+        wrappers = [wrapper for wrapper in self._optimizers if not self._lockstep.steps_with(wrapper.optimizer)]
         trained = {p for wrapper in wrappers for group in wrapper.param_groups for p in group["params"]}
         if models := [model for model in self._models if not trained.isdisjoint(model.parameters())]:
             self._watched_optimizers = [wrapper.optimizer for wrapper in wrappers]
             register_missed_schedulers(self._watched_optimizers)
             self._watch_schedulers()
-            process_state.prepare_optimizers(self._lockstep, models, wrappers)
+            self.start_training(models, wrappers)
             wrappers[0].optimizer.register_step_pre_hook(self._check_step)
         return prepared
 
     def _watch_schedulers(self) -> None:
         """Check the schedulers that exist once both the optimizers and the training loader are prepared."""
-        if (loader := self._training_loader) is not None and self._checkpoints.saved is None:
+        is_scaled = any(not each.split_batches for each in self._schedulers)
+        if (loader := self._training_loader) is not None and self._checkpoints.saved is None and not is_scaled:
             with contextlib.suppress(TypeError):  # The loader has no length.
                 batches = len(loader.unsharded), len(loader)
                 self._schedule_checks = [
                     ScheduleLengthCheck(optimizer, *batches) for optimizer in self._watched_optimizers
                 ]
 
-    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
-        """Split the first loader among the workers, and leave later ones whole."""
-        loader = super().prepare_data_loader(data_loader, *args, **kwargs)
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        """Let a scheduler advance once in each step, unless the script has scaled by `num_processes` as for DDP."""
+        prepared = super().prepare_scheduler(scheduler)
+        if not getattr(self.num_processes, "was_multiplied", False):
+            prepared.split_batches = True
+        elif prepared.step_with_optimizer and not prepared.split_batches:
+            notice(MULTIPLIED.format(world=self.num_processes))
+        return prepared
+
+    def _divided(self, loader: Any) -> Any:
         if self._training_loader is not None:
-            return EvaluationLoader(loader, self._lockstep)
+            return super()._divided(loader)
         self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches, self._checkpoints)
+        sharded.for_evaluation = super()._divided(loader)
         self._watch_schedulers()
         if self._epochs:
             with contextlib.suppress(TypeError):  # The loader has no length.
@@ -143,21 +173,6 @@ class Accelerator(accelerate.Accelerator):
             check.on_step(self._batches_in_step)
         self._batches_in_step = 0
 
-    def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Tensor:
-        """Clip the averaged gradient. After the step, the returned tensor holds that gradient's norm."""
-        self.unscale_gradients()
-        return clipping.clip_grad_norm_(parameters, max_norm, norm_type)
-
-    def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
-        """Clamp the averaged gradient."""
-        self.unscale_gradients()
-        clipping.clip_grad_value_(parameters, clip_value)
-
-    def wait_for_everyone(self) -> None:
-        """Exchange pending local steps, and wait for all workers."""
-        self._lockstep.synchronize()
-        self._lockstep.gather("wait_for_everyone")
-
     def main_process_first(self) -> contextlib.AbstractContextManager[None]:
         """Run the block on worker 0 before the others."""
         return self._ordered(self.is_main_process)
@@ -176,7 +191,32 @@ class Accelerator(accelerate.Accelerator):
 
     def check_trigger(self) -> bool:
         """Return whether any worker has called `set_trigger`."""
-        return any(self._lockstep.gather("check_trigger", super().check_trigger()).values())
+        is_set, self.flag_tensor = self.flag_tensor is not None and bool(self.flag_tensor), None
+        return any(self._lockstep.gather("check_trigger", any(self._lockstep.loop.from_all_ranks(is_set))).values())
+
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+        """Return a loader that leaves out so many of each worker's batches."""
+        if isinstance(dataloader, TrainingLoader):
+            return SkippingLoader(dataloader, num_batches)
+        if isinstance(dataloader, EvaluationLoader):
+            return self._divided(super().skip_first_batches(dataloader.unsharded, num_batches * self._lockstep.world))
+        return super().skip_first_batches(dataloader, num_batches)
+
+    # Files ------------------------------------------------------------------------------------------------------------
+
+    def _as_writer(self) -> contextlib.AbstractContextManager[None]:
+        """Keep the further ranks of a split worker from writing, although the script sees them as one process."""
+        return process_state.as_one_process(False if self.worker.process_rank else None)
+
+    def init_trackers(self, *args: Any, **kwargs: Any) -> None:
+        """Start the trackers in one process."""
+        if not self.worker.process_rank:
+            super().init_trackers(*args, **kwargs)
+
+    def save(self, *args: Any, **kwargs: Any) -> None:
+        """Save an object from one process."""
+        with self._as_writer():
+            super().save(*args, **kwargs)
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Also save the objects in paceline's checkpoints."""
@@ -186,19 +226,47 @@ class Accelerator(accelerate.Accelerator):
             for index, each in enumerate(objects, first):
                 self.worker.keep(f"accelerate {index}", each)
 
-    def load_state(self, *args: Any, **kwargs: Any) -> None:
-        """Raise ScriptError: the position in the sharded data cannot be restored."""
-        raise ScriptError("paceline cannot resume with load_state()", RESUME_FIX)
+    def save_state(self, *args: Any, **kwargs: Any) -> Any:
+        """Save as accelerate does, and also the training loader's epoch."""
+        self._lockstep.synchronize()
+        with self._as_writer() if self.worker.process_rank else contextlib.nullcontext():
+            folder = super().save_state(*args, **kwargs)
+        if self._lockstep.is_writer and (loader := self._training_loader) is not None:
+            Path(folder, LOADER_FILE).write_text(json.dumps({"epoch": loader.unfinished_epoch, "seed": loader.seed}))
+        return folder
+
+    def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
+        """Load what `save_state` wrote. Workers that cannot read worker 0's folder get a copy of it."""
+        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
+            found = Path(self.project_dir, "checkpoints").glob("checkpoint_*")
+            newest = max(found, key=lambda folder: int(folder.name.rpartition("_")[2]), default="")
+            input_dir = self._lockstep.broadcast("the last checkpoint", str(newest)) or None
+        if input_dir is None:
+            super().load_state(None, *args, **kwargs)  # It reports the missing folder.
+            return
+        with self._lockstep.writers_copy(Path(input_dir).expanduser()) as folder:
+            super().load_state(str(folder), *args, **kwargs)
+            if (loader := self._training_loader) is not None and loader.epoch < 0 and (folder / LOADER_FILE).exists():
+                saved = json.loads((folder / LOADER_FILE).read_text())
+                loader.seed = saved["seed"]
+                loader.seek(0, saved["epoch"], [])
 
 
 class TrainingLoader(ShardedLoader):
-    """A shard of the training data. An iteration that starts with gradients disabled reads all data."""
+    """A shard of the training data. An iteration that starts with gradients disabled is an evaluation."""
+
+    for_evaluation: EvaluationLoader
 
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
         super().__init__(loader, lockstep, split_batches)
-        self._is_exhausted = False
+        self._is_exhausted = self._is_in_pass = False
         self._checkpoints, self._retries = checkpoints, RetryDetector()
         self.open_pass, checkpoints.loader = checkpoints.batches, self
+
+    @property
+    def unfinished_epoch(self) -> int:
+        """The epoch of the next batch."""
+        return self.epoch + (not self._is_in_pass or self._loader.end_of_dataloader)
 
     def skip_epoch(self) -> None:
         super().skip_epoch()
@@ -211,50 +279,45 @@ class TrainingLoader(ShardedLoader):
         elif self._is_exhausted:
             notice(CACHED)
             self._lockstep.begin_batch(BatchInfo())
+        elif not self._passes and self._lockstep.world > 1:
+            notice(BYPASSED)
 
     def __iter__(self) -> Iterator[Any]:
         lockstep = self._lockstep
         if not torch.is_grad_enabled():
-            yield from EvaluationLoader(self.unsharded, lockstep)
+            yield from self.for_evaluation
             return
-        if lockstep.worker.stopped:
-            raise Stopped
+        if not lockstep.loop.begin_pass():
+            return
         if self._checkpoints.skip_completed_epoch():
             if not self._retries.is_retry():
                 return
             while self._checkpoints.skip_completed_epoch():
                 pass
-        self._is_exhausted = False
-        for batch in super().__iter__():
-            if lockstep.worker.stopped:
-                break
-            yield batch
+        self._is_exhausted, self._is_in_pass = False, True
+        try:
+            for batch in super().__iter__():
+                if lockstep.worker.stopped:
+                    break
+                lockstep.batch, lockstep.has_read_in_full = self.pending[-1], False
+                yield batch
+        finally:
+            self._is_in_pass = False
         self._is_exhausted = True
-        lockstep.synchronize()
-        lockstep.check_all_present()
+        lockstep.end_batch()
+        lockstep.end_epoch()
 
 
-class EvaluationLoader:
-    """A loader that every worker reads in full, after pending local steps were exchanged."""
+class SkippingLoader(LoaderWrapper):
+    """Reads the next epoch of the training loader without its first batches."""
 
-    def __init__(self, loader: Any, lockstep: Lockstep) -> None:
-        self._loader, self._lockstep = loader, lockstep
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "_loader":
-            raise AttributeError(name)
-        return getattr(self._loader, name)
+    def __init__(self, loader: TrainingLoader, skipped: int) -> None:
+        super().__init__(loader, loader._lockstep)
+        self._skipped = skipped
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self._loader) - self._skipped
 
     def __iter__(self) -> Iterator[Any]:
-        self._lockstep.synchronize()
-        steps = self._lockstep.steps
-        for batch in self._loader:
-            yield batch
-            if self._lockstep.steps != steps:
-                raise DataError(
-                    "The optimizer stepped during a pass over a loader that every worker reads in full",
-                    "prepare the training loader once and before the other loaders: only the first one is split",
-                )
+        self._loader.skipped = self._skipped
+        return iter(self._loader)

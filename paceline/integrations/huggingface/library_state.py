@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
 from paceline.errors import ScriptError
@@ -19,7 +18,7 @@ COUNTERS = ("current_flos", "_globalstep_last_logged")
 
 
 class TrainerProgress:
-    """`TrainerState`, the callbacks that are `ExportableState`, unlogged losses and the best weights."""
+    """`TrainerState`, the callbacks that are `ExportableState`, and unlogged losses."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -40,13 +39,6 @@ class TrainerProgress:
                 found[f"{type(callback).__name__} {earlier}"] = callback
         return found
 
-    def trained_tensors(self) -> list[Tensor]:
-        """Return the parameters and buffers that `load_best_model_at_end` replaces."""
-        model, groups = self._trainer.model, self._trainer.optimizer.param_groups
-        state = model.state_dict(keep_vars=True)
-        buffers = [buffer for name, buffer in model.named_buffers() if name in state]
-        return [*(parameter for group in groups for parameter in group["params"]), *buffers]
-
     def state_dict(self) -> dict[str, Any]:
         trainer, callbacks = self._trainer, self._callbacks(ExportableState)
         return {
@@ -56,15 +48,11 @@ class TrainerProgress:
             "counters": {name: getattr(trainer, name) for name in COUNTERS},
             "callbacks": {name: callback.state().get("attributes", {}) for name, callback in callbacks.items()},
             "losses": trainer._losses.state_dict(),
-            "best": [best for _, best in trainer._best_weights],
         }
 
     def load_progress(self, state: dict[str, Any]) -> None:
         """Restore `TrainerState` early, because progress bars and loggers read it when training begins."""
         trainer, step = self._trainer, state["progress"]["global_step"]
-        if (now := trainer.args.gradient_accumulation_steps) != state["accumulation"]:
-            what = f"gradient_accumulation_steps={now} differs from the saved run's"
-            raise ScriptError(what, f"set it to {state['accumulation']}")
         if step >= trainer.state.max_steps:
             raise ScriptError(f"The run was saved at step {step} of now {trainer.state.max_steps}", "train for longer")
         vars(trainer.state).update(state["progress"])
@@ -76,8 +64,6 @@ class TrainerProgress:
             for attribute, value in state["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
         trainer._losses.load_state_dict(state["losses"])
-        if state["best"]:
-            trainer._best_weights = list(zip(self.trained_tensors(), state["best"], strict=True))
 
 
 class AcceleratorProgress:

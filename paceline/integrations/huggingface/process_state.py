@@ -1,21 +1,36 @@
-"""Configure accelerate as a single process that knows its rank, so that it starts no DDP and only worker 0 saves."""
+"""Present the workers to accelerate as its processes, without letting it start DDP or divide a loader itself."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
-import torch
 from accelerate import DistributedType
 from accelerate.state import AcceleratorState, PartialState
-from torch import nn
 
 from paceline.errors import ScriptError
-from paceline.integrations.lockstep import Lockstep
+from paceline.train.lockstep import Lockstep
 
 LAUNCHER_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
+
+ONE_PROCESS = {"num_processes": 1, "distributed_type": DistributedType.NO}
+
+
+class ProcessCount(int):
+    """`num_processes`, which notes whether the script has multiplied by it, as it does for a scheduler under DDP."""
+
+    was_multiplied = False
+
+    def __mul__(self, other: Any) -> Any:
+        self.was_multiplied = True
+        return int(self) * other
+
+    __rmul__ = __mul__
+
+    def __reduce__(self) -> Any:
+        return int, (int(self),)
 
 
 @contextlib.contextmanager
@@ -29,25 +44,37 @@ def launcher_hidden() -> Iterator[None]:
 
 
 def configure_process(lockstep: Lockstep, cpu: bool) -> Any:
-    """Return accelerate's process state, set to this worker's rank and device. Call it within `launcher_hidden`."""
-    state = PartialState(cpu=cpu)
-    if state.distributed_type != DistributedType.NO or torch.distributed.is_initialized():
-        # Under torchrun, TrainingArguments opens a process group as soon as it is constructed.
-        state.destroy_process_group()
-        AcceleratorState._reset_state(reset_partial_state=True)
+    """Return accelerate's state, set to this worker's rank and device until the worker leaves."""
+    lockstep.provide_process_group()
+    with launcher_hidden():
         state = PartialState(cpu=cpu)
-    state.process_index, state.local_process_index = lockstep.rank, lockstep.local_rank
-    if state.device.type != "cpu":
-        state.device = lockstep.worker.device
+    device = state.device if state.device.type == "cpu" else lockstep.worker.device
+    _update(
+        ONE_PROCESS | {"process_index": lockstep.rank, "local_process_index": lockstep.local_rank, "device": device}
+    )
+    if lockstep.world > 1:
+        kind = DistributedType.MULTI_GPU if device.type == "cuda" else DistributedType.MULTI_CPU
+        _update({"num_processes": ProcessCount(lockstep.world), "distributed_type": kind})
+        lockstep.loop.cleanup.callback(_update, ONE_PROCESS)
     return state
 
 
-def prepare_optimizers(lockstep: Lockstep, models: Sequence[nn.Module], wrappers: Sequence[Any]) -> None:
-    """Start training together, and put the prepared optimizers into accelerate's `wrappers`."""
-    prepared = lockstep.prepare(models, [wrapper.optimizer for wrapper in wrappers])
-    for wrapper, optimizer in zip(wrappers, prepared, strict=True):
-        # The script and its schedulers already hold the wrapper, which caches methods of the optimizer inside it.
-        wrapper.__init__(optimizer, device_placement=False, scaler=wrapper.scaler)
+@contextlib.contextmanager
+def as_one_process(is_main: bool | None = None) -> Iterator[None]:
+    """Let the libraries act as if they were not distributed. `is_main` decides whether they write files."""
+    indices = {} if is_main is None else dict.fromkeys(("process_index", "local_process_index"), int(not is_main))
+    before = {name: getattr(PartialState(), name) for name in ONE_PROCESS | indices}
+    _update(ONE_PROCESS | indices)
+    try:
+        yield
+    finally:
+        _update(before)
+
+
+def _update(values: dict[str, Any]) -> None:
+    for shared in (PartialState._shared_state, AcceleratorState._shared_state):
+        if shared:
+            shared.update(values)
 
 
 def refuse_sharding(settings: dict[str, Any]) -> None:
@@ -55,6 +82,5 @@ def refuse_sharding(settings: dict[str, Any]) -> None:
     plugins = ("deepspeed_plugin", "deepspeed_plugins", "fsdp_plugin", "megatron_lm_plugin")
     for name in ("deepspeed", "fsdp", "parallelism_config", *plugins):
         if settings.get(name):
-            raise ScriptError(
-                f"paceline cannot be combined with {name}", "remove it: each worker holds the whole model"
-            )
+            fix = "remove it, and split the model with the job's fsdp, pipeline or tensor setting"
+            raise ScriptError(f"paceline cannot be combined with {name}", fix)

@@ -3,40 +3,40 @@
 from __future__ import annotations
 
 import functools
-import math
 import numbers
 from collections import deque
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar, cast
 
-import torch
 import transformers
-from torch import Tensor, nn
+from torch import Tensor
 
 from paceline.errors import ScriptError
-from paceline.integrations.checkpoints import RESUME_FIX, LoopCheckpoints
-from paceline.integrations.huggingface import process_state
+from paceline.integrations.huggingface import fused_head, process_state
+from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
-from paceline.integrations.lockstep import BatchInfo, Lockstep
-from paceline.integrations.sharding import ShardedLoader
-from paceline.train.patches import clipping
-from paceline.train.resume import object_registry
-from paceline.train.worker import Worker
-
-if TYPE_CHECKING:
-    from transformers import Trainer as Base
-else:
-    Base = object  # The mixin must come before every class of the user's hierarchy.
+from paceline.integrations.huggingface.trainer_files import TrainerFiles
+from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount
+from paceline.integrations.workers import lockstep_for
+from paceline.log import notice
+from paceline.train.base_worker import BaseWorker
+from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
 
 T = TypeVar("T")
 
+OWN_CHECKPOINT = "the checkpoint of the run"
+SEEDS_PER_ROUND = 1000
+"""Trainer adds the epoch to the seed of its sampler."""
 
-def distributed(trainer_class: type[T], worker: Worker | None = None) -> type[T]:
+
+def distributed(trainer_class: type[T], worker: BaseWorker | None = None, *, divide_evaluation: bool = True) -> type[T]:
     """Return a subclass of a Trainer class that trains on paceline's workers.
 
     Args:
         trainer_class: `transformers.Trainer` or a subclass, such as `Seq2SeqTrainer` or TRL's `SFTTrainer`.
         worker: The train function's argument. By default, `paceline.join()` is called.
+        divide_evaluation: Whether the workers divide the batches of an evaluation, and send each other the
+            predictions. Otherwise each computes all, which is faster if predictions are large and the link is slow.
 
     Returns:
         A class with the same arguments and methods. Its `worker` attribute is the worker.
@@ -51,57 +51,106 @@ def distributed(trainer_class: type[T], worker: Worker | None = None) -> type[T]
     if not (isinstance(trainer_class, type) and issubclass(trainer_class, transformers.Trainer)):
         fix = "pass the class, as in distributed(Trainer, worker)(model=model, args=args)"
         raise ScriptError(f"distributed() needs a Trainer class, but got {trainer_class!r}", fix)
-    lockstep = Lockstep(worker)
-    attributes = {"_lockstep": lockstep, "worker": lockstep.worker}
+    lockstep = lockstep_for("Trainer", worker)
+    attributes = {"_lockstep": lockstep, "worker": lockstep.worker, "_divide_evaluation": divide_evaluation}
     return cast(type[T], type(trainer_class.__name__, (DistributedTrainer, trainer_class), attributes))
 
 
-class DistributedTrainer(Base):
+class TrainerAccelerator(WorkerAccelerator):
+    """Weights each loss. Every `training_step`, also a subclass's, calls `backward`."""
+
+    weigh: Callable[[Tensor], float]
+
+    def backward(self, loss: Tensor, **kwargs: Any) -> None:
+        super().backward(loss * self.weigh(loss), **kwargs)
+
+
+def _sharding(build: Callable[[Any], Any]) -> Callable[[Any], ShardedLoader]:
+    """Make a `get_train_dataloader` return this worker's shard of the loader that one process would use."""
+
+    @functools.wraps(build)
+    def get_train_dataloader(trainer: Any) -> Any:
+        accelerator = trainer.accelerator
+        if accelerator.is_building_training_loader:  # a call through super()
+            return build(trainer)
+        with accelerator.building_training_loader():
+            loader = build(trainer)
+        loader = loader.unsharded if isinstance(loader, EvaluationLoader) else loader
+        return ShardedLoader(loader, trainer._lockstep, accelerator.split_batches)
+
+    return get_train_dataloader
+
+
+class DistributedTrainer(TrainerFiles):
     """The overrides that `distributed` adds to a Trainer class."""
 
-    _lockstep: Lockstep
-    worker: Worker
+    worker: BaseWorker
+    _divide_evaluation: bool
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        cls.get_train_dataloader = _sharding(cls.get_train_dataloader)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._window: deque[BatchInfo] = deque()
         self._window_tokens: float | None = None
         self._losses = LossHistory(self._lockstep)
-        self._best_weights: list[tuple[Tensor, Tensor]] = []
         self._progress = TrainerProgress(self)
+        for each in (*args, *kwargs.values()):
+            if isinstance(each, transformers.TrainingArguments):
+                self._configure(each)  # TRL uses the arguments before it calls Trainer's constructor.
         with process_state.launcher_hidden():
             super().__init__(*args, **kwargs)
-        self.callback_handler.callbacks.insert(0, LockstepCallback(self._lockstep, self._losses))
+        self.callback_handler.callbacks.insert(0, LockstepCallback(self))
+        if self.worker.job.parallel.pipeline > 1 and not self._lockstep.is_prepared:
+            fused_head.call_head(self.model)
+        if getattr(self.args, "sync_ref_model", False) and any(self.worker.job.saves):
+            self.worker.keep("the reference model", self.ref_model)
 
-    def create_accelerator_and_postprocess(self) -> None:
-        args = self.args
+    def _configure(self, args: Any) -> None:
         _check(args)
-        self._lockstep.timeout_s = args.ddp_timeout
-        args.distributed_state = process_state.configure_process(self._lockstep, args.use_cpu)
+        lockstep = self._lockstep
+        lockstep.timeout_s = args.ddp_timeout
+        args.distributed_state = process_state.configure_process(lockstep, args.use_cpu)
         # Without DDP, TrainingArguments picks GPU 0 and asks for DataParallel over all GPUs.
         args._setup_devices, args._n_gpu = args.distributed_state.device, min(args.n_gpu, 1)
-        args.accelerator_config.dispatch_batches = False  # Dispatching needs a torch.distributed process group.
-        super().create_accelerator_and_postprocess()
-        # Trainer offers no way to choose the Accelerator class. Every training_step, also a subclass's, calls backward.
-        self.accelerator.backward = functools.partial(self._weighted_backward, self.accelerator.backward)
-        self.accelerator.wait_for_everyone = functools.partial(self._lockstep.gather, "wait_for_everyone")
+        args.accelerator_config.dispatch_batches = False  # Every worker reads its own batches.
+        args.average_tokens_across_devices = False  # The weight of each worker's gradient does that.
+        if hasattr(args, "steps_per_generation"):
+            _count_all_generations(args, lockstep.world)
+
+    def _build_accelerator_args(self, **kwargs: Any) -> dict[str, Any]:
+        self._accelerator_args: dict[str, Any] = super()._build_accelerator_args(**kwargs)
+        return self._accelerator_args
+
+    def create_accelerator_and_postprocess(self) -> None:
+        self._configure(self.args)
+        with process_state.as_one_process():
+            super().create_accelerator_and_postprocess()
+        # Trainer offers no way to choose the Accelerator class.
+        self.accelerator = TrainerAccelerator(self._lockstep, self._divide_evaluation, **self._accelerator_args)
+        self.accelerator.weigh = self._weigh
+        uses_objects = self.args.eval_use_gather_object
+        self.gather_function = functools.partial(self.accelerator.gather_for_metrics, use_gather_object=uses_objects)
+        if self._lockstep.loop.round:  # Otherwise a client would read the same rows first in every round.
+            seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
+            self.accelerator.dataloader_config.data_seed = seed + (self._lockstep.loop.round - 1) * SEEDS_PER_ROUND
 
     # Training ---------------------------------------------------------------------------------------------------------
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if resume_from_checkpoint:
-            what = f"paceline cannot resume from Trainer's files: resume_from_checkpoint={resume_from_checkpoint!r}"
-            raise ScriptError(what, RESUME_FIX)
         self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
-        if self.args.ignore_data_skip and self._checkpoints.saved is not None:
-            raise ScriptError("ignore_data_skip=True would train on some examples twice", "remove it")
-        output = super().train(None, *args, **kwargs)
+        if self._checkpoints.saved is not None:
+            resume_from_checkpoint = None  # The run's own checkpoint was saved after that one was loaded.
+            if self.args.ignore_data_skip:
+                raise ScriptError("ignore_data_skip=True would train on some examples twice", "remove it")
+        with self._readable(resume_from_checkpoint) as checkpoint:
+            output = super().train(checkpoint, *args, **kwargs)
         return output and output._replace(training_loss=output.metrics["train_loss"])
 
-    def get_train_dataloader(self) -> ShardedLoader:
-        return ShardedLoader(super().get_train_dataloader(), self._lockstep, self.accelerator.split_batches)
-
     def get_total_train_batch_size(self, args: Any) -> int:
-        return super().get_total_train_batch_size(args) * (1 if self.accelerator.split_batches else self.worker.world)
+        size: int = super().get_total_train_batch_size(args)
+        return size // self._lockstep.world if self.accelerator.split_batches else size
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
         batches, tokens = super().get_batch_samples(epoch_iterator, num_batches, device)
@@ -112,48 +161,63 @@ class DistributedTrainer(Base):
             _, tokens = super().get_batch_samples(iter(real), len(real), device)
         is_token_mean = tokens is not None and self.loss_is_scaled_for_ga is not False
         self._window_tokens = float(tokens) * bool(real) if is_token_mean else None
-        return batches, tokens
+        is_custom = self.compute_loss_func or type(self).compute_loss is not transformers.Trainer.compute_loss
+        is_observed = is_custom and self._lockstep.world > 1 and isinstance(tokens, Tensor)
+        ObservedCount.was_used = not is_observed
+        self.next_batch()
+        return batches, tokens.as_subclass(ObservedCount) if is_observed else tokens
 
-    def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
-        self._lockstep.begin_batch(self._window.popleft())
-        return super().training_step(*args, **kwargs)
+    def next_batch(self) -> None:
+        """Name the micro-batch that `training_step` gets next."""
+        if self._window:
+            self._lockstep.begin_batch(self._window.popleft())
+        else:
+            self._lockstep.end_batch()
 
-    def _weighted_backward(self, backward: Any, loss: Tensor, **kwargs: Any) -> None:
-        factor, weight = self._lockstep.weigh(loss, self.current_gradient_accumulation_steps, self._window_tokens)
-        backward(loss * factor, **kwargs)
-        self._losses.add(loss.item() * factor if factor else 0.0, weight)
-
-    def _clip_grad_norm(self, model: nn.Module) -> Tensor:
-        # accelerate returns a norm of its own, which would not become the averaged gradient's after the step.
-        self.accelerator.unscale_gradients()
-        return clipping.clip_grad_norm_(model.parameters(), self.args.max_grad_norm)
+    def _weigh(self, loss: Tensor) -> float:
+        tokens = self._window_tokens if ObservedCount.was_used else None
+        factor, weight = self._lockstep.weigh(loss, self.current_gradient_accumulation_steps, tokens)
+        self._losses.add(loss.detach() * factor if factor else 0.0, weight)
+        return factor
 
     # Resuming ---------------------------------------------------------------------------------------------------------
 
     def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
         start = super()._init_training_state(*args, **kwargs)
+        state, lockstep = self.state, self._lockstep
+        state.is_world_process_zero = lockstep.is_writer
+        state.is_local_process_zero &= not self.worker.process_rank
         if (saved := self._checkpoints.saved) is None:
+            state.best_model_checkpoint = lockstep.broadcast("the best checkpoint", state.best_model_checkpoint)
             return start
+        if (before := saved["state"]["accumulation"]) != self.args.gradient_accumulation_steps:
+            self._checkpoints.keep_global_batch(before, self.args.gradient_accumulation_steps)
         self._progress.load_progress(saved["state"])
         return saved["state"]["epoch"], saved["drawn"]
 
     def _run_epoch(self, **kwargs: Any) -> None:
-        self._progress.epoch = kwargs["epoch"]
-        kwargs["train_dataloader"].open_pass = self._checkpoints.batches
-        for each in filter(None, (self.lr_scheduler, self.accelerator.scaler)):
-            object_registry.register(each)
+        if self.worker.stopped:  # as in a federation's evaluation
+            self.control.should_training_stop = True
+            return
+        loader, self._progress.epoch = kwargs["train_dataloader"], kwargs["epoch"]
+        loader.open_pass = self._checkpoints.batches
+        self._lockstep.keep(self.lr_scheduler, self.accelerator.scaler)
         if self._checkpoints.saved is not None:
-            kwargs["resume_from_checkpoint"] = "paceline"  # Trainer then counts from the saved batch.
+            kwargs["resume_from_checkpoint"] = OWN_CHECKPOINT  # Trainer then counts from the saved batch.
+        elif loader.epoch + 1 < kwargs["epoch"]:
+            loader.seek(0, kwargs["epoch"], [])
         super()._run_epoch(**kwargs)
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        """Return the loader unchanged, because it skips the completed batches itself."""
+        """Return the same loader, which skips the completed batches itself."""
+        dataloader.skipped = num_batches
         return dataloader
 
     def _load_rng_state(self, checkpoint: Any) -> None:
-        """Read no file, because the random state is part of the worker state."""
+        if checkpoint is not OWN_CHECKPOINT:  # Otherwise the random state is part of the worker state.
+            super()._load_rng_state(checkpoint)
 
-    # Evaluation, logging and checkpoints ------------------------------------------------------------------------------
+    # Evaluation and logging -------------------------------------------------------------------------------------------
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         if self._checkpoints.saved is not None:
@@ -161,8 +225,11 @@ class DistributedTrainer(Base):
         self._lockstep.synchronize()
         return super()._evaluate(*args, **kwargs)
 
-    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        output = super().evaluation_loop(*args, **kwargs)
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        if not isinstance(dataloader, EvaluationLoader):  # A subclass has built it without the accelerator.
+            dataloader = EvaluationLoader(dataloader, self._lockstep, divides=False)
+        output = super().evaluation_loop(dataloader, *args, **kwargs)
+        self._lockstep.has_read_in_full = False
         if self.is_in_train:
             # Sampling and hardware can change a metric, and early stopping must decide alike on all workers.
             output.metrics.update(self._lockstep.broadcast("evaluation", _numbers(output.metrics)))
@@ -175,89 +242,27 @@ class DistributedTrainer(Base):
             logs["train_loss"] = self._losses.overall_mean()
         super().log(logs, *args, **kwargs)
 
-    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self._lockstep.synchronize()
-        before = self.state.best_model_checkpoint
-        if self.args.should_save:
-            super()._save_checkpoint(*args, **kwargs)
-        best = self._lockstep.broadcast("checkpoint", self.state.best_model_checkpoint)
-        self.state.best_model_checkpoint = best
-        if best != before and self.args.load_best_model_at_end and not self.args.should_save:
-            # This worker may be on a host that cannot read the checkpoint.
-            tensors = self._progress.trained_tensors()
-            self._best_weights = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
-
-    def _load_best_model(self) -> None:
-        if self.args.should_save:
-            super()._load_best_model()
-        with torch.no_grad():
-            for tensor, best in self._best_weights:
-                tensor.copy_(best)
-        self._best_weights = []
-
-
-class LossHistory:
-    """Collect each step's loss and weight, so that the workers need to communicate only when a loss is logged."""
-
-    def __init__(self, lockstep: Lockstep) -> None:
-        self._lockstep = lockstep
-        self._current: list[tuple[float, float]] = []
-        self._unlogged: list[tuple[float, float]] = []
-        self._means: list[float] = []
-
-    def add(self, loss: float, weight: float) -> None:
-        """Add a micro-batch to the current step."""
-        self._current.append((loss, weight))
-
-    def end_step(self) -> None:
-        """Close the current step, and record its loss for the run's live display."""
-        if not self._current:
-            fix = "call self.accelerator.backward(loss), which weights the batch"
-            raise ScriptError("training_step() did not use the accelerator for its backward pass", fix)
-        loss, weight = map(sum, zip(*self._current, strict=True))
-        self._current = []
-        is_valid = weight > 0 and math.isfinite(loss)
-        self._unlogged.append((loss * weight, weight) if is_valid else (0.0, 0.0))
-        if is_valid:
-            self._lockstep.worker.log(loss=loss)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"unlogged": self._unlogged, "means": self._means}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._unlogged, self._means = state["unlogged"], state["means"]
-
-    def recent_mean(self) -> float:
-        """Return the mean loss of all workers over the steps since the last call."""
-        by_worker, self._unlogged = self._lockstep.gather("logging", self._unlogged), []
-        totals = torch.tensor(list(by_worker.values()), dtype=torch.float64).sum(0).tolist()
-        means = [loss / weight for loss, weight in totals if weight]
-        self._means += means
-        return sum(means) / len(means) if means else math.nan
-
-    def overall_mean(self) -> float:
-        """Return the mean loss of all workers over all steps."""
-        self.recent_mean()
-        return sum(self._means) / len(self._means) if self._means else math.nan
-
 
 class LockstepCallback(transformers.TrainerCallback):
     """Connect the Trainer's events to the worker. It runs before the other callbacks."""
 
-    def __init__(self, lockstep: Lockstep, losses: LossHistory) -> None:
-        self._lockstep, self._losses = lockstep, losses
+    def __init__(self, trainer: DistributedTrainer) -> None:
+        self._trainer, self._lockstep, self._losses = trainer, trainer._lockstep, trainer._losses
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._lockstep.worker.expect_steps(state.max_steps)
-        process_state.prepare_optimizers(self._lockstep, [kwargs["model"]], [kwargs["optimizer"]])
+        self._trainer.accelerator.start_training([kwargs["model"]], [kwargs["optimizer"]])
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._trainer.next_batch()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._losses.end_step()
+        self._lockstep.end_batch()
         control.should_training_stop |= self._lockstep.worker.stopped
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._lockstep.synchronize()
-        self._lockstep.check_all_present()
+        self._lockstep.end_epoch()
         control.should_training_stop |= self._lockstep.worker.stopped
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -281,6 +286,11 @@ def _check(args: Any) -> None:
     if args.optim.endswith(("lomo", "layerwise")):
         what = f"optim={args.optim!r} updates weights during the backward pass, before gradients are averaged"
         raise ScriptError(what, 'choose another optimizer, such as "adamw_torch" or "adafactor"')
-    if hasattr(args, "steps_per_generation"):
-        what = f"{type(args).__name__} repeats batches for online generation, so the workers would get the same prompts"
-        raise ScriptError(what, "use a trainer with a fixed dataset, or a plain loop with worker.prepare()")
+
+
+def _count_all_generations(args: Any, world: int) -> None:
+    """Give TRL's online trainers a generation batch for all workers. Their arguments were built for one process."""
+    size = args.per_device_train_batch_size * world * args.steps_per_generation
+    if args.generation_batch_size != size and args.steps_per_generation != args.gradient_accumulation_steps:
+        notice(f"generation_batch_size is {size}, which is {args.steps_per_generation} batches of each worker")
+    args.generation_batch_size = size

@@ -18,7 +18,7 @@ from paceline.integrations.keras.mirror import Mirror, read
 from paceline.integrations.keras.state import FitState, SharedMomentum, has_own_step, other_optimizers
 from paceline.log import notice
 from paceline.policies import BSP
-from paceline.train.worker import Worker
+from paceline.train.base_worker import BaseWorker
 
 MID_EPOCH = (
     "Keras continues in the middle of an epoch, so it computes and discards that epoch's earlier batches. If the data "
@@ -64,7 +64,7 @@ class PacelineCallback(keras.callbacks.Callback):
         `model.fit(*shard(worker, (x, y)), epochs=5, callbacks=[PacelineCallback(worker)])`
     """
 
-    def __init__(self, worker: Worker | FederatedWorker, keep: Sequence[Any] = ()) -> None:
+    def __init__(self, worker: BaseWorker, keep: Sequence[Any] = ()) -> None:
         super().__init__()
         combinations.require("Keras", worker.job)
         self._worker, self._kept = worker, list(keep)

@@ -8,7 +8,7 @@ import keras
 
 from paceline.integrations.keras.mirror import read
 from paceline.log import notice
-from paceline.train.worker import Worker
+from paceline.train.base_worker import BaseWorker
 
 DIFFERENT_RATES = (
     "the workers' Keras optimizers have different learning rates. Put PacelineCallback before callbacks such as "
@@ -16,7 +16,7 @@ DIFFERENT_RATES = (
 )
 
 
-def average_logs(worker: Worker, logs: dict[str, Any], examples: tuple[float, float], optimizer: Any) -> None:
+def average_logs(worker: BaseWorker, logs: dict[str, Any], examples: tuple[float, float], optimizer: Any) -> None:
     """Replace the numbers in `logs` with their means, weighted by the training or validation `examples`."""
     own = {name: [value, examples[name.startswith("val_")]] for name, value in logs.items() if type(value) is float}
     is_set_by_hand = isinstance(optimizer.learning_rate, keras.Variable)  # A schedule follows each worker's steps.

@@ -10,10 +10,10 @@ import keras
 from paceline.config import combinations
 from paceline.errors import DataError
 from paceline.federated.site.worker import FederatedWorker
-from paceline.train.worker import Worker
+from paceline.train.base_worker import BaseWorker
 
 
-def shard(worker: Worker | FederatedWorker, data: Any) -> Any:
+def shard(worker: BaseWorker, data: Any) -> Any:
     """Return every `worker.world`-th example, without padding or dropping any. A federated client keeps all its data.
 
     Args:

@@ -26,7 +26,7 @@ class Replay(Protocol):
 
 
 class PlainWorker(BaseWorker):
-    """Looks like worker 0 of 2, so that the script sizes its data and schedules as in the recorded run."""
+    """Looks like worker 0 of `job.workers`, so that the script sizes its data and schedules as in the recorded run."""
 
     rank = data_rank = 0
 
@@ -77,6 +77,8 @@ class PlainWorker(BaseWorker):
     def all_gather(
         self, name: str, value: Any = None, timeout_s: float = 1800.0, *, per_rank: bool = False
     ) -> dict[int, Any]:
+        if self.world == 1:
+            return {0: value}
         for index, (recorded, _values) in enumerate(self._replay.gathered):
             if recorded == name:
                 return self._replay.gathered.pop(index)[1]

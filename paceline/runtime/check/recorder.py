@@ -17,6 +17,7 @@ from paceline.runtime.check.report import NotComparable
 from paceline.runtime.check.trace import Call, Trace
 from paceline.runtime.script.loading import TrainFunction
 from paceline.train import rng_state
+from paceline.train.data.batch_size import batch_size_of
 from paceline.train.worker import Worker
 
 
@@ -38,7 +39,7 @@ class Recorder:
         self._worker, self._context, self._stepper = worker, worker._context, worker._stepper
         self._trace = Trace(self._folder, worker.rank)
         self._with_gradients &= worker.rank == 1
-        vars(worker).update(prepare=self._prepare, all_gather=self._all_gather)
+        vars(worker).update(prepare=self._prepare, all_gather=self._all_gather, apply_batch_size=self._apply_batch_size)
         train(worker)
 
     def _prepare(self, *things: Any, **options: Any) -> Any:
@@ -55,9 +56,15 @@ class Recorder:
             loader.observers.append(self._on_batch)
             with contextlib.suppress(TypeError):  # no len()
                 start["length"] = len(loader.source)
-        self._trace.write("start", 0, start | {"random": rng_state.states()})
+        self._trace.write("start", 0, start | {"random": rng_state.states(), "is_library": self._context.in_lockstep})
         self._write_weights(0)
         return prepared
+
+    def _apply_batch_size(self, loader: Any) -> Any:
+        """Record the batch size of a library's loader, which `prepare` never sees."""
+        loader = Worker.apply_batch_size(self._worker, loader)
+        self._trace.write("loader", 0, {"batch_size": batch_size_of(loader)})
+        return loader
 
     def _all_gather(self, name: str, *args: Any, **kwargs: Any) -> dict[int, Any]:
         values = Worker.all_gather(self._worker, name, *args, **kwargs)

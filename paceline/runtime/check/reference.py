@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.overrides import TorchFunctionMode
 
+from paceline import job as jobs
 from paceline.errors import Stopped
 from paceline.exchange.client.interrupts import runs_script
 from paceline.job import Job
@@ -34,11 +35,14 @@ from paceline.runtime.script.loading import TrainFunction
 from paceline.train import rng_state
 from paceline.train.base_worker import BaseWorker
 from paceline.train.data.batch_size import batch_size_of
+from paceline.train.data.epoch_order import digest
 from paceline.train.optim.wrappers import PreparedScheduler
 
 HALF_TOLERANCE = 0.1
 NOISE, HALF_NOISE = 1e-4, 1e-2
 """A gradient below this share of the mean magnitude may be pure rounding, which Adam scales up to a full step."""
+
+DRAWS = ("rand", "randn", "randint", "bernoulli", "multinomial", "normal", "uniform")
 
 
 class Reference:
@@ -108,8 +112,8 @@ class Reference:
             self._observe(index, optimizer)
         probe.on_gradient(self._on_gradient, self._after_gradient)
         self._is_half = any(p.element_size() < 4 for p in probe.parameters.values())
-        self._advance(self._trace.weights(0))
         rng_state.restore(start["random"])
+        self._advance(self._trace.weights(0))
         return tuple(replaced.get(id(each), each) for each in things)
 
     def _make_probe(self, things: Sequence[Any]) -> Probe:
@@ -279,7 +283,7 @@ class GlobalBatchReference(Reference):
         except Exception as error:
             raise NotComparable(f"the script fails on a batch of twice the size: {error!r}") from error
 
-    def _on_call(self, options: dict[str, Any], result: Any) -> None:
+    def _on_call(self, name: str, options: dict[str, Any], result: Any) -> None:
         if self.version >= 0 and torch.is_grad_enabled():
             self.uses_own_generator |= options.get("generator") is not None
             self._is_half |= isinstance(result, Tensor) and result.dtype in (torch.float16, torch.bfloat16)
@@ -320,15 +324,47 @@ class GlobalBatchReference(Reference):
         )
 
 
-class _Calls(TorchFunctionMode):
-    """Reports the keyword arguments and the result of each PyTorch call."""
+class LibraryReference(GlobalBatchReference):
+    """Runs a library's loop as the only worker, on its own loader at twice the batch size."""
 
-    def __init__(self, report: Callable[[dict[str, Any], Any], None]) -> None:
+    def __call__(self, train: TrainFunction, idle: BaseWorker) -> None:
+        loader = self._trace.read("loader")  # There is none if the script's batch size is the global one.
+        self._is_resizable = loader is None or bool(loader["batch_size"])
+        self._job = jobs.job(self._job, workers=1, batch_size=2 * loader["batch_size"] if loader else 0)
+        super().__call__(train, idle)
+
+    def _batches(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
+        if not self._is_resizable:
+            raise NotComparable("the training loader has no batch size that could be doubled")
+        return []
+
+    def _on_call(self, name: str, options: dict[str, Any], result: Any) -> None:
+        """Loaders shuffle with generators of their own, and one process gets the same order from them."""
+        super()._on_call(name, {}, result)
+        self.uses_own_generator |= self.version >= 0 and name.removesuffix("like").rstrip("_") in DRAWS
+
+    def _advance(self, weights: dict[str, Tensor]) -> None:
+        super()._advance(weights)
+        self._host_random = _host_random()
+
+    def _cause(self, finding: Finding, settings: dict[str, float]) -> str:
+        self.uses_own_generator |= self._host_random != _host_random()
+        return super()._cause(finding, settings)
+
+
+def _host_random() -> str:
+    return digest([state for name, state in rng_state.states().items() if name in ("numpy", "python")])
+
+
+class _Calls(TorchFunctionMode):
+    """Reports the name, the keyword arguments and the result of each PyTorch call."""
+
+    def __init__(self, report: Callable[[str, dict[str, Any], Any], None]) -> None:
         self._report = report
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        self._report(kwargs or {}, result)
+        self._report(getattr(func, "__name__", ""), kwargs or {}, result)
         return result
 
 

@@ -18,7 +18,7 @@ from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, S
 from paceline.job import Job
 from paceline.log import PREFIX
 from paceline.runtime.check.recorder import Recorder
-from paceline.runtime.check.reference import GlobalBatchReference, Reference
+from paceline.runtime.check.reference import GlobalBatchReference, LibraryReference, Reference
 from paceline.runtime.check.report import Finding, Report
 from paceline.runtime.check.resumed import compare_runs
 from paceline.runtime.check.trace import Trace
@@ -135,14 +135,15 @@ class _Check:
 
     def _global_batch(self) -> Finding:
         trace = self._trace
-        if not any(call.batches for call in trace.calls(trace.steps[0])):
+        is_library = self._start["is_library"]
+        if not (is_library or any(call.batches for call in trace.calls(trace.steps[0]))):
             reason = "it needs the batches of a loader given to worker.prepare(), and none could be recorded"
-            return Finding("not checked", f"{reason}. This is expected with Trainer, accelerate and Lightning")
+            return Finding("not checked", reason)
         if self._start["batch_norms"] or self._start["dropout"]:
             trace = self._attempt(lambda: self._record("neutral", is_neutral=True))
             if isinstance(trace, Finding):
                 return Finding("not checked", f"the script fails without dropout and batch statistics: {trace.detail}")
-        return self._reference(GlobalBatchReference, trace)
+        return self._reference(LibraryReference if is_library else GlobalBatchReference, trace)
 
     def _resume(self) -> Finding:
         expected, first = self._trace, Trace(self._scratch / "interrupted")

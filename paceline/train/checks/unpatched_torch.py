@@ -59,7 +59,8 @@ class UnpatchedChecks:
         self._has_batch_schedule |= pace.seen > 1 and rates != previous
         if rates and any(job.saves) and not object_registry.schedulers(optimizer):
             _warn(UNSAVED)
-        if torch.distributed.is_initialized() and torch.distributed.get_world_size() > job.parallel.ranks:
+        has_own_group = torch.distributed.is_initialized() and not self._context.in_lockstep
+        if has_own_group and torch.distributed.get_world_size() > job.parallel.ranks:
             _warn(DDP)
         if job.max_workers > 1 and not (self._clipper.is_local or self._clipper.was_called):
             now = {id(p): _gradient_version(p) for p in parameters_of(optimizer) if p.grad is not None}

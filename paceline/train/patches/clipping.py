@@ -15,7 +15,7 @@ from paceline.train.optim.deferred_clipping import Clipper, listed
 _clippers: dict[int, Clipper] = {}
 """The clipper of each prepared parameter, by identity."""
 
-_plain_norm, _plain_value = utils.clip_grad_norm_, utils.clip_grad_value_
+plain_clip_grad_norm_, _plain_value = utils.clip_grad_norm_, utils.clip_grad_value_
 _plain_with_norm, _plain_total_norm = utils.clip_grads_with_norm_, utils.get_total_norm
 
 
@@ -28,7 +28,7 @@ def watching(parameters: list[nn.Parameter], clipper: Clipper) -> Iterator[None]
         _clippers.pop(id(parameter), None)
 
 
-@functools.wraps(_plain_norm)
+@functools.wraps(plain_clip_grad_norm_)
 def clip_grad_norm_(
     parameters: Tensor | Iterable[Tensor],
     max_norm: float,
@@ -39,7 +39,7 @@ def clip_grad_norm_(
     given = listed(parameters)
     clipper = _clipper_of(given)
     if clipper is None:
-        return _plain_norm(given, max_norm, norm_type, error_if_nonfinite, foreach)
+        return plain_clip_grad_norm_(given, max_norm, norm_type, error_if_nonfinite, foreach)
     if max_norm == math.inf:  # the script only measures
         return clipper.measure(given, norm_type, error_if_nonfinite, foreach)
     if error_if_nonfinite:

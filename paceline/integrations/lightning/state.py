@@ -52,7 +52,7 @@ class LightningProgress:
             "datamodule": trainer.datamodule.state_dict() if trainer.datamodule is not None else {},
             "savers": {each.state_key: [str(each.dirpath), each._last_global_step_saved] for each in self._savers},
             "logger": {name: getattr(trainer._logger_connector, name) for name in LOGGER_FIELDS},
-            "results": {key: _result_state(each) for key, each in results.items() if each.is_tensor},
+            "results": {key: result_state(each) for key, each in results.items()},
             "metrics": {name: _metric_state(each) for name, each in self._metrics().items()},
         }
 
@@ -107,7 +107,7 @@ class LightningProgress:
         device = trainer.strategy.root_device
         vars(trainer._logger_connector).update(move_data_to_device(state["logger"], device))
         for key, saved in state["results"].items():
-            loop.epoch_loop._results[key] = _make_result(saved, trainer.strategy).to(device)
+            loop.epoch_loop._results[key] = make_result(saved, trainer).to(device)
         for name, metric in self._metrics().items():
             vars(metric).update(move_data_to_device(state["metrics"].get(name, {}), device))
 
@@ -125,7 +125,7 @@ def _metric_state(metric: Any) -> dict[str, Any]:
     return {**metric.metric_state, "_update_count": metric.update_count}
 
 
-def _result_state(result: Any) -> dict[str, Any]:
+def result_state(result: Any) -> dict[str, Any]:
     """Return what `self.log` has accumulated for one name in this epoch, and the arguments of that call."""
     meta = result.meta
     return {
@@ -136,10 +136,13 @@ def _result_state(result: Any) -> dict[str, Any]:
     }
 
 
-def _make_result(state: dict[str, Any], strategy: Any) -> Any:
+def make_result(state: dict[str, Any], trainer: Any) -> Any:
+    """Invert `result_state`."""
     reduce = getattr(builtins if state["is_builtin"] else torch, state["meta"]["reduce_fx"])
     meta = _Metadata(**state["meta"] | {"reduce_fx": reduce})
-    meta.sync = _Sync(fn=strategy.reduce, **state["sync"])
-    result = _ResultMetric(meta, is_tensor=True)
+    meta.sync = _Sync(fn=trainer.strategy.reduce, **state["sync"])
+    result = _ResultMetric(meta, is_tensor="value" in state["values"])
+    if not result.is_tensor:  # The script has logged a torchmetrics object.
+        result.value = trainer.lightning_module.get_submodule(meta.metric_attribute)
     vars(result).update(state["values"])
     return result

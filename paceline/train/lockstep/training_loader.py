@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.errors import DataError
-from paceline.integrations.lockstep import BatchInfo, Lockstep
 from paceline.model.trees import count_examples, has_padding
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 from paceline.train.data.batch_sources import SEEDS_PER_JOB, SamplerProxy
 from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.lockstep.steps import BatchInfo, Lockstep
+
+SCRIPT_SEEDS = 2**32
 
 CHECKED_BATCHES = 20
 """Only the first batches of an epoch are searched for padding, because the search waits for the device."""
@@ -31,8 +35,45 @@ def split(examples: Sequence[Any], batch_size: int, world: int) -> list[list[Any
     return [list(examples[size * i // count : size * (i + 1) // count]) for i in range(count)]
 
 
-class ShardedLoader:
-    """One worker's shard of `loader`. Other attributes are those of `loader`.
+def listed_sampling(loader: Any) -> Sampling | None:
+    """Return how a loader forms its batches, if its indices can be listed. Otherwise it must be read as a stream."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return None
+    sampling = Sampling.of(copy_loader(loader)[1])
+    count = sampling.count(0)
+    return None if count is None or sampling.is_endless(count, loader.dataset) else sampling
+
+
+def rounds(loader: Any, stream: Iterator[Any], rng: IsolatedRng, size: int) -> Iterator[list[Any]]:
+    """Read a stream with the same random numbers as the other workers, `size` batches at a time."""
+    while True:
+        batches = []
+        with rng:
+            for batch in itertools.islice(stream, size):
+                batches.append(batch)
+                if getattr(loader, "end_of_dataloader", False):
+                    break  # accelerate closes its accumulation window by this flag, and forgets it when exhausted.
+        if not batches:
+            return
+        yield batches
+
+
+class LoaderWrapper:
+    """Has the attributes of the loader that it wraps."""
+
+    def __init__(self, loader: Any, lockstep: Lockstep) -> None:
+        self.unsharded = self._loader = loader
+        self._lockstep = lockstep
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_loader":
+            raise AttributeError(name)
+        found = getattr(self._loader, name)
+        return found.original if isinstance(found, SamplerProxy) else found
+
+
+class ShardedLoader(LoaderWrapper):
+    """One worker's shard of `loader`.
 
     If the last global batch has nothing for this worker, it gets a filler: worker 0's batch, which counts for nothing.
     `pending` describes the batches that were yielded, oldest first; the training loop removes them. With
@@ -40,15 +81,17 @@ class ShardedLoader:
     """
 
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool = False, epoch: int = 0) -> None:
-        self.unsharded = loader
+        super().__init__(loader, lockstep)
         if not split_batches:  # Otherwise the global batch does not depend on the job.
-            loader = lockstep.worker.apply_batch_size(loader)
-        self._loader = loader
+            self._loader = loader = lockstep.worker.apply_batch_size(loader)
         self.pending: deque[BatchInfo] = deque()
-        self._lockstep = lockstep
         self.first_epoch, self.epoch = epoch, epoch - 1
         self.open_pass: Callable[[ShardedLoader], Iterator[Any]] = ShardedLoader.read
         """Starts a pass. The training loop replaces it to save and restore its state between batches."""
+        self.seed: int | None = None
+        """Seeds the order of the examples. The first pass takes it from the job's seed and the script's."""
+        self.skipped = 0
+        """The number of batches that the next pass leaves out, because a library has resumed from its own files."""
         self.digest = ""
         """A hash of this epoch's order of examples, or of a stream's first batch."""
         self._passes = self._first_batch = 0
@@ -59,27 +102,18 @@ class ShardedLoader:
         self._sizes: deque[int | None] = deque()
         self._sampling: Sampling | None = None
         self._global_batch = world = lockstep.world
-        if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
-            copy, inner = copy_loader(loader)
-            sampling = Sampling.of(inner)
-            count = sampling.count(self._seed)
-            if count is not None and not sampling.is_endless(count, loader.dataset):
-                self._loader, self._sampling = copy, sampling
-                self._global_batch = sampling.batch * (1 if split_batches else world)
-                draws = SamplerProxy(getattr(inner, sampling.name), self._indices)
-                vars(inner).update({sampling.name: draws, "in_order": True})
+        if listed_sampling(loader) is not None:
+            self._loader, inner = copy_loader(loader)
+            self._sampling = sampling = Sampling.of(inner)
+            self._global_batch = sampling.batch * (1 if split_batches else world)
+            draws = SamplerProxy(getattr(inner, sampling.name), self._indices)
+            vars(inner).update({sampling.name: draws, "in_order": True})
         if split_batches and (self._sampling is None or self._global_batch % world):
             fix = f"use a dataset with a length and a batch_size that is a multiple of {world}"
             raise DataError(f"split_batches=True cannot divide this loader's batches among {world} workers", fix)
         if self._sampling is not None and not len(self):
             what = f"The dataset does not fill one global batch of {self._global_batch} examples"
             raise DataError(what, "use a smaller batch size, fewer workers or drop_last=False")
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "_loader":
-            raise AttributeError(name)
-        found = getattr(self._loader, name)
-        return found.original if isinstance(found, SamplerProxy) else found
 
     def __len__(self) -> int:
         if self._sampling is None:
@@ -91,19 +125,33 @@ class ShardedLoader:
         return self.open_pass(self)
 
     def read(self, first: int = 0) -> Iterator[Any]:
-        """Yield the next epoch's batches. If `can_skip`, the `first` batch may be a later one."""
+        """Yield the next epoch's batches. They begin with the batch of index `first`."""
+        self._choose_seed()
         self._peeks, self._backward_passes = self.peeks_so_far(), self._lockstep.backward_passes
-        self.epoch, self._passes, self._first_batch = self.epoch + 1, self._passes + 1, first
+        first, self.skipped = first or self.skipped, 0
+        self.epoch, self._passes, self._first_batch = self.epoch + 1, self._passes + 1, first * self.can_skip
         self._sizes.clear()
         if not self._window_spans_epochs:
             self.pending.clear()
-        self._window_spans_epochs, index = False, 0
+        self._window_spans_epochs, index, length = False, 0, 0
+        with contextlib.suppress(TypeError):  # no len()
+            length = len(self)
         for index, batch in enumerate(self._stream() if self._sampling is None else self._loader):
             size = self._sizes.popleft()
+            if index + self._first_batch < first:
+                continue
+            batch = self._lockstep.loop.align(batch)
             examples = count_examples(batch) if size is None else size
-            self.pending.append(BatchInfo(examples, index < CHECKED_BATCHES and has_padding(batch)))
+            self.pending.append(BatchInfo(examples, index < CHECKED_BATCHES and has_padding(batch), length))
             yield batch
         self._window_spans_epochs = len(self.pending) <= index  # A pass that only read the data leaves all pending.
+
+    def _choose_seed(self) -> None:
+        """Let a seed that the script has set change the order, as it does in one process."""
+        if self.seed is None:
+            of_job = self._lockstep.worker.job.seed
+            of_script = self._lockstep.broadcast("the seed", torch.initial_seed() % SCRIPT_SEEDS)
+            self.seed = of_job + (0 if of_script == of_job else of_script * SEEDS_PER_JOB)
 
     @property
     def can_skip(self) -> bool:
@@ -117,6 +165,14 @@ class ShardedLoader:
             return f"a stream with batch size {getattr(self._loader, 'batch_size', None)}"
         return f"{self._sampling.count(0)} items in global batches of {self._global_batch}"
 
+    @property
+    def sizes(self) -> list[int | None]:
+        """The items in an epoch, and the examples in a global batch. Each is None if it is unknown."""
+        if self._sampling is not None:
+            return [self._sampling.count(0), None if self._sampling.yields_batches else self._global_batch]
+        size = getattr(self._loader, "batch_size", None)
+        return [None, size and size * self._global_batch]
+
     def peeks_so_far(self, is_in_pass: bool = False) -> list[int]:
         """Return the finished passes that trained nothing, as in `next(iter(loader))`."""
         is_untrained = not is_in_pass and self._backward_passes == self._lockstep.backward_passes
@@ -124,6 +180,7 @@ class ShardedLoader:
 
     def skip_epoch(self) -> None:
         """Advance the loader's generators and counters as a pass would, without loading data."""
+        self._choose_seed()
         self.epoch, self._passes = self.epoch + 1, self._passes + 1
         if self._sampling is not None:
             consume_base_seed(self._loader, self._passes == 1)
@@ -139,7 +196,7 @@ class ShardedLoader:
 
     @property
     def _seed(self) -> int:
-        return self._lockstep.worker.job.seed * SEEDS_PER_JOB + max(self.epoch, 0)
+        return ((self.seed or 0) * SEEDS_PER_JOB + max(self.epoch, 0)) % 2**63
 
     def _indices(self) -> Iterator[Any]:
         """Yield this worker's batches of indices, so that it loads no other examples."""
@@ -148,9 +205,9 @@ class ShardedLoader:
         consume_base_seed(self.unsharded, self.epoch == 0)
         order = sampling.order(self._seed)
         self._compare("order of examples", order)
-        for start in range(
-            self._first_batch * size, len(order) - (len(order) % size if sampling.drop_last else 0), size
-        ):
+        starts = range(0, len(order) - (len(order) % size if sampling.drop_last else 0), size)
+        turn = self._lockstep.loop.first_batch(len(starts))
+        for start in itertools.islice(itertools.chain(starts[turn:], starts[:turn]), self._first_batch, None):
             drawn = order[start : start + size]
             batches = drawn if sampling.yields_batches else split(drawn, size // world, world)
             if rank < len(batches):
@@ -165,15 +222,7 @@ class ShardedLoader:
         rank, rng = self._lockstep.rank, IsolatedRng(self._seed)
         with rng:
             stream = iter(self._loader)
-        for index in itertools.count():
-            batches = []
-            with rng:
-                for batch in itertools.islice(stream, self._lockstep.world):
-                    batches.append(batch)
-                    if getattr(self._loader, "end_of_dataloader", False):
-                        break  # accelerate closes its accumulation window by this flag, and forgets it when exhausted.
-            if not batches:
-                return
+        for index, batches in enumerate(rounds(self._loader, stream, rng, self._lockstep.world)):
             if index == 0:
                 self._compare("first batch", batches[0])
             self._sizes.append(None if rank < len(batches) else 0)
@@ -181,7 +230,7 @@ class ShardedLoader:
 
     def _compare(self, what: str, data: Any) -> None:
         self.digest = digest(data)
-        if len(set(self._lockstep.gather("start of an epoch", self.digest).values())) > 1:
+        if self._lockstep.world > 1 and len(set(self._lockstep.gather("start of an epoch", self.digest).values())) > 1:
             raise DataError(
                 f"The training loader's {what} differs between workers in epoch {self.epoch}",
                 "give every worker the whole dataset and the same seed; paceline splits it",

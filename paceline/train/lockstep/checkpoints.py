@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from typing import Any, Protocol
 
 from paceline.errors import DataError, JobError, SaveError, ScriptError
-from paceline.integrations.lockstep import Lockstep
-from paceline.integrations.sharding import ShardedLoader
 from paceline.log import notice
 from paceline.train import rng_state
 from paceline.train.library_loop import RunLoop
+from paceline.train.lockstep.steps import Lockstep
+from paceline.train.lockstep.training_loader import ShardedLoader
 from paceline.train.resume import script_loops
 from paceline.train.resume.step_loops import NO_LOADER
 from paceline.train.resume.worker_state import Stateful
@@ -27,8 +27,10 @@ POSTPONED = (
     f"a checkpoint has been due for {MAX_POSTPONED} batches. It needs a moment at which the loop draws a batch after "
     "its optimizers have stepped on all earlier ones: do not draw batches ahead, and clear unused gradients"
 )
-RESUME_FIX = "remove it; set save_every in the job, and resume the run from its folder"
-SAME_DATA = "resume with the same data, seed and batch size, or start a new run from the exported weights"
+SAME_DATA = (
+    "resume with the same data, seed and global batch (batch size x workers x fsdp), or start a new run from the "
+    "exported weights"
+)
 NOTHING = object()
 
 
@@ -66,9 +68,13 @@ class LoopCheckpoints:
         saved: dict[str, Any] = self._state.position.get("library", {})
         if not saved:
             raise ScriptError("This run was saved by a plain training loop", "resume it with the same script")
-        if saved["world"] != self._lockstep.world:
-            what = f"A library's loop cannot resume with {self._lockstep.world} workers, because its steps would change"
-            raise JobError(what, f"set workers = {saved['world']}, or start a new run from the exported weights")
+        if saved["world"] != self._lockstep.world and not saved.get("sizes", [0, None])[1]:
+            what = f"The run cannot resume with {self._lockstep.world} data ranks, because its global batch is unknown"
+            raise JobError(
+                what, f"keep workers x fsdp = {saved['world']}, or start a new run from the exported weights"
+            )
+        if saved.get("rank", self._lockstep.rank) != self._lockstep.rank:  # A new rank keeps its own random state.
+            saved |= {"began": {}, "last": {}}
         if len(set(steps := self._lockstep.gather("resume", saved["lockstep"]["steps"]).values())) > 1:
             raise SaveError(f"The workers saved different steps: {list(steps)}", "delete the newest checkpoint")
         return saved
@@ -85,6 +91,7 @@ class LoopCheckpoints:
             return False
         self._state.begin_pass()
         self._state.skip_epoch()
+        self._restore_seed(self.loader, self.saved)
         self.loader.skip_epoch()
         return True
 
@@ -97,6 +104,8 @@ class LoopCheckpoints:
     def batches(self, loader: ShardedLoader) -> Iterator[Any]:
         """Yield one pass over `loader`, or the rest of the interrupted pass."""
         saved, ahead = self.saved, self._library.batches_ahead()
+        if saved is not None:
+            self._restore_seed(loader, saved)
         is_peek = saved is not None and self.loader is not None and self.epoch + 1 < saved["epoch"]
         if is_peek or (saved is None and not self._saves):
             yield from loader.read()
@@ -104,7 +113,7 @@ class LoopCheckpoints:
         self.watch_variables()
         position: dict[str, Any]
         if saved is None:
-            position = {"epoch": loader.epoch + 1, "drawn": 0, "began": rng_state.states(), "last": {}}
+            position = {"epoch": loader.epoch + 1, "drawn": loader.skipped, "began": rng_state.states(), "last": {}}
             batches = loader.read()
         else:
             position = {key: saved[key] for key in ("epoch", "drawn", "began", "last")}
@@ -157,7 +166,10 @@ class LoopCheckpoints:
 
     def _snapshot(self, loader: ShardedLoader, position: dict[str, Any]) -> Any:
         library = position | {
+            "rank": self._lockstep.rank,
             "world": self._lockstep.world,
+            "seed": loader.seed,
+            "sizes": loader.sizes,
             "first_epoch": loader.first_epoch,
             "peeks": loader.peeks_so_far(is_in_pass=position["drawn"] > 0),
             "layout": loader.layout,
@@ -170,10 +182,30 @@ class LoopCheckpoints:
 
     # Restoring --------------------------------------------------------------------------------------------------------
 
+    def _restore_seed(self, loader: ShardedLoader, saved: dict[str, Any]) -> None:
+        """Older checkpoints have no seed, because only the job's decided the order."""
+        seed = saved.get("seed")
+        loader.seed = self._lockstep.worker.job.seed if seed is None else seed
+
+    def keep_global_batch(self, accumulation_before: int, accumulation: int) -> None:
+        """Convert the saved position to micro-batches of another size, of which a step has `accumulation`."""
+        assert self.saved is not None
+        items, size = self.saved.get("sizes", [0, None])
+        if not size or size * accumulation_before % accumulation:
+            what = f"Gradient accumulation over {accumulation} batches changes the saved run's global batch"
+            raise ScriptError(what, f"set it to {accumulation_before}")
+        drawn = -(-self.saved["drawn"] // accumulation_before) * accumulation
+        size = size * accumulation_before // accumulation
+        drawn = min(drawn, -(-items // size)) if items else drawn
+        self.saved |= {"sizes": [items, size], "drawn": drawn, "digest": self.saved["digest"] if items else ""}
+
     def _seek(self, loader: ShardedLoader, saved: dict[str, Any], ahead: int) -> tuple[Iterator[Any], list[Any]]:
         """Repeat the draws before the checkpoint. Return the remaining batches, and those that the library held."""
-        if loader.layout != saved["layout"]:
-            raise DataError(f"The training loader has {loader.layout}, but had {saved['layout']}", SAME_DATA)
+        is_known = saved.get("sizes", [0, None])[1] is not None
+        if loader.sizes != saved["sizes"] if is_known else loader.layout != saved["layout"]:
+            what = f"The training loader has {loader.layout} on {self._lockstep.world} data ranks"
+            raise DataError(f"{what}, but had {saved['layout']} on {saved['world']}", SAME_DATA)
+        loader.skipped = 0
         loader.seek(saved["first_epoch"], saved["epoch"], saved["peeks"])
         rng_state.restore(saved["began"])
         # accelerate's loaders read one batch ahead, so the last draw is repeated with its random state.
@@ -191,7 +223,8 @@ class LoopCheckpoints:
         return batches, last[:ahead]
 
     def _restore(self, loader: ShardedLoader, saved: dict[str, Any]) -> None:
-        if saved["drawn"] and loader.digest != saved["digest"]:
+        is_comparable = loader.sizes[0] is not None or (saved["world"] == self._lockstep.world and saved["digest"])
+        if saved["drawn"] and is_comparable and loader.digest != saved["digest"]:
             raise DataError(f"The order of examples in epoch {saved['epoch']} differs from the saved run's", SAME_DATA)
         script_loops.check_counters(self._state.position["loops"])
         self._lockstep.load_state_dict(saved["lockstep"])

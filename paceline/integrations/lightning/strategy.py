@@ -1,4 +1,4 @@
-"""A Lightning strategy that trains on paceline's workers. See docs/guides/lightning.md."""
+"""The strategy, and the callback that connects a Trainer's events to the worker."""
 
 from __future__ import annotations
 
@@ -6,47 +6,35 @@ import inspect
 import math
 import os
 import signal
-from collections.abc import Callable
 from typing import Any
 
 import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.accelerators import CPUAccelerator
+from lightning.pytorch.strategies import Strategy
+from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
+from torch.distributed.nn import all_gather as all_gather_with_gradients
 
 from paceline.errors import DataError, ScriptError
-from paceline.integrations.checkpoints import RESUME_FIX, LoopCheckpoints
-from paceline.integrations.lockstep import TIMEOUT_S, Lockstep
-from paceline.integrations.sharding import ShardedLoader
-from paceline.train.resume import object_registry
-from paceline.train.worker import Worker
-
-try:
-    from lightning.pytorch import Callback
-    from lightning.pytorch.accelerators import CPUAccelerator
-    from lightning.pytorch.strategies import Strategy
-    from lightning.pytorch.utilities import rank_zero_only
-
-    from paceline.integrations.lightning_state import LightningProgress
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError("Lightning is needed: pip install '.[lightning]' in paceline's clone") from error
-
-REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
-    "sum": lambda values: values.sum(0),
-    "mean": lambda values: values.sum(0) / len(values),
-    "avg": lambda values: values.sum(0) / len(values),
-    "max": lambda values: values.amax(0),
-    "min": lambda values: values.amin(0),
-}
+from paceline.integrations.lightning.evaluation import DividedEvaluation
+from paceline.integrations.lightning.state import LightningProgress
+from paceline.integrations.workers import lockstep_for
+from paceline.train.base_worker import BaseWorker
+from paceline.train.lockstep import TIMEOUT_S, Lockstep, LoopCheckpoints, ShardedLoader, of_source, reduce
 
 
 class PacelineStrategy(Strategy):
     """Split the training data among paceline's workers, and exchange their optimizer steps.
 
-    Every worker validates, tests and predicts on the whole data. Only worker 0 writes logs and checkpoints.
+    Only one process writes logs and checkpoints.
 
     Args:
         worker: The train function's argument. By default, `paceline.join()` is called.
         split_batches: Treat the loader's batch size as the global one, instead of each worker's.
         timeout_s: How long to wait for the other workers at a barrier.
+        divide_evaluation: Whether the workers divide the batches of validation, testing and prediction. By default,
+            they do unless the script defines a hook for the end of such a batch or epoch.
 
     Raises:
         JobError: The job has a setting that needs a plain training loop.
@@ -60,13 +48,21 @@ class PacelineStrategy(Strategy):
     optimizers: list[Any]
 
     def __init__(
-        self, worker: Worker | None = None, *, split_batches: bool = False, timeout_s: float = TIMEOUT_S
+        self,
+        worker: BaseWorker | None = None,
+        *,
+        split_batches: bool = False,
+        timeout_s: float = TIMEOUT_S,
+        divide_evaluation: bool | None = None,
     ) -> None:
         super().__init__()
-        self._lockstep = lockstep = Lockstep(worker, timeout_s)
+        self._lockstep = lockstep = lockstep_for("Lightning", worker)
+        lockstep.timeout_s = timeout_s
+        self._evaluation = DividedEvaluation(lockstep, divide_evaluation)
         self._split_batches = split_batches
         self.worker = lockstep.worker
-        self.global_rank = rank_zero_only.rank = lockstep.rank
+        self.global_rank = lockstep.rank
+        rank_zero_only.rank = 0 if lockstep.is_writer else max(lockstep.rank, 1)
         self.local_rank, self.node_rank, self.world_size = lockstep.local_rank, lockstep.node_rank, lockstep.world
 
     @property
@@ -82,15 +78,19 @@ class PacelineStrategy(Strategy):
         return self.lightning_module.trainer
 
     def model_to_device(self) -> None:
-        self.model.to(self.root_device)
+        if not self._lockstep.is_prepared or self.worker.job.parallel.ranks == 1:  # A split model places its parts.
+            self.model.to(self.root_device)
 
     def setup_environment(self) -> None:
         super().setup_environment()
         trainer = self._trainer
-        # A DistributedSampler would count some examples twice, and would split the validation data too.
+        self._lockstep.provide_process_group()
+        # With a process group, Lightning would ask the workers about SIGTERM before each batch.
+        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+        # A DistributedSampler would count some examples twice.
         trainer._accelerator_connector.use_distributed_sampler = False
         if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
-            trainer.callbacks.insert(0, LockstepCallback(self._lockstep))
+            trainer.callbacks[:0] = [LockstepCallback(self._lockstep), self._evaluation]
         if trainer.state.fn == "fit":
             self._progress = LightningProgress(trainer)
             self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
@@ -99,9 +99,8 @@ class PacelineStrategy(Strategy):
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
-        if trainer.ckpt_path:
-            what = f"paceline cannot resume from Lightning's files: ckpt_path={str(trainer.ckpt_path)!r}"
-            raise ScriptError(what, RESUME_FIX)
+        if trainer.ckpt_path and self._checkpoints.saved is not None:
+            trainer._checkpoint_connector._loaded_checkpoint = {}  # The run's own checkpoint was saved later.
         if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
             what = "paceline cannot weight the batches that training_step(dataloader_iter) draws"
             raise ScriptError(what, "define training_step(batch, batch_idx)")
@@ -116,13 +115,14 @@ class PacelineStrategy(Strategy):
         if self.worker.job.batch_size:
             trainer.fit_loop.setup_data()  # prepare() checks that a loader has taken this batch size.
         self.optimizers = self._lockstep.prepare([self.model], self.optimizers)
-        for config in self.lr_scheduler_configs:
-            object_registry.register(config.scheduler)
+        if self.worker.stopped:  # as in a federation's evaluation
+            trainer.fit_loop.max_epochs = 0
+        self._lockstep.keep(*(config.scheduler for config in self.lr_scheduler_configs))
         self._checkpoints.watch_variables()  # A stream may have been opened before prepare().
         if (saved := self._checkpoints.saved) is not None:
             self._progress.load_progress(saved["state"])
         if self._has_scaler:
-            object_registry.register(self.precision_plugin.scaler)
+            self._lockstep.keep(self.precision_plugin.scaler)
             for optimizer in self.optimizers:
                 # Lightning refuses to clip for an optimizer that unscales its own gradients.
                 optimizer._step_supports_amp_scaling = False
@@ -144,7 +144,9 @@ class PacelineStrategy(Strategy):
     # Training ---------------------------------------------------------------------------------------------------------
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        if not self._trainer.training or isinstance(dataloader, ShardedLoader):
+        if not self._trainer.training:
+            return self._evaluation.wrap(self._trainer, dataloader)
+        if isinstance(dataloader, ShardedLoader):
             return dataloader
         loader = ShardedLoader(dataloader, self._lockstep, self._split_batches, self._trainer.current_epoch)
         loader.open_pass = self._checkpoints.batches
@@ -179,7 +181,27 @@ class PacelineStrategy(Strategy):
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         """Fetch the optimizer state only on the worker that writes it."""
-        return super().optimizer_state(optimizer) if self.is_global_zero else {}
+        return super().optimizer_state(optimizer) if self._lockstep.helps_writer else {}
+
+    def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        if self._lockstep.is_writer:
+            super().save_checkpoint(*args, **kwargs)
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        if self._lockstep.is_writer:
+            super().remove_checkpoint(filepath)
+
+    def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Load worker 0's file, also on hosts that cannot read it."""
+        if "://" in str(checkpoint_path):
+            return super().load_checkpoint(checkpoint_path, *args, **kwargs)
+        with self._lockstep.writers_copy(checkpoint_path) as path:
+            return super().load_checkpoint(path, *args, **kwargs)
+
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        """Leave it to paceline to place the state."""
+        for optimizer, state in zip(self.optimizers, checkpoint["optimizer_states"], strict=True):
+            optimizer.load_state_dict(state)
 
     # Collectives ------------------------------------------------------------------------------------------------------
 
@@ -187,32 +209,34 @@ class PacelineStrategy(Strategy):
         self._lockstep.gather(name or "barrier")
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        if isinstance(obj, Tensor):
-            return obj.new_tensor(self._lockstep.broadcast("broadcast", obj.tolist(), src))
         if isinstance(obj, os.PathLike):
-            return type(obj)(self._lockstep.broadcast("broadcast", os.fspath(obj), src))  # type: ignore[call-arg]
-        return self._lockstep.broadcast("broadcast", obj, src)
+            return type(obj)(self.broadcast(os.fspath(obj), src))  # type: ignore[call-arg]
+        found = self._lockstep.gather_state("broadcast", obj if self.global_rank == src else None)
+        return of_source("broadcast", found, src)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         votes = self._lockstep.gather("decision", bool(decision)).values()
         return False not in votes if all else True in votes
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduce a training metric over the workers. An evaluation metric already covers the whole data."""
-        if not isinstance(tensor, Tensor) or not self._trainer.training:
+        """Reduce a training metric over the workers. Those of an evaluation cover the whole data already."""
+        if not isinstance(tensor, Tensor) or not self._trainer.training or self.world_size == 1:
             return tensor
-        name = str(getattr(reduce_op, "name", reduce_op or "sum")).lower()
-        if name not in REDUCTIONS:
-            raise ScriptError(f"reduce_op={reduce_op!r} is not supported", f"use one of {', '.join(REDUCTIONS)}")
-        return REDUCTIONS[name](self.all_gather(tensor))
+        return reduce(self.all_gather(tensor).unbind(), reduce_op or "sum")
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
-        """Stack the workers' small tensors in training. In evaluation, return `tensor` as a single device does."""
-        if not self._trainer.training:
+        """Stack the workers' tensors. In an evaluation step, or after an undivided one, act as a single device does."""
+        if not self._trainer.training and (self._evaluation.is_in_step or not self._evaluation.is_divided):
             return tensor
+        if self.world_size == 1:
+            return tensor[None]
         if sync_grads:
-            raise ScriptError("all_gather(sync_grads=True) is not supported", "compute the loss from the local batch")
-        return tensor.new_tensor(list(self._lockstep.gather("all_gather", tensor.tolist()).values()))
+            return torch.stack(all_gather_with_gradients(tensor))
+        found = list(self._lockstep.gather_state("all_gather", tensor).values())
+        if len(shapes := {tuple(each.shape) for each in found}) > 1:
+            what = f"all_gather() got tensors of the shapes {sorted(shapes)}"
+            raise ScriptError(what, "pad them to one shape; in an evaluation, you can pass divide_evaluation=False")
+        return torch.stack(found).to(tensor.device)
 
 
 class LockstepCallback(Callback):
@@ -243,7 +267,7 @@ class LockstepCallback(Callback):
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self._synchronize(trainer)
-        self._lockstep.check_all_present()
+        self._lockstep.end_epoch()
 
     def _synchronize(self, trainer: Any) -> None:
         self._lockstep.synchronize()

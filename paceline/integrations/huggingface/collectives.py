@@ -1,0 +1,205 @@
+"""The part of an Accelerator that Trainer and accelerate loops share: collectives, and loaders for evaluation."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import accelerate
+import torch
+from accelerate.utils import concatenate, recursively_apply
+from torch import Tensor, nn
+
+from paceline.errors import ScriptError
+from paceline.integrations.huggingface import process_state
+from paceline.log import notice
+from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce
+
+COUNTED_ONCE = (
+    "every worker has evaluated all of the data, because the loop gathered nothing in its first batch. Totals that are "
+    "the same on all workers therefore count once. To divide such a loop, pass divide_evaluation=True"
+)
+
+
+class WorkerAccelerator(accelerate.Accelerator):
+    """An Accelerator whose processes are paceline's data ranks. Its collectives leave out filler batches."""
+
+    _gathers_fillers = False
+    """Whether `gather` and `reduce` include a training filler, because scripts also use them for running totals."""
+
+    def __init__(self, lockstep: Lockstep, divide_evaluation: bool | None, **kwargs: Any) -> None:
+        self._lockstep, self._divide_evaluation = lockstep, divide_evaluation
+        self.is_building_training_loader = False
+        self.worker = lockstep.worker
+        with process_state.launcher_hidden(), process_state.as_one_process():
+            super().__init__(**kwargs)
+        self.dataloader_config.dispatch_batches = False  # Every worker reads its own batches.
+        if lockstep.world > 1 and not divide_evaluation and "torchmetrics" in sys.modules:
+            lockstep.loop.cleanup.enter_context(self._metrics_counted_once())
+
+    # Preparing --------------------------------------------------------------------------------------------------------
+
+    def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepare as in one process, because paceline averages the gradients."""
+        with process_state.as_one_process():
+            return super().prepare_model(*args, **kwargs)
+
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return a loader whose batches are divided among the workers."""
+        with process_state.as_one_process():
+            loader = super().prepare_data_loader(data_loader, *args, **kwargs)
+        return self._divided(loader)
+
+    def _divided(self, loader: Any) -> Any:
+        if self.is_building_training_loader:
+            return loader
+        return EvaluationLoader(loader, self._lockstep, self._divide_evaluation)
+
+    @contextlib.contextmanager
+    def building_training_loader(self) -> Iterator[None]:
+        """Leave the loaders of this block whole, for a `ShardedLoader`."""
+        self.is_building_training_loader = True
+        try:
+            with process_state.as_one_process():
+                yield
+        finally:
+            self.is_building_training_loader = False
+
+    def start_training(self, models: Sequence[nn.Module], wrappers: Sequence[Any]) -> None:
+        """Start training together, and put the prepared optimizers into accelerate's `wrappers`."""
+        prepared = self._lockstep.prepare(models, [wrapper.optimizer for wrapper in wrappers])
+        for wrapper, optimizer in zip(wrappers, prepared, strict=True):
+            # The script and its schedulers already hold the wrapper, which caches methods of the optimizer inside it.
+            wrapper.__init__(optimizer, device_placement=False, scaler=wrapper.scaler)
+
+    def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Tensor:
+        """Clip the averaged gradient. After the step, the returned tensor holds that gradient's norm."""
+        self.unscale_gradients()
+        return self._lockstep.clip_grad_norm_(parameters, max_norm, norm_type)
+
+    def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
+        """Clamp the averaged gradient."""
+        self.unscale_gradients()
+        self._lockstep.clip_grad_value_(parameters, clip_value)
+
+    def join_uneven_inputs(self, joinables: Any, even_batches: bool | None = None) -> Any:
+        """Return a context without effect, because all workers get equally many batches."""
+        return contextlib.nullcontext(joinables)
+
+    def end_training(self) -> None:
+        """Finish the trackers. The process group lasts until the worker leaves."""
+        for tracker in self.trackers:
+            tracker.finish()
+
+    # Collectives ------------------------------------------------------------------------------------------------------
+
+    def wait_for_everyone(self) -> None:
+        """Exchange pending local steps, and wait for all workers."""
+        self._lockstep.synchronize()
+        self._lockstep.gather("wait_for_everyone")
+
+    def gather(self, tensor: Any) -> Any:
+        """Concatenate the workers' tensors, whose first dimensions may differ."""
+        return self._joined("gather", self._of_all("gather", tensor, self._gathers_fillers))
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        """Like `gather`, but return what one process would for each example, exactly once. Lists are joined too."""
+        evaluated, batch = self._lockstep.evaluated, self._lockstep.batch
+        if self._lockstep.world == 1 or (evaluated is not None and evaluated.is_shared):
+            self._note_gather(input_data)
+            with process_state.as_one_process():
+                return accelerate.Accelerator.gather_for_metrics(self, input_data, use_gather_object)
+        is_objects, state, rows = use_gather_object or not _holds_only_tensors(input_data), self.gradient_state, None
+        if state.end_of_dataloader and state.remainder > 0 and (evaluated is None or evaluated.is_last):
+            rows = batch.examples if evaluated is None else state.remainder
+        if is_objects:
+            parts = self._of_all("gather_for_metrics", list(input_data)[:rows], False, is_objects=True)
+            return [item for part in parts for item in part]
+        own = recursively_apply(lambda tensor: tensor[:rows] if tensor.ndim else tensor, input_data)
+        return self._joined("gather_for_metrics", self._of_all("gather_for_metrics", own, False))
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        """Return the sum, mean or maximum of the workers' tensors."""
+        columns = zip(*map(_tensors, self._of_all("reduce", tensor, self._gathers_fillers)), strict=True)
+        operation = reduction if reduction in ("mean", "max") else "sum"
+        results = (column[0].clone() if len(column) == 1 else reduce(column, operation) for column in columns)
+        return recursively_apply(lambda _: next(results), tensor)
+
+    def _of_all(self, name: str, data: Any, with_filler: bool, is_objects: bool = False) -> list[Any]:
+        """Return the `data` of each worker that has computed it from examples of its own."""
+        lockstep, evaluated = self._lockstep, self._lockstep.evaluated
+        if lockstep.world == 1 or (evaluated is not None and evaluated.is_shared):
+            self._note_gather(data if name == "gather" else None)
+            return [data]
+        is_filler = evaluated.is_filler if evaluated is not None else not (with_filler or lockstep.batch.examples)
+        own = data if is_objects else _tensors(data)
+        parts = [each for each in lockstep.gather_state(name, None if is_filler else own).values() if each is not None]
+        if self._counts_once(parts):
+            return [data]
+        return parts if is_objects else [_with_tensors(data, part) for part in parts]
+
+    def _note_gather(self, data: Any) -> None:
+        """Let the rest of an evaluation be divided if the script gathers rows. A scalar would become a vector."""
+        if (evaluated := self._lockstep.evaluated) is not None and data is not None:
+            evaluated.was_gathered |= not _holds_only_tensors(data) or all(each.ndim for each in _tensors(data))
+
+    def _counts_once(self, parts: list[Any]) -> bool:
+        """Return whether these are the equal results of an evaluation that every worker has made in full."""
+        lockstep = self._lockstep
+        lockstep.has_read_in_full = lockstep.has_read_in_full and lockstep.are_equal(parts)
+        if lockstep.has_read_in_full and self._divide_evaluation is None:
+            notice(COUNTED_ONCE)
+        return lockstep.has_read_in_full
+
+    @contextlib.contextmanager
+    def _metrics_counted_once(self) -> Iterator[None]:
+        """Apply `_counts_once` to torchmetrics, which has no hook that covers all metrics."""
+        kind = sys.modules["torchmetrics"].Metric
+        original = kind._sync_dist
+
+        @functools.wraps(original)
+        def sync(metric: Any, *args: Any, **kwargs: Any) -> None:
+            lockstep = self._lockstep
+            if lockstep.evaluated is not None and lockstep.evaluated.is_shared:
+                return
+            states = lockstep.gather_state("a metric", metric.metric_state) if lockstep.has_read_in_full else {}
+            if not self._counts_once(list(states.values())):
+                original(metric, *args, **kwargs)
+
+        kind._sync_dist = sync
+        yield
+        kind._sync_dist = original
+
+    def _joined(self, name: str, parts: list[Any]) -> Any:
+        lockstep = self._lockstep
+        if lockstep.world == 1 or lockstep.has_read_in_full or getattr(lockstep.evaluated, "is_shared", False):
+            return parts[0]
+        parts = [recursively_apply(torch.atleast_1d, part) for part in parts]
+        for column in zip(*map(_tensors, parts), strict=True):
+            if len({tensor.shape[1:] for tensor in column}) > 1:
+                what = f"{name}() got the shapes {', '.join(str(tuple(tensor.shape)) for tensor in column)}"
+                raise ScriptError(what, "call accelerator.pad_across_processes first, or pass divide_evaluation=False")
+        return concatenate(parts)
+
+
+def _tensors(data: Any) -> list[Tensor]:
+    """Return the tensors in accelerate's order. Raises TypeError if `data` holds anything else."""
+    found: list[Tensor] = []
+    recursively_apply(found.append, data, error_on_other_type=True)
+    return found
+
+
+def _holds_only_tensors(data: Any) -> bool:
+    try:
+        _tensors(data)
+    except TypeError:
+        return False
+    return True
+
+
+def _with_tensors(data: Any, tensors: list[Tensor]) -> Any:
+    remaining = iter(tensors)
+    return recursively_apply(lambda own: next(remaining).to(own.device), data)

@@ -1,0 +1,104 @@
+"""Let one process write a Trainer's files, and let all workers load them without a shared disk."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from transformers.trainer_utils import get_last_checkpoint
+
+from paceline.integrations.huggingface.process_state import as_one_process
+from paceline.model.serialization import state_dicts
+from paceline.train.lockstep import Lockstep, rng_state
+
+if TYPE_CHECKING:
+    from transformers import Trainer as Base
+else:
+    Base = object  # The mixin must come before every class of the user's hierarchy.
+
+RANDOM_STATES = "rng_states.paceline"
+"""The file in a Trainer checkpoint that holds the random states of all data ranks."""
+
+
+class TrainerFiles(Base):
+    """The overrides for saving and loading. All ranks of a split worker take part in gathering the model."""
+
+    _lockstep: Lockstep
+
+    @property
+    def _writes(self) -> bool:
+        return bool(self.args.should_save) and not self._lockstep.worker.process_rank
+
+    def _has_writer(self) -> bool:
+        return any(self._lockstep.loop.from_all_ranks(self._writes))
+
+    def _save(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
+        if self._has_writer():
+            with tempfile.TemporaryDirectory() as unused:
+                folder = output_dir if self._writes else unused
+                with as_one_process(is_main=True):
+                    super()._save(folder, *args, **kwargs)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        lockstep = self._lockstep
+        lockstep.synchronize()
+        self.store_flos()
+        self._random_states = list(lockstep.gather_state("the random states", rng_state.states()).values())
+        if self._has_writer():
+            with as_one_process(self._writes):
+                super()._save_checkpoint(*args, **kwargs)
+        self.state.best_model_checkpoint = lockstep.broadcast("checkpoint", self.state.best_model_checkpoint)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        if self._writes:
+            super()._save_optimizer_and_scheduler(output_dir)
+        else:
+            self.optimizer.state_dict()
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        if self._writes:
+            super()._save_rng_state(output_dir)
+            if len(self._random_states) > 1:
+                state_dicts.EncodedState(self._random_states, "random").write(Path(output_dir, RANDOM_STATES))
+
+    def save_metrics(self, *args: Any, **kwargs: Any) -> None:
+        with as_one_process(self._lockstep.is_writer):
+            super().save_metrics(*args, **kwargs)
+
+    def save_state(self) -> None:
+        with as_one_process(self._lockstep.is_writer):
+            super().save_state()
+
+    def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
+        with as_one_process(self._lockstep.is_writer):
+            return super().push_to_hub(*args, **kwargs)
+
+    @contextlib.contextmanager
+    def _readable(self, checkpoint: Any) -> Iterator[Any]:
+        """Turn `resume_from_checkpoint` into a folder that this process can read."""
+        if checkpoint is True:
+            found = get_last_checkpoint(self.args.output_dir) if Path(self.args.output_dir).is_dir() else None
+            checkpoint = self._lockstep.broadcast("the last checkpoint", found) or True  # Trainer reports True.
+        if not checkpoint or checkpoint is True:
+            yield checkpoint
+            return
+        with self._lockstep.writers_copy(checkpoint) as folder:
+            yield str(folder)
+
+    def _load_rng_state(self, checkpoint: Any) -> None:
+        file, rank = Path(checkpoint, RANDOM_STATES), self._lockstep.rank
+        if file.exists() and rank < len(states := state_dicts.read(file)):
+            rng_state.restore(states[rank])
+        elif rank == 0:
+            with as_one_process():
+                super()._load_rng_state(checkpoint)
+
+    def _load_best_model(self) -> None:
+        best = self.state.best_model_checkpoint
+        with self._lockstep.writers_copy(best, lambda name: not name.startswith("optimizer")) as folder:
+            self.state.best_model_checkpoint = str(folder)
+            super()._load_best_model()
+        self.state.best_model_checkpoint = best

@@ -1,0 +1,69 @@
+"""Follow a Trainer's losses: how they are normalized, and their mean over all workers."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.errors import ScriptError
+from paceline.train.lockstep import Lockstep
+
+
+class ObservedCount(Tensor):
+    """`num_items_in_batch`, which notes whether a custom loss uses it. Many accept it, and ignore it."""
+
+    was_used = False
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        cls.was_used = True
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **(kwargs or {}))
+
+
+class LossHistory:
+    """Collect each step's loss and weight, so that the workers need to communicate only when a loss is logged."""
+
+    def __init__(self, lockstep: Lockstep) -> None:
+        self._lockstep = lockstep
+        self._current: list[tuple[Tensor | float, float]] = []
+        self._unlogged: list[tuple[float, float]] = []
+        self._means: list[float] = []
+
+    def add(self, loss: Tensor | float, weight: float) -> None:
+        """Add a micro-batch to the current step."""
+        self._current.append((loss, weight))
+
+    def end_step(self) -> None:
+        """Close the current step, and record its loss for the run's live display."""
+        if not self._current:
+            fix = "call self.accelerator.backward(loss), which weights the batch"
+            raise ScriptError("training_step() did not use the accelerator for its backward pass", fix)
+        loss, weight = (sum(map(float, column)) for column in zip(*self._current, strict=True))
+        self._current = []
+        is_valid = weight > 0 and math.isfinite(loss)
+        self._unlogged.append((loss * weight, weight) if is_valid else (0.0, 0.0))
+        if is_valid:
+            self._lockstep.worker.log(loss=loss)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"unlogged": self._unlogged, "means": self._means}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._unlogged, self._means = state["unlogged"], state["means"]
+
+    def recent_mean(self) -> float:
+        """Return the mean loss of all workers over the steps since the last call."""
+        by_worker, self._unlogged = self._lockstep.gather("logging", self._unlogged), []
+        totals = torch.tensor(list(by_worker.values()), dtype=torch.float64).sum(0).tolist()
+        means = [loss / weight for loss, weight in totals if weight]
+        self._means += means
+        return sum(means) / len(means) if means else math.nan
+
+    def overall_mean(self) -> float:
+        """Return the mean loss of all workers over all steps."""
+        self.recent_mean()
+        return sum(self._means) / len(self._means) if self._means else math.nan

@@ -1,0 +1,36 @@
+"""Find the worker on which a library trains, and check that the library can run its job."""
+
+from __future__ import annotations
+
+import functools
+
+from paceline.config import combinations
+from paceline.errors import ScriptError
+from paceline.runtime.api.join import join
+from paceline.train.base_worker import BaseWorker
+from paceline.train.lockstep import Lockstep
+
+_joined = functools.cache(join)
+_locksteps: dict[BaseWorker, Lockstep] = {}
+
+
+def lockstep_for(front_end: str, worker: BaseWorker | None) -> Lockstep:
+    """Return the worker's one `Lockstep`, which all of a script's trainers share.
+
+    Args:
+        front_end: The library's row in the table of combinations.
+        worker: The train function's argument. By default, the process joins a run, once.
+
+    Raises:
+        ScriptError: `worker` is not a worker.
+        JobError: The library does not support one of the job's settings.
+    """
+    worker = _joined() if worker is None else worker
+    if not isinstance(worker, BaseWorker):
+        fix = "pass the train function's argument, or the result of paceline.join()"
+        raise ScriptError(f"Expected a paceline worker, but got a {type(worker).__name__}", fix)
+    combinations.require(front_end, worker.job)
+    if worker not in _locksteps:
+        _locksteps[worker] = Lockstep(worker)
+        _locksteps[worker].loop.cleanup.callback(_locksteps.pop, worker)
+    return _locksteps[worker]

@@ -1,0 +1,137 @@
+"""Divide the batches of an evaluation among the workers. Each batch is one that a single process would compute."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from paceline.errors import DataError
+from paceline.train.data.batch_sources import SamplerProxy
+from paceline.train.data.epoch_order import IsolatedRng, copy_loader, digest
+from paceline.train.lockstep.steps import Lockstep
+from paceline.train.lockstep.training_loader import LoaderWrapper, listed_sampling, rounds
+
+
+@dataclasses.dataclass(slots=True)
+class EvaluationBatch:
+    """The batch that a worker is evaluating.
+
+    It `is_shared` if all workers have it, `is_last` in one process's order, and `is_filler` if it repeats another
+    worker's. An integration sets `was_gathered` if the script has gathered values for the batch's rows.
+    """
+
+    is_shared: bool = False
+    is_last: bool = False
+    is_filler: bool = False
+    was_gathered: bool = False
+
+
+class EvaluationLoader(LoaderWrapper):
+    """Yields every `world`-th batch of `loader`, after pending local steps were exchanged.
+
+    Args:
+        divides: False gives every worker all batches. None does so for the first batch, and divides the others if the
+            script has gathered that one's results.
+        fills: Whether all workers get equally many batches, as they must to gather after each.
+    """
+
+    def __init__(self, loader: Any, lockstep: Lockstep, divides: bool | None, fills: bool = True) -> None:
+        super().__init__(loader, lockstep)
+        self.divides, self._fills = divides if lockstep.world > 1 else False, fills
+        self._shared_batches = 0
+        self._passes = 0
+        self._rank, self._world = lockstep.rank, lockstep.world
+
+    @property
+    def can_give_each_a_batch(self) -> bool:
+        """Whether the loader is known to have a batch for every worker."""
+        return listed_sampling(self._loader) is not None and len(self._loader) >= self._lockstep.world
+
+    def __len__(self) -> int:
+        length, shared = len(self._loader), self._shared_batches
+        if not (self.divides or shared):
+            return length
+        return shared + len(range(shared + (0 if self._fills else self._rank), length, self._world))
+
+    def __iter__(self) -> Iterator[Any]:
+        lockstep = self._lockstep
+        lockstep.synchronize()
+        steps, self._shared_batches, self._passes = lockstep.steps, 0, self._passes + 1
+        try:
+            for batch, lockstep.evaluated in self._batches():
+                yield lockstep.loop.align(batch)
+                if lockstep.steps != steps:
+                    raise DataError(
+                        "The optimizer stepped during a pass over a loader that was prepared for evaluation",
+                        "prepare the training loader once and before the other loaders",
+                    )
+        finally:
+            lockstep.evaluated = None
+            lockstep.has_read_in_full = lockstep.world > 1 and not (self.divides or self._shared_batches)
+
+    def _batches(self) -> Iterator[tuple[Any, EvaluationBatch]]:
+        if self.divides is False:
+            yield from ((batch, EvaluationBatch(is_shared=True)) for batch in self._loader)
+        elif (sampling := listed_sampling(self._loader)) is None:
+            self._agree("")
+            yield from self._of_stream()
+        else:
+            indices = sampling.batches(sampling.order(self._passes))
+            self._agree(digest(indices))
+            yield from self._of_indices(sampling.name, indices)
+
+    def _agree(self, order: str) -> None:
+        """Divide among the workers that are still in the run. Raises DataError if their orders differ."""
+        orders = self._lockstep.gather("start of an evaluation", order)
+        if len(set(orders.values())) > 1:
+            what = "An evaluation loader's examples or their order differ between workers"
+            raise DataError(what, "give every worker the whole dataset, or pass divide_evaluation=False")
+        self._rank, self._world = list(orders).index(self._lockstep.rank), len(orders)
+
+    def _share_until_gathered(self, batches: Iterable[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
+        """Yield all batches, or only the first if the script gathers its results."""
+        for index, batch in enumerate(batches):
+            yield batch, (current := EvaluationBatch(is_shared=True))
+            if index == 0 and current.was_gathered:
+                self._shared_batches = 1
+                return
+
+    def _of_indices(self, sampler_name: str, indices: list[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
+        def load(chosen: Iterable[int]) -> Any:
+            copy, inner = copy_loader(self._loader)
+            draw = SamplerProxy(getattr(inner, sampler_name), lambda: (indices[index] for index in chosen))
+            vars(inner).update({sampler_name: draw, "in_order": True, "persistent_workers": False})
+            return _closing(copy)
+
+        rank, count = self._rank, len(indices)
+        if self.divides is None:
+            with load(range(count)) as batches:
+                yield from self._share_until_gathered(batches)
+            if not self._shared_batches:
+                return
+        starts = range(self._shared_batches, count - (0 if self._fills else rank), self._world)
+        with load([start + rank if start + rank < count else start for start in starts]) as batches:
+            for batch, start in zip(batches, starts, strict=True):
+                yield batch, EvaluationBatch(is_last=start + rank == count - 1, is_filler=start + rank >= count)
+
+    def _of_stream(self) -> Iterator[tuple[Any, EvaluationBatch]]:
+        rank, rng = self._rank, IsolatedRng(self._passes)
+        with rng:
+            stream = iter(self._loader)
+        if self.divides is None:
+            yield from self._share_until_gathered(batch for (batch,) in rounds(self._loader, stream, rng, 1))
+        for batches in rounds(self._loader, stream, rng, self._world):
+            is_last = rank == len(batches) - 1 and getattr(self._loader, "end_of_dataloader", False)
+            yield batches[rank if rank < len(batches) else 0], EvaluationBatch(False, is_last, rank >= len(batches))
+
+
+@contextlib.contextmanager
+def _closing(loader: Any) -> Iterator[Any]:
+    """Tell accelerate that a pass has ended early. Otherwise it takes this loader for the active one."""
+    try:
+        yield loader
+    finally:
+        if hasattr(loader, "gradient_state") and loader.gradient_state.active_dataloader in [loader]:
+            loader.end()
