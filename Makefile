@@ -38,7 +38,7 @@ spark: $(READY)
 ## make integrations: Trainer, TRL, PEFT, accelerate and Lightning on two workers, compared with one process
 integrations: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]' trl
-	$(BIN)/python -m pytest tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
+	$(BIN)/python -m pytest -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
 		--ignore=paceline/integrations/keras
 
 ## make monitoring: `paceline watch` in headless Chromium, which it installs on Debian, Prometheus and trackers
@@ -63,7 +63,7 @@ lint: $(READY)
 
 ## make bench: run all benchmarks, or ONLY="tls small", and refresh their rows in docs/speed.md
 bench: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench,huggingface]'
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench,huggingface]' trl
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1
 
 ## make docs: regenerate docs/reference from the code

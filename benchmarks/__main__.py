@@ -53,6 +53,7 @@ BENCHMARKS = {
     "pipeline": "pipeline",
     "pooled_distilbert": "pooled.speed",
     "pooled_smollm": "pooled.speed",
+    "pooled_sft_trainer": "pooled.speed",
     "pooled_whole_command": "pooled.speed",
     "pooled_traffic": "pooled.limits",
     "pooled_int8": "pooled.speed",

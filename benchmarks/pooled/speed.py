@@ -55,6 +55,27 @@ def pooled_smollm(long: bool = False) -> Rows:
         explicit.finish()
 
 
+def pooled_sft_trainer(long: bool = False) -> Rows:
+    """The gain of TRL's SFTTrainer from two machines on SmolLM2-135M, against the gain of the plain loop."""
+    recipe, names = _recipe("smollm", long), ("SFTTrainer alone", "SFTTrainer on two machines")
+    with _sides(recipe) as loop, _sides(recipe._replace(sft_trainer=True)) as trainer:
+        runs = dict(zip((PLAIN, POOLED, *names), (*loop, *trainer), strict=True))
+        seen = _take_turns({name: run.advance for name, run in runs.items()}, long)
+        name = "pooled_sft_trainer: an SFTTrainer step of SmolLM2-135M at 100 Mbit/s"
+        yield _speedup(name, {PLAIN: seen[names[0]], POOLED: seen[names[1]]}, None)
+        gains = [[one / two for one, two in zip(seen[a], seen[b], strict=True)] for a, b in (names, (PLAIN, POOLED))]
+        yield row(
+            "pooled_sft_trainer: the gain from two machines, SFTTrainer / the plain loop",
+            (gains[0], gains[1]),
+            0.95,
+            "x",
+            cases=("SFTTrainer", "plain loop"),
+            how=IN_TURNS,
+            higher_is_better=True,
+        )
+        yield loss_agreement("pooled_sft_trainer", *trainer)
+
+
 def pooled_int8(long: bool = False) -> Rows:
     """A step of DistilBERT with int8 activations at 20 Mbit/s against one plain process."""
     with _sides(_recipe("distilbert", long), "--codec=int8", bits_per_s=20e6) as (plain, pooled):
@@ -168,6 +189,6 @@ def _whole_command_s(run: Run, start: Callable[[], None]) -> float:
     return time.monotonic() - began_s
 
 
-def _speedup(name: str, seen: dict[str, list[float]], target: float, how: str = IN_TURNS) -> dict[str, Any]:
+def _speedup(name: str, seen: dict[str, list[float]], target: float | None, how: str = IN_TURNS) -> dict[str, Any]:
     name = f"{name}, {PLAIN} / {POOLED}"
     return row(name, (seen[PLAIN], seen[POOLED]), target, cases=(PLAIN, POOLED), how=how, higher_is_better=True)

@@ -45,6 +45,7 @@ class Recipe(NamedTuple):
         worker_backward: Call `worker.backward` in place of `loss.backward()`.
         recompute: Turn on the model's own activation checkpointing.
         stop_after_s: End early after this many seconds of training, unless it is 0.
+        sft_trainer: Train with TRL's SFTTrainer in place of the loop.
         folder: Where the script writes its reports, and reads how many steps it may take.
     """
 
@@ -55,6 +56,7 @@ class Recipe(NamedTuple):
     worker_backward: bool = False
     recompute: bool = False
     stop_after_s: float = 0.0
+    sft_trainer: bool = False
     folder: str = ""
 
 
@@ -165,6 +167,8 @@ def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]
 def fit(recipe: Recipe, worker: Any = None) -> nn.Module:
     """Train all weights with fused AdamW and clipping. Dropout is off, so that two runs' losses can be compared."""
     model, examples, held_out = build(recipe)
+    if recipe.sft_trainer:
+        return fit_with_trainer(recipe, model, examples, worker)
     model.eval()
     if recipe.recompute:
         model.train().gradient_checkpointing_enable()  # Transformers recomputes only in training mode.
@@ -194,6 +198,42 @@ def fit(recipe: Recipe, worker: Any = None) -> nn.Module:
         with torch.no_grad():
             losses = [model(**batch).loss.item() for batch in DataLoader(held_out, batch_size=32)]
         reporter.write("held_out", loss=sum(losses) / len(losses))
+    return model
+
+
+def fit_with_trainer(recipe: Recipe, model: nn.Module, examples: Any, worker: Any) -> nn.Module:
+    """Make the same steps with TRL's SFTTrainer, which logs each one."""
+    from datasets import Dataset as Table
+    from transformers import TrainerCallback
+    from trl import SFTConfig, SFTTrainer
+
+    class Reporting(TrainerCallback):
+        def on_train_begin(self, *_: Any, **__: Any) -> None:
+            self.reporter = Reporter(Path(recipe.folder), 0 if worker is None else worker.process_rank)
+
+        def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
+            if "loss" in logs:
+                self.reporter.end_step(logs["loss"])
+
+    kind: Any = SFTTrainer
+    if worker is not None:
+        from paceline.integrations.huggingface import distributed
+
+        kind = distributed(SFTTrainer, worker)
+    args = SFTConfig(
+        str(Path(recipe.folder, "trainer")),
+        per_device_train_batch_size=recipe.batch,
+        num_train_epochs=1,
+        learning_rate=5e-5,
+        lr_scheduler_type="constant",
+        optim="adamw_torch_fused",
+        gradient_checkpointing=recipe.recompute,
+        bf16=False,
+        logging_steps=1,
+        save_strategy="no",
+    )
+    table = Table.from_dict({"input_ids": [examples[index]["input_ids"].tolist() for index in range(len(examples))]})
+    kind(model, args, train_dataset=table, callbacks=[Reporting()]).train()
     return model
 
 

@@ -1,14 +1,22 @@
-"""A federation fine-tunes a LoRA adapter without sending the base model."""
+"""A federation fine-tunes a LoRA adapter without sending the base model, and its clients may use a library."""
 
+import accelerate
+import lightning
 import peft
+import pytest
 import torch
 import transformers
+from torch.utils.data import DataLoader, default_collate
 
 from paceline.federated import messages as m
 from paceline.federated.settings import Settings
 from paceline.federated.simulation import simulate
 from paceline.federated.site import Site
+from paceline.integrations.huggingface import Accelerator, distributed
+from paceline.integrations.lightning import PacelineStrategy
 from paceline.model.serialization.weights_file import load_weights
+from tests.integrations import scripts
+from tests.support.models import difference
 
 TOKENS = torch.randint(500, (8, 12), generator=torch.Generator().manual_seed(0))
 
@@ -50,3 +58,80 @@ def test_only_the_adapter_travels_and_matches_central_training(tmp_path):
         assert sum(part.nbytes for part in m.pack(message)[1]) == sum(each.nbytes for each in adapter.values())
     assert site.handle(m.Finish(settings, 3, weights=weights)) == []
     torch.testing.assert_close(load_weights(tmp_path / "a/model.safetensors"), dict(central.state_dict()))
+
+
+ROWS = scripts.rows(8)
+
+
+def with_trainer(worker, data, steps):
+    settings = {"optim": "sgd", "learning_rate": 0.5, "lr_scheduler_type": "constant", "max_grad_norm": 0}
+    args = transformers.TrainingArguments(
+        "out", per_device_train_batch_size=4, gradient_accumulation_steps=2, num_train_epochs=steps, **settings
+    )
+    args.save_strategy = "no"
+    trainer = (distributed(transformers.Trainer, worker) if worker else transformers.Trainer)(
+        scripts.gpt(), args, train_dataset=data
+    )
+    trainer.train()
+    return trainer.model, trainer.evaluate(data[:1])["eval_loss"]
+
+
+def with_accelerate(worker, data, steps):
+    accelerator, model = Accelerator(worker, cpu=True) if worker else accelerate.Accelerator(cpu=True), scripts.gpt()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(data, 8))
+    for _ in range(steps):
+        for batch in loader:
+            accelerator.backward(model(**batch).loss)
+            optimizer.step()
+            optimizer.zero_grad()
+    return model, model(**default_collate(data[:1])).loss.item()
+
+
+class Module(scripts.LanguageModel):
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.5)
+
+
+def with_lightning(worker, data, steps):
+    strategy, model = PacelineStrategy(worker) if worker else "auto", Module()
+    trainer = lightning.Trainer(strategy=strategy, max_epochs=steps, logger=False, enable_checkpointing=False)
+    trainer.fit(model, DataLoader(data, 8))
+    return model, trainer.validate(model, DataLoader(data[:1]))[0]["eval_loss"]
+
+
+@pytest.mark.parametrize("script", [with_trainer, with_accelerate, with_lightning])
+def test_a_library_matches_central_training(script, tmp_path, monkeypatch):
+    """With one step a round, the clients' mean is a central step if each is weighted by its tokens."""
+
+    def train(worker):
+        _, loss = script(worker, worker.data, 1)
+        if worker.evaluating and worker.index == 0:
+            worker.report(loss=loss)
+
+    monkeypatch.chdir(tmp_path)
+    run = simulate(train, [ROWS[:3], ROWS[3:]], rounds=3, processes=1, progress=False)
+    central, loss = script(None, ROWS, 3)
+    weights = load_weights(run.folder / "model.safetensors")
+    assert difference(weights, {name: central.state_dict()[name] for name in weights}) < 1e-5
+    assert run.metrics["loss"] == pytest.approx(loss, rel=1e-5)
+
+
+def test_a_trainer_reads_other_rows_in_each_round(tmp_path, monkeypatch):
+    def collate(examples):
+        seen.append(examples[0]["input_ids"].tolist())
+        return default_collate(examples)
+
+    def train(worker):
+        args = transformers.TrainingArguments("out", per_device_train_batch_size=1, max_steps=5)
+        trainer = distributed(transformers.Trainer, worker)(scripts.gpt(), args, collate, worker.data)
+        seen.clear()
+        trainer.train()
+        if not worker.evaluating:
+            rounds.append((trainer.state.global_step, seen[0]))
+
+    monkeypatch.chdir(tmp_path)
+    seen, rounds = [], []
+    simulate(train, [scripts.rows(50)], rounds=2, local_steps=2, processes=1, progress=False)
+    assert [steps for steps, _ in rounds] == [2, 2]
+    assert rounds[0][1] != rounds[1][1]

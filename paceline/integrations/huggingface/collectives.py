@@ -40,6 +40,11 @@ class WorkerAccelerator(accelerate.Accelerator):
         if lockstep.world > 1 and not divide_evaluation and "torchmetrics" in sys.modules:
             lockstep.loop.cleanup.enter_context(self._metrics_counted_once())
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the worker out, so that a collate function which uses the accelerator can go to a loader process."""
+        ours = {name for name, value in vars(self).items() if type(value).__module__.startswith("paceline.")}
+        return {name: value for name, value in vars(self).items() if name not in ours} | {"_dataloaders": []}
+
     # Preparing --------------------------------------------------------------------------------------------------------
 
     def prepare_model(self, *args: Any, **kwargs: Any) -> Any:

@@ -1,0 +1,113 @@
+"""A run resumes from a library's own files without a shared disk, and from either kind on other workers."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.utils.data import DataLoader
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+import paceline
+from paceline.errors import Suspended
+from paceline.integrations.huggingface import Accelerator, distributed
+from paceline.integrations.lightning import PacelineStrategy
+from tests.integrations.scripts import LanguageModel, after_step, gpt, rows, share
+from tests.support.models import difference
+
+EXAMPLES = 23
+"""An epoch has 4 global batches."""
+
+
+class Interrupt(TrainerCallback):
+    def __init__(self, worker: Any) -> None:
+        self.worker = worker
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        after_step(self.worker, state.global_step)
+
+
+def with_trainer(worker: Any, resumes: bool) -> None:
+    """Without enough data ranks, the global batch of 6 takes two micro-batches."""
+    settings = {"per_device_train_batch_size": 3, "gradient_accumulation_steps": 2 // worker.data_world}
+    args = TrainingArguments("out", learning_rate=0.01, adam_epsilon=1e-3, save_steps=6, use_cpu=True, **settings)
+    trainer = distributed(Trainer, worker)(gpt(), args, train_dataset=rows(24), callbacks=[Interrupt(worker)])
+    trainer.train(resume_from_checkpoint="out/checkpoint-6" if resumes else None)
+
+
+def with_accelerate(worker: Any, resumes: bool) -> None:
+    accelerator, model = Accelerator(worker, cpu=True), gpt()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, eps=1e-3)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, 12 * accelerator.num_processes)
+    data = DataLoader(rows(EXAMPLES), share(worker), shuffle=True)
+    model, optimizer, data, scheduler = accelerator.prepare(model, optimizer, data, scheduler)
+    if resumes:
+        accelerator.load_state("out")
+    for epoch in range(resumes, 3):
+        for index, batch in enumerate(accelerator.skip_first_batches(data, 2) if resumes and epoch == 1 else data):
+            accelerator.backward(model(**batch).loss)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            if (epoch, index) == (1, 1) and not resumes:
+                accelerator.save_state("out")
+    assert scheduler.get_last_lr() == pytest.approx([0.001])
+
+
+def with_lightning(worker: Any, resumes: bool) -> None:
+    saver = ModelCheckpoint("out", "{epoch}", save_top_k=-1)
+    trainer = lightning.Trainer(strategy=PacelineStrategy(worker), max_epochs=3, logger=False, callbacks=[saver])
+    data = DataLoader(rows(EXAMPLES), share(worker))
+    trainer.fit(LanguageModel(), data, ckpt_path="out/epoch=0.ckpt" if resumes else None)
+
+
+SCRIPTS = {"Trainer": with_trainer, "accelerate": with_accelerate, "Lightning": with_lightning}
+
+
+def train(worker: Any) -> None:
+    """Each process works in a folder of its own, as on separate hosts."""
+    folder = Path(worker.job.runs, f"host-{worker.rank}-{worker.process_rank}")
+    folder.mkdir(exist_ok=True)
+    with contextlib.chdir(folder):
+        SCRIPTS[worker.args["library"]](worker, worker.args["resumes"])
+
+
+def launch(folder: Path, library: str, resumes: bool = False, stops: Any = (), **settings: Any) -> Any:
+    args = {"library": library, "resumes": resumes, "stops": list(stops)}
+    return paceline.launch(train, runs=str(folder), args=args, **{"workers": 2, **settings})
+
+
+@pytest.mark.parametrize(
+    ("library", "saving", "resuming"),
+    [
+        ("Trainer", {"workers": 1, "fsdp": 2}, {}),
+        ("Trainer", {}, {"workers": 1, "machines": 2}),
+        ("accelerate", {}, {"workers": 1, "fsdp": 2}),
+        ("Lightning", {"workers": 1, "pipeline": 2}, {}),
+        ("Lightning", {}, {"workers": 1, "tensor": 2}),
+    ],
+    ids=str,
+)
+def test_resuming_from_the_librarys_files(library: str, saving: Any, resuming: Any, tmp_path: Path) -> None:
+    whole = launch(tmp_path, library, name="whole", **saving)
+    resumed = launch(tmp_path, library, resumes=True, name="resumed", **resuming)
+    assert 0 < resumed.metrics["updates"] < whole.metrics["updates"]
+    assert difference(resumed.weights(), whole.weights()) < 1e-5
+
+
+@pytest.mark.parametrize(
+    ("saving", "resuming"),
+    [({}, {"workers": 1}), ({"workers": 1, "pipeline": 2}, {"workers": 2, "pipeline": 1})],
+    ids=str,
+)
+def test_a_run_resumes_on_other_workers_at_the_same_global_batch(saving: Any, resuming: Any, tmp_path: Path) -> None:
+    whole = launch(tmp_path, "Trainer", name="whole", **saving)
+    with pytest.raises(Suspended):
+        launch(tmp_path, "Trainer", stops=[5], name="resumed", save_every=1000, **saving)
+    resumed = paceline.launch(train, resume=tmp_path / "resumed", **resuming)
+    assert difference(resumed.weights(), whole.weights()) < 1e-5
