@@ -104,7 +104,8 @@ def members(item: Any) -> dict[str, Any]:
     if inspect.ismodule(item):
         found = {key: value for key, value in vars(item).items() if inspect.getmodule(value) is item}
     elif item in (*HANDLES, paceline.Run, federated.FederatedRun):
-        found = {key: getattr(item, key) for key in (*(vars(BaseWorker) if item is paceline.Worker else ()), *vars(item))}
+        inherited = vars(BaseWorker) if item is paceline.Worker else {}
+        found = {key: getattr(item, key) for key in (*inherited, *vars(item))}
     else:
         return {}
     return {

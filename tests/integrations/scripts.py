@@ -285,7 +285,7 @@ class ManualAccumulation(TwoOptimizers):
 def manual_script(worker: Any, out: Path, examples: int, accumulates: bool = False) -> tuple[Any, Any]:
     model = ManualAccumulation(worker) if accumulates else TwoOptimizers(worker)
     strategy = PacelineStrategy(worker, split_batches=True) if worker else "auto"
-    trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=2, default_root_dir=out)
+    trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=2, logger=False, default_root_dir=out)
     trainer.fit(model, loader(6, examples, stream=False))
     return model, {"step": trainer.global_step}
 

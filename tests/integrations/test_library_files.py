@@ -17,7 +17,7 @@ import paceline
 from paceline.errors import Suspended
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
-from tests.integrations.scripts import LanguageModel, after_step, gpt, rows, share
+from tests.integrations.scripts import LanguageModel, gpt, rows, share
 from tests.support.models import difference
 
 EXAMPLES = 23
@@ -29,7 +29,8 @@ class Interrupt(TrainerCallback):
         self.worker = worker
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        after_step(self.worker, state.global_step)
+        if state.global_step in self.worker.args["stops"]:
+            self.worker._context.client.suspend()
 
 
 def with_trainer(worker: Any, resumes: bool) -> None:

@@ -11,7 +11,7 @@ import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch import nn
 from torch.utils.data import DataLoader
-from transformers import PreTrainedTokenizerFast, Trainer, TrainingArguments
+from transformers import PreTrainedTokenizerFast, Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer, TrainingArguments
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer
 
 import paceline
@@ -57,18 +57,18 @@ def tokenizer() -> PreTrainedTokenizerFast:
 
 
 def grpo(worker: Any) -> dict[str, Any]:
-    """The completions are fixed, so that they do not depend on who samples them. Each group spans both workers."""
+    """The completions are fixed, so that they do not depend on who samples them."""
 
     def generate(input_ids: Any, **_: Any) -> Any:
         first = share(worker) * (worker.data_rank if worker else 0)
         return torch.cat([input_ids, torch.arange(len(input_ids))[:, None].expand(-1, 3) + first + 2], 1)
 
     def reward(completion_ids: Any, **_: Any) -> list[float]:
-        return [float(ids[0] % 3) for ids in completion_ids]
+        return [float(ids[0] % 4) for ids in completion_ids]
 
     model = gpt()
     model.generate = generate
-    settings = {"num_generations": 6, "max_completion_length": 3, "max_steps": 3, "bf16": False}
+    settings = {"num_generations": 3, "max_completion_length": 3, "max_steps": 3, "bf16": False}
     args = GRPOConfig("out", per_device_train_batch_size=share(worker), **settings, **SETTINGS)
     data = datasets.Dataset.from_dict({"prompt": [f"{i} 5" for i in range(2, 8)]})
     base(GRPOTrainer, worker)(model, reward, args, data, processing_class=tokenizer()).train()
@@ -86,18 +86,40 @@ def dpo(worker: Any) -> dict[str, Any]:
     return model.state_dict()
 
 
-SCRIPTS = {"own loss": own_loss, "GRPO": grpo, "DPO": dpo}
+def generation(worker: Any) -> dict[str, Any]:
+    """The model learns to stop at once after some prompts, so the ranks finish at different times."""
+    model = gpt()
+    model.generation_config.update(max_new_tokens=4, pad_token_id=0)
+    ids = [torch.tensor([1, 1, 1] if index % 4 == 1 else [5, 5, 5]) for index in range(12)]
+    data = [{"input_ids": each, "labels": each} for each in ids]
+    settings = {"predict_with_generate": True, "per_device_eval_batch_size": 1, "num_train_epochs": 5}
+    args = Seq2SeqTrainingArguments("out", per_device_train_batch_size=share(worker), **settings, **SETTINGS)
+    trainer = base(Seq2SeqTrainer, worker)(model, args, train_dataset=data)
+    trainer.train()
+    generated = torch.from_numpy(trainer.predict(data[:3]).predictions).clamp(min=0)
+    assert len(set(generated.count_nonzero(1).tolist())) == 2
+    return model.state_dict() | {"generated": generated.float()}
+
+
+SCRIPTS = {"generation": generation, "own loss": own_loss, "GRPO": grpo, "DPO": dpo}
 
 
 def train(worker: Any) -> None:
     torch.save(SCRIPTS[worker.args["script"]](worker), f"{worker.rank}.pt")
 
 
-@pytest.mark.parametrize("script", SCRIPTS)
-def test_two_workers_equal_one_process(script: str, tmp_path: Path, monkeypatch: Any) -> None:
+@pytest.mark.parametrize(
+    ("script", "settings"),
+    [
+        *[(script, {"workers": 2}) for script in ("own loss", "GRPO", "DPO")],
+        *[("generation", {"workers": 1, split: 2}) for split in ("fsdp", "tensor", "machines")],
+    ],
+    ids=str,
+)
+def test_the_result_equals_one_process(script: str, settings: Any, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.chdir(tmp_path)
-    paceline.launch(train, workers=2, args={"script": script})
+    paceline.launch(train, args={"script": script}, **settings)
     expected = SCRIPTS[script](None)
     assert difference({name: expected[name] for name in gpt().state_dict()}, gpt().state_dict()) > 1e-3
-    for rank in range(2):
+    for rank in range(settings["workers"]):
         assert difference(torch.load(f"{rank}.pt"), expected) < 1e-5

@@ -31,6 +31,7 @@ from paceline.train.lockstep import (
     RetryDetector,
     ScheduleLengthCheck,
     ShardedLoader,
+    numbers_in,
     register_missed_schedulers,
 )
 
@@ -42,8 +43,8 @@ BYPASSED = (
     "batches, call the method accelerator.skip_first_batches(loader, n) instead of the function"
 )
 MULTIPLIED = (
-    "the script has multiplied by num_processes, so a prepared scheduler advances {world} times in each step, as under "
-    "DDP. To advance it once, leave it out of prepare(), and step it only if accelerator.sync_gradients"
+    "the script has multiplied by num_processes, and the scheduler's length {verb} a multiple of the result, so it "
+    "advances by {steps} in each step. To decide yourself, do not prepare it, and step it if accelerator.sync_gradients"
 )
 CACHED = (
     "training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
@@ -124,12 +125,15 @@ class Accelerator(WorkerAccelerator):
                 ]
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
-        """Let a scheduler advance once in each step, unless the script has scaled by `num_processes` as for DDP."""
-        prepared = super().prepare_scheduler(scheduler)
-        if not getattr(self.num_processes, "was_multiplied", False):
-            prepared.split_batches = True
-        elif prepared.step_with_optimizer and not prepared.split_batches:
-            notice(MULTIPLIED.format(world=self.num_processes))
+        """Let a scheduler advance once in each step, unless its length is scaled by `num_processes`, as for DDP."""
+        prepared, products = super().prepare_scheduler(scheduler), getattr(self.num_processes, "products", ())
+        lengths = [number for number in numbers_in(vars(prepared.scheduler)) if number > 1]
+        is_scaled = any(length % product == 0 for length in lengths for product in products)
+        prepared.split_batches = not is_scaled
+        if products and prepared.step_with_optimizer:
+            notice(
+                MULTIPLIED.format(verb="is" if is_scaled else "is not", steps=self.num_processes if is_scaled else 1)
+            )
         return prepared
 
     def _divided(self, loader: Any) -> Any:
@@ -303,8 +307,8 @@ class TrainingLoader(ShardedLoader):
                 yield batch
         finally:
             self._is_in_pass = False
+            lockstep.end_batch()
         self._is_exhausted = True
-        lockstep.end_batch()
         lockstep.end_epoch()
 
 

@@ -19,13 +19,15 @@ ONE_PROCESS = {"num_processes": 1, "distributed_type": DistributedType.NO}
 
 
 class ProcessCount(int):
-    """`num_processes`, which notes whether the script has multiplied by it, as it does for a scheduler under DDP."""
+    """`num_processes`, which notes the `products` that a script forms with it, such as a scheduler's length for DDP."""
 
-    was_multiplied = False
+    def __init__(self, _: int) -> None:
+        self.products: set[int] = set()
 
     def __mul__(self, other: Any) -> Any:
-        self.was_multiplied = True
-        return int(self) * other
+        if isinstance(product := int(self) * other, int) and product:
+            self.products.add(product)
+        return product
 
     __rmul__ = __mul__
 

@@ -76,6 +76,11 @@ class TrainerFiles(Base):
         with as_one_process(self._lockstep.is_writer):
             return super().push_to_hub(*args, **kwargs)
 
+    def _precompute_ref_logps(self, *args: Any, **kwargs: Any) -> Any:
+        """Let every host write TRL's cache of the gathered values, which it then reads back."""
+        with as_one_process(is_main=True):
+            return super()._precompute_ref_logps(*args, **kwargs)
+
     @contextlib.contextmanager
     def _readable(self, checkpoint: Any) -> Iterator[Any]:
         """Turn `resume_from_checkpoint` into a folder that this process can read."""

@@ -65,9 +65,7 @@ class DividedEvaluation(Callback):
         if not (self.is_divided and _is_divided(loader) and batch_idx + 1 == len(loader)):
             return
         self.unmute()  # torchmetrics now synchronizes by itself.
-        if trainer.predicting:
-            self._merge_predictions(trainer.predict_loop, dataloader_idx)
-        else:
+        if not trainer.predicting:
             self._merge_results(trainer, dataloader_idx)
 
     def _end(self, trainer: Any, module: Any) -> None:
@@ -80,6 +78,11 @@ class DividedEvaluation(Callback):
     on_validation_batch_start = on_test_batch_start = on_predict_batch_start = _begin_step
     on_validation_batch_end = on_test_batch_end = on_predict_batch_end = _end_step
     on_validation_end = on_test_end = on_predict_end = _end
+
+    def on_predict_epoch_end(self, trainer: Any, module: Any) -> None:
+        for index, loader in enumerate(self._loaders):
+            if _is_divided(loader) and trainer.predict_loop.return_predictions:
+                self._merge_predictions(trainer.predict_loop._predictions[index])
 
     def on_train_batch_start(self, *_: Any) -> None:
         self.unmute()
@@ -112,11 +115,8 @@ class DividedEvaluation(Callback):
                 setattr(merged, name, reduce([torch.as_tensor(each["values"][name]) for each in states], operation))
             results[key] = merged
 
-    def _merge_predictions(self, loop: Any, index: int) -> None:
+    def _merge_predictions(self, own: list[Any]) -> None:
         """Put all workers' outputs in one process's order. Containers that cannot be sent copy this worker's first."""
-        if not loop.return_predictions:
-            return
-        own = loop._predictions[index]
         is_plain = all(map(_is_plain, own))
         sent = [is_plain, own if is_plain else [trees.leaves(output) for output in own]]
         try:

@@ -42,7 +42,7 @@ class ScheduleLengthCheck:
         if not any(_step_count(scheduler) - before >= PROBED_STEPS - 1 for scheduler, before in known):
             return
         for scheduler, _ in known:
-            steps = next(filter(self._is_whole_epochs, _numbers(vars(scheduler))), None)
+            steps = next(filter(self._is_whole_epochs, numbers_in(vars(scheduler))), None)
             if steps is not None:
                 notice(
                     f"{type(scheduler).__name__} was made for {steps:g} steps, {whole} an epoch, of "
@@ -65,7 +65,7 @@ def _step_count(scheduler: Any) -> int:
     return getattr(scheduler, "last_epoch", 0)
 
 
-def _numbers(thing: Any, depth: int = 4) -> Iterator[float]:
+def numbers_in(thing: Any, depth: int = 4) -> Iterator[float]:
     """Yield the numbers in a scheduler's attributes, including those in partials and closures."""
     if isinstance(thing, int | float) and not isinstance(thing, bool):
         yield thing
@@ -74,12 +74,12 @@ def _numbers(thing: Any, depth: int = 4) -> Iterator[float]:
     elif isinstance(thing, dict):
         for name, value in thing.items():
             if name not in ("optimizer", "last_epoch", "_step_count"):
-                yield from _numbers([name, value], depth)  # milestones are keys
+                yield from numbers_in([name, value], depth)  # milestones are keys
     elif isinstance(thing, list | tuple):
         for value in thing:
-            yield from _numbers(value, depth - 1)
+            yield from numbers_in(value, depth - 1)
     elif isinstance(thing, functools.partial):
-        yield from _numbers([thing.args, thing.keywords], depth)
+        yield from numbers_in([thing.args, thing.keywords], depth)
     else:
         for cell in getattr(thing, "__closure__", None) or ():
-            yield from _numbers(cell.cell_contents, depth - 1)
+            yield from numbers_in(cell.cell_contents, depth - 1)

@@ -6,7 +6,7 @@ steps. Read `peers.py`, `steps.py` and `training_loader.py` first. `checkpoints.
 """
 
 from paceline.train import rng_state
-from paceline.train.checks.schedule_length import ScheduleLengthCheck
+from paceline.train.checks.schedule_length import ScheduleLengthCheck, numbers_in
 from paceline.train.lockstep.checkpoints import LoopCheckpoints
 from paceline.train.lockstep.evaluation_loader import EvaluationLoader
 from paceline.train.lockstep.peers import TIMEOUT_S, of_source
@@ -26,6 +26,7 @@ __all__ = [
     "RetryDetector",
     "ScheduleLengthCheck",
     "ShardedLoader",
+    "numbers_in",
     "of_source",
     "reduce",
     "register_missed_schedulers",

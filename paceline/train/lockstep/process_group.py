@@ -183,7 +183,7 @@ def _redirected_to(group: PeerGroup) -> Iterator[None]:
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             given = signature.bind(*args, **kwargs).arguments
-            if given.get("group") not in (None, dist.group.WORLD):
+            if given.get("group") not in (None, dist.group.WORLD, group):
                 return function(*args, **kwargs)
             if name in constants:
                 return constants[name]
@@ -211,7 +211,9 @@ def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]
         if (used or dist.group.WORLD) is not group:
             return pickle(value, device, used)
         data = encode("an object", value)
-        return from_bytes(data, torch.uint8, [len(data)]).to(device), torch.tensor([len(data)], device=device)
+        return from_bytes(data, torch.uint8, [len(data)]).to(device, copy=True), torch.tensor(
+            [len(data)], device=device
+        )
 
     def to_object(tensor: Tensor, size: Any, used: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
