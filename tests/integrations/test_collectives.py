@@ -49,7 +49,7 @@ def collectives(worker: Any) -> None:
     assert leaf.grad.item() == sum(ranks) + world
     if world > 1 and not (worker.job.parallel.fsdp > 1 and worker.world == 1):
         with pytest.raises(ScriptError, match="cannot send an object"):  # Nothing on paceline's links is pickled.
-            gather_object([Path()])
+            gather_object([object()])
 
     for batch in DataLoader(rows(2)):  # The split model's own collectives still work.
         accelerator.backward(model(**batch).loss)

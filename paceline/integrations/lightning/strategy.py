@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import math
-import os
 import signal
 from typing import Any
 
@@ -209,8 +208,6 @@ class PacelineStrategy(Strategy):
         self._lockstep.gather(name or "barrier")
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        if isinstance(obj, os.PathLike):
-            return type(obj)(self.broadcast(os.fspath(obj), src))  # type: ignore[call-arg]
         found = self._lockstep.gather_state("broadcast", obj if self.global_rank == src else None)
         return of_source("broadcast", found, src)
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from paceline.errors import SaveError, ScriptError, WorkerLost
-from paceline.model.serialization import state_dicts
+from paceline.errors import SaveError, WorkerLost
 from paceline.train.base_worker import BaseWorker
+from paceline.train.lockstep.objects import decode, encode
 
 TIMEOUT_S = 1800.0
 
@@ -69,7 +69,7 @@ class Peers:
     def gather_state(self, name: str, value: Any) -> dict[int, Any]:
         """Like `gather`, for nested tensors, arrays and plain values. Raises ScriptError for other objects."""
         found = self.gather_bytes(name, encode(name, value))
-        return {rank: state_dicts.from_bytes(data, self.worker.device) for rank, data in found.items()}
+        return {rank: decode(data, self.worker.device) for rank, data in found.items()}
 
     @staticmethod
     def are_equal(values: Sequence[Any]) -> bool:
@@ -115,17 +115,6 @@ class Peers:
         with open(source if self.is_writer else os.devnull, "rb") as original, open(target, "wb") as copy:
             while data := self.broadcast("a file of a checkpoint", original.read(ROUND_BYTES)):
                 copy.write(data)
-
-
-def encode(name: str, value: Any) -> bytes:
-    """Serialize a value without pickling it. Raises ScriptError unless it is tensors and plain data."""
-    try:
-        return state_dicts.EncodedState(value, "the value").to_bytes()
-    except SaveError as error:
-        what = f"cannot send {name} to the other workers: {error.what.partition(', which')[0]}"
-        raise ScriptError(
-            what, "use tensors, arrays, numbers and strings, or lists, tuples and dicts of them"
-        ) from None
 
 
 def of_source(name: str, values: dict[int, Any], source: int) -> Any:

@@ -23,9 +23,9 @@ from torch.distributed import distributed_c10d
 
 from paceline.errors import JobError, ScriptError
 from paceline.log import notice
-from paceline.model.serialization import state_dicts
 from paceline.model.tensor_bytes import as_bytes, from_bytes
-from paceline.train.lockstep.peers import Peers, encode, of_source
+from paceline.train.lockstep.objects import decode, encode
+from paceline.train.lockstep.peers import Peers, of_source
 
 BACKEND = "paceline"
 
@@ -204,7 +204,7 @@ def _roots(signature: inspect.Signature) -> set[str]:
 
 
 def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]:
-    """Let object collectives send plain data. With pickle, one worker could run code on the others."""
+    """Let the group's object collectives use `objects.py`."""
     pickle, unpickle = distributed_c10d._object_to_tensor, distributed_c10d._tensor_to_object
 
     def to_tensor(value: Any, device: Any, used: Any) -> Any:
@@ -218,7 +218,7 @@ def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]
     def to_object(tensor: Tensor, size: Any, used: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
             return unpickle(tensor, size, used)
-        return state_dicts.from_bytes(bytes(as_bytes(tensor.cpu()[: int(size)])), group._peers.worker.device)
+        return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), group._peers.worker.device)
 
     return _replaced(distributed_c10d, {"_object_to_tensor": to_tensor, "_tensor_to_object": to_object})
 
