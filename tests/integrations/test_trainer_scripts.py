@@ -89,6 +89,7 @@ def dpo(worker: Any) -> dict[str, Any]:
 def generation(worker: Any) -> dict[str, Any]:
     """The model learns to stop at once after some prompts, so the ranks finish at different times."""
     model = gpt()
+    model.config.pad_token_id = 0
     model.generation_config.update(max_new_tokens=4, pad_token_id=0)
     ids = [torch.tensor([1, 1, 1] if index % 4 == 1 else [5, 5, 5]) for index in range(12)]
     data = [{"input_ids": each, "labels": each} for each in ids]

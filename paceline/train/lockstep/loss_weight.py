@@ -17,6 +17,7 @@ def count_targets(loss: Tensor) -> float | None:
     Counting labels would need to know whether the model shifts them, which index it ignores, and whether classes have
     weights. The divisor that autograd saves for the backward pass includes all three.
 
+    >>> import torch
     >>> logits, labels = torch.zeros(3, 2, requires_grad=True), torch.tensor([0, 1, -100])
     >>> count_targets(torch.nn.functional.cross_entropy(logits, labels, label_smoothing=0.1) / 4)
     2.0
