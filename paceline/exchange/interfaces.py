@@ -43,6 +43,7 @@ class Contribution:
         at: The number of steps in the run so far, including those before this worker joined.
         of: The total number of steps, or 0 if unknown.
         co_clipped: Flat gradients of other parameters, whose average counts towards `max_norm`.
+        examples: The rows of the dataset behind the gradient, for reports. None means that the weight counts them.
     """
 
     part: int
@@ -56,6 +57,7 @@ class Contribution:
     at: int = 0
     of: int = 0
     co_clipped: Mapping[str, Tensor] = field(default_factory=dict)
+    examples: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

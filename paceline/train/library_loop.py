@@ -68,3 +68,4 @@ class RunLoop(LibraryLoop):
 
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         self._stepper.add_weight(weight)
+        self._in_flight.add_examples(examples)

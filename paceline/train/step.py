@@ -43,6 +43,8 @@ class Stepper:
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
         """Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`."""
+        self._examples: dict[int, float] = {}
+        """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
         self._micro_batches = 0
         self._is_accumulating = False
         self._final_steps: set[int] = set()
@@ -79,6 +81,8 @@ class Stepper:
         context.meter.computed(self._job.slow.get(context.rank, 1.0))
         weight = self._in_flight.take_weight(part)
         weight = 0.0 if skipped else weight
+        earlier = self._examples.get(part, 0.0) if self._is_accumulating and window.weight else 0.0
+        self._examples[part] = earlier + (self._in_flight.examples if weight else 0.0)
         for observe in self.observers:
             observe(part, weight, skipped)
         if (contribution := self._build_contribution(part, weight)) is None:
@@ -115,7 +119,8 @@ class Stepper:
         grants, limits = tuple(self._in_flight.grants), (window.max_norm, window.max_value)
         done = max(self._context.exchange.steps[part], self._context.epoch * self.steps_per_epoch)
         total = self.expected_steps or self.expected_epochs * self.steps_per_epoch
-        return Contribution(part, weight, grants, gradients, rows, *limits, inputs, done, total)
+        examples = self._examples[part]
+        return Contribution(part, weight, grants, gradients, rows, *limits, inputs, done, total, examples=examples)
 
     def _record(self, part: int, weight: float, read_version: int, result: StepResult) -> None:
         context = self._context
@@ -129,6 +134,7 @@ class Stepper:
             step=self.count,
             epoch=context.epoch,
             weight=weight,
+            examples=self._examples[part] if weight else 0.0,
             version=read_version,
             staleness=result.staleness,
             discarded=result.discarded,

@@ -107,6 +107,7 @@ class Step(Traffic):
     wait_s: float = 0.0
     idle_s: float = 0.0
     dispatch_s: float = 0.0
+    rows: float | None = msgspec.field(default=None, name="examples")
 
     @property
     def seconds(self) -> float:
@@ -114,7 +115,8 @@ class Step(Traffic):
 
     @property
     def examples(self) -> float:
-        return self.weight
+        """The rows of the dataset. The log has them only if they differ from the weight."""
+        return self.weight if self.rows is None else self.rows
 
 
 class Log(_Tagged):
@@ -165,11 +167,13 @@ class Update(_Tagged):
     version: int = 0
     part: int = 0
     contributions: list[Contribution] = msgspec.field(default_factory=list, name="parts")
+    rows: list[float] = msgspec.field(default_factory=list, name="examples")
 
     @property
     def examples(self) -> list[float]:
-        """The examples of each contribution."""
-        return [each.weight for each in self.contributions]
+        """The rows of the dataset in each contribution. The log has them only if they differ from the weights."""
+        weights = [each.weight for each in self.contributions]
+        return self.rows if len(self.rows) == len(weights) else weights
 
 
 class Epoch(_Tagged):

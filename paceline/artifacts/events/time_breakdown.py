@@ -90,6 +90,7 @@ class Meter:
         traffic: tuple[int, int],
         cpu_s: float,
         part: int = 0,
+        examples: float | None = None,
     ) -> None:
         """Log the finished step. `sent_s` is the `time.perf_counter` time of the last byte sent. `traffic` (bytes in
         and out) and `cpu_s` are cumulative. The event's `others_s` is the share of the wait that preceded the release.
@@ -113,6 +114,7 @@ class Meter:
             dispatch_s=round(self.dispatch_s, 6),
             cpu_s=round(cpu_s, 6),
             **({"part": part} if part else {}),
+            **({} if examples in (None, weight) else {"examples": examples}),
             **{key: round(value, 6) for key, value in self._spent.items()},
         )
         for key, value in self._spent.items():

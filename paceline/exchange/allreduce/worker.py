@@ -160,6 +160,7 @@ class AllReduceExchange(Exchange):
                     total=self._gradient_sum(contribution) if contribution.given else 0.0,
                     given=contribution.given,
                     generation=self._progress.generation,
+                    examples=contribution.examples,
                 )
             )
             answer = client.wait_for(m.Release, m.Group, *((m.Goodbye,) if step < 0 else ()))

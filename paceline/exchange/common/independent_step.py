@@ -21,7 +21,8 @@ def report_step(client: Client, contribution: Contribution, step: int, version: 
     """Tell the coordinator that the step was applied, or that its batches were skipped."""
     part, weight, grants = contribution.part, contribution.weight, contribution.grants
     if has_stepped:
-        client.send(m.Announce(step, version, weight, grants, (), part=part, applied=True, given=contribution.given))
+        given, rows = contribution.given, contribution.examples
+        client.send(m.Announce(step, version, weight, grants, (), part=part, applied=True, given=given, examples=rows))
     elif grants:
         client.send(m.ReturnBatches(grants, skip=True))
     return StepResult(stop=client.poll(m.Release) is not None, discarded=not has_stepped)

@@ -49,7 +49,8 @@ EDITS_ARE_SCALED = (
 class Fragment:
     """Parameters that are exchanged together: fragment `index` of an optimizer's `count`, and the backend's `part`.
 
-    `steps` and `weight` accumulate between exchanges. A delayed result is merged at the worker's step `merge_at`.
+    `steps`, `weight` and `examples` accumulate between exchanges. A delayed result is merged at the worker's step
+    `merge_at`.
     """
 
     optimizer: int
@@ -60,6 +61,7 @@ class Fragment:
     outer: Optimizer
     steps: int = 0
     weight: float = 0.0
+    examples: float = 0.0
     is_sent: bool = False
     merge_at: int | None = None
 
@@ -170,6 +172,7 @@ class LocalSGD(Exchange):
         self._grants = ()
         for fragment in self._fragments:
             fragment.steps, fragment.weight, fragment.is_sent, fragment.merge_at = 0, 0.0, False, None
+            fragment.examples = 0.0
         if self._fragments:
             self._model.find_edits()
         result = self._inner.rejoin()
@@ -198,6 +201,7 @@ class LocalSGD(Exchange):
             self._grants += contribution.grants
             for fragment in fragments:
                 fragment.weight += contribution.weight
+                fragment.examples += contribution.weight if contribution.examples is None else contribution.examples
                 self._model.mark_stepped(fragment.names)
         elif contribution.grants:
             self._client.send(m.ReturnBatches(contribution.grants, skip=True))
@@ -254,7 +258,10 @@ class LocalSGD(Exchange):
         gradients = self._model.pseudo_gradients(fragment.names, is_delayed=delay > 0)
         grants, self._grants = self._grants, ()
         given = self._fingerprint if self._inner.steps[fragment.part] < STEPS_COMPARED else ""
-        self._inner.submit(Contribution(fragment.part, fragment.weight, grants, gradients, given=given))
+        examples, fragment.examples = fragment.examples, 0.0
+        self._inner.submit(
+            Contribution(fragment.part, fragment.weight, grants, gradients, given=given, examples=examples)
+        )
         fragment.steps, fragment.weight, fragment.is_sent = 0, 0.0, True
         if not delay:
             return self._merge(fragment)
@@ -362,6 +369,7 @@ class LocalSGD(Exchange):
             "rounds": list(self._inner.steps),
             "met": [self._flushed_steps, self._flushed_run_steps],
             "fragments": [[fragment.steps, fragment.weight, fragment.merge_at] for fragment in self._fragments],
+            "examples": [fragment.examples for fragment in self._fragments],
             "ahead": sorted(self._model.ahead),
             "values": self._model.differing(),
             "left": dict(self._model.sent),
@@ -371,6 +379,8 @@ class LocalSGD(Exchange):
         self._inner.steps[:], (self._flushed_steps, self._flushed_run_steps) = state["rounds"], state["met"]
         for fragment, (steps, weight, until) in zip(self._fragments, state["fragments"], strict=True):
             fragment.steps, fragment.weight, fragment.merge_at = steps, weight, until
+        for index, fragment in enumerate(self._fragments):
+            fragment.examples = state["examples"][index] if "examples" in state else fragment.weight
         self._model.restore(state["values"], state["left"], state["ahead"])
 
 

@@ -265,6 +265,7 @@ class ServerExchange(SwitchableExchange):
             changed=self._edits.send(),
             total=pusher.total(part) if pushed else 0.0,
             given=contribution.given,
+            examples=contribution.examples,
         )
 
     def discard(self, part: int) -> None:

@@ -128,6 +128,9 @@ class UpdateLoop:
         rows = [(t.contribution.worker, t.contribution.step, t.contribution.weight, t.staleness) for t in update.terms]
         fields: dict[str, Any] = {"version": update.version, "parts": rows, "lr_scale": update.lr_scale}
         fields["ranges"] = [r for announce in announced.values() for r in batches.ranges(dispatcher, announce.grants)]
+        if any(each.examples not in (None, each.weight) for each in announced.values()):
+            terms = [announced[term.contribution.key] for term in update.terms]
+            fields["examples"] = [each.weight if each.examples is None else each.examples for each in terms]
         if len(self.rounds) > 1:
             fields["part"] = rounds.part
             self.part_order += [] if rounds.part in self.part_order else [rounds.part]

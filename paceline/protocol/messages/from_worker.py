@@ -144,6 +144,8 @@ class Announce(Message, frozen=True, tag="Announce"):
     part: int = 0
     generation: int = 0
     """The generation of the all-reduce group that summed the gradient."""
+    examples: float | None = None
+    """The rows of the dataset behind the gradient, for reports. None means that the weight counts them."""
 
 
 class ModelEdited(Message, frozen=True, tag="Changed"):

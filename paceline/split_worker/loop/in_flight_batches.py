@@ -40,6 +40,7 @@ class Observations(Struct, array_like=True):
     logged: list[LogCall]
     wants_stop: bool
     extra: Any
+    stated_examples: float | None = None
 
 
 class PooledTracker(GradientTracker):
@@ -93,11 +94,15 @@ class SplitInFlightBatches(InFlightBatches):
         self.wants_stop = False
         self._readers = same_inputs.first_readers(self._mesh)
         self._stated: float | None = None
+        self._stated_examples: float | None = None
         self._logged: list[LogCall] = []
         self._steps_at_batch = 0
 
     def add_weight(self, amount: float) -> None:
         self._stated = (self._stated or 0.0) + self.rank_weight.add(amount)
+
+    def add_examples(self, examples: float) -> None:
+        self._stated_examples = (self._stated_examples or 0.0) + examples
 
     @property
     def has_stated_weight(self) -> bool:
@@ -123,12 +128,15 @@ class SplitInFlightBatches(InFlightBatches):
         ]
         self.rank_weight.warn_if_ahead(self.model_calls.rows)
         self.rank_weight.check(max((status.passes for status in gradients), default=0))
-        own = Observations(gradients, self._stated, self._logged, self.wants_stop, extra)
+        own = Observations(gradients, self._stated, self._logged, self.wants_stop, extra, self._stated_examples)
         ranks: list[Observations] = self._mesh.all_gather(place, own, Observations)
-        self._stated, self._logged, self.wants_stop = None, [], False
+        self._stated, self._stated_examples, self._logged, self.wants_stop = None, None, [], False
         self.model_calls.passes.clear()
 
         self._add_stated([rank.stated_weight for rank in ranks])
+        for rank in self._readers:
+            if (examples := ranks[rank].stated_examples) is not None:
+                super().add_examples(examples)
         for index, part in enumerate(self._parts):
             part.adopt([rank.gradients[index] for rank in ranks])
         self._poll_gradients()

@@ -149,6 +149,9 @@ class Batch:
     """How many of the loader's batches this stands for: several once merged, and 0 for data from elsewhere."""
     is_computed: bool = False
     """Whether it had a backward pass, even if those gradients were discarded."""
+    examples: float | None = None
+    """Its rows of the dataset, which a stated weight does not replace. If they are unknown, its weight counts."""
+    stated_examples: float | None = None
 
 
 class InFlightBatches:
@@ -173,6 +176,8 @@ class InFlightBatches:
         self._is_open = False
         self.steps = 0
         """The number of optimizer steps that used a batch."""
+        self.examples = 0.0
+        """The rows of the dataset behind the last result of `take_weight`."""
         self._has_contributed = False
         self._pass_index = 0
         self._usual_size = usual_size
@@ -180,6 +185,8 @@ class InFlightBatches:
         self._passes_per_batch: dict[int, int] = {}
         self._draws_first = False
         self._is_weighted = self._is_unsized = False
+        self._has_rows = True
+        """Whether the last batch's size was counted, and not assumed."""
         self._uncounted_steps = self._uncounted_surplus = 0
         self._parts: Sequence[GradientTracker] = ()
 
@@ -224,8 +231,9 @@ class InFlightBatches:
 
     def size_of(self, batch: Any, examples: int | None) -> int:
         """Count a batch's examples, and remember for the next step if that was impossible."""
-        if examples is None and isinstance(batch, Sized) and not isinstance(batch, Tensor | str):
-            self._is_unsized |= len(batch) > 1 and trees.first_shape(batch) is None
+        self._has_rows = examples is not None or trees.first_shape(batch) is not None
+        if not self._has_rows and isinstance(batch, Sized) and not isinstance(batch, Tensor | str):
+            self._is_unsized |= len(batch) > 1
         return trees.count_examples(batch, examples)
 
     def align(self, batch: Any) -> Any:
@@ -242,7 +250,7 @@ class InFlightBatches:
             waiting = self._waiting() if self._draws_first else []
             self._batches = [batch for batch in self._batches if batch.reached or batch in waiting]
         self._merge_old()
-        self._batches.append(Batch(self._pass_index, size, grant))
+        self._batches.append(Batch(self._pass_index, size, grant, examples=size if self._has_rows else None))
         self._is_open, self.is_evaluating = True, False
         self._usual_size = max(self._usual_size, size)
 
@@ -288,6 +296,10 @@ class InFlightBatches:
         self._is_weighted = True
         self._batches[-1].stated_weight = (self._batches[-1].stated_weight or 0.0) + amount
 
+    def add_examples(self, examples: float) -> None:
+        """Add to the rows of the current step, for a loader that a library reads."""
+        self._batches[-1].stated_examples = (self._batches[-1].stated_examples or 0.0) + examples
+
     @property
     def has_stated_weight(self) -> bool:
         """Whether the script has given the current batch a weight that no step has used."""
@@ -317,9 +329,13 @@ class InFlightBatches:
         for batch in used:
             if is_stated:
                 batch.size, batch.stated_weight = batch.stated_weight or 0.0, None
+            if batch.stated_examples is not None:
+                batch.examples, batch.stated_examples = batch.stated_examples, None
             if batch.grant is not None:
                 self.grants.append(batch.grant)
                 batch.grant = None
+        drawn = _examples([batch for batch in self._batches if batch.count and part not in batch.stepped])
+        self.examples = weight if weight == drawn else _examples(used)  # a loop that merges batches states their rows
         if self._is_unsized and not self._is_weighted:
             notice(UNSIZED)
         self._check_uncounted(used)
@@ -358,6 +374,8 @@ class InFlightBatches:
                 continue
             before.size += batch.size
             before.count += batch.count
+            if batch.examples is not None:
+                before.examples = (before.examples or 0.0) + batch.examples
             if batch.stated_weight is not None:
                 before.stated_weight = (before.stated_weight or 0.0) + batch.stated_weight
         self._batches = joined
@@ -419,6 +437,7 @@ class InFlightBatches:
             for batch in waiting:
                 if left > 0:
                     batch.size *= min(1, left / batch.count)
+                    batch.examples = batch.examples and batch.examples * min(1, left / batch.count)
                     reached.append(batch)
                     left -= batch.count
         self._draws_first = self._draws_first or len(reached) > 1
@@ -434,6 +453,10 @@ class InFlightBatches:
 
 def _state(batch: Batch) -> tuple[object, ...]:
     return batch.pass_index, batch.reached, batch.stepped, batch.lost, batch.is_computed
+
+
+def _examples(batches: Sequence[Batch]) -> float:
+    return float(sum(batch.size if batch.examples is None else batch.examples for batch in batches))
 
 
 def _weight(batches: Sequence[Batch]) -> float:
