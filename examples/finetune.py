@@ -88,5 +88,5 @@ def train(worker: paceline.Worker) -> None:
 
 
 if __name__ == "__main__":
-    run = paceline.launch(train, workers=2, preset="auto", link_bits_per_s=100e6, start_s=1800)  # time to download
+    run = paceline.launch(train, workers=2, preset="auto", link_bits_per_s=100e6)
     print(f"To save the adapter for PeftModel.from_pretrained: paceline export {run.folder} adapter")

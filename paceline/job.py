@@ -118,7 +118,8 @@ class Job:
     lease_s: float = 10.0
     """The heartbeat timeout: a process that is silent for this many seconds counts as failed."""
     start_s: float = 120.0
-    """The start-up timeout: all workers must call `prepare` within this many seconds."""
+    """The start-up timeout: all workers must connect within this many seconds. A connected worker that sends
+    heartbeats has a day to call `prepare`, so it may download or tokenize data first."""
     piece_bytes: int = 4_000_000
     """The size of the chunks in which parameters are stored and moved."""
     link: Literal["auto", "shm", "unix", "tcp"] = "auto"

@@ -106,15 +106,21 @@ class Departures:
             return run.abort("Interrupted", "the run was ended by SIGTERM while it waited for a replacement worker")
         if math.isinf(run.admission.wait_s) and not (run.connected or self._has_any_finished):
             run.missing.since_s.clear()  # A served run outlasts the failure of all its workers.
-        if overdue := run.missing.overdue(now_s):
-            return run.abort(*run.missing.error(overdue[0]))
-        return run.review_missing()
+        overdue = run.missing.overdue(now_s)
+        for rank in overdue:
+            if rank not in run.loading or now_s - run.missing.since_s[rank] > run.admission.loading_s:
+                return run.abort(*run.missing.error(rank))
+        return run.name_loading(set(overdue)) + run.review_missing()
 
     def check_timeout(self, now_s: float) -> list[Action]:
         """End a run that has had no workers for too long."""
         run, wait_s = self.run, self.run.admission.wait_s
         if run.empty_since_s is None or now_s - run.empty_since_s <= wait_s:
             return []
+        if run.loading:
+            if now_s - run.empty_since_s <= run.admission.loading_s:
+                return run.name_loading(run.loading)
+            wait_s = run.admission.loading_s
         run.empty_since_s = None
         what = f"no worker rejoined within {wait_s:g} s"
         return self.shutdown.end_without_workers(what, f"see the logs in {run.logs.folder}")

@@ -35,6 +35,7 @@ class Startup:
         self.run = run
         self.provider = -1
         self._began_s: float | None = None
+        self._all_connected_s = 0.0
         self._reference: dict[int, m.Register] = {}  # checks joiners even after all initial workers have left
         self._awaited_shards: set[int] = set()
         self._digest = ""
@@ -121,15 +122,26 @@ class Startup:
             self.run.training.backend.weights_received(rank, message.generation)
 
     def check_timeout(self, now_s: float) -> list[Action]:
-        """Abort the run if expected workers take too long to register."""
+        """Abort the run if expected workers do not connect in time. Connected ones may load data for much longer."""
         run, wait_s = self.run, self.run.admission.wait_s
         if self._began_s is None:
-            self._began_s = now_s
-        if run.phase != "gathering" or not run.expected or now_s - self._began_s <= wait_s:
+            self._began_s = self._all_connected_s = now_s
+        if run.phase != "gathering" or not run.expected:
             return []
-        missing = ", ".join(str(rank) for rank in sorted(run.expected))
-        fix = f"see {run.logs.of(('worker', min(run.expected)))}; raise start_s if starting takes longer"
-        return run.abort("TimedOut", f"worker {missing} did not call prepare() within {wait_s:g} s", fix)
+        loading = run.loading & run.expected if run.admission.launched else run.loading
+        if len(loading) < len(run.expected):
+            if now_s - self._all_connected_s <= wait_s:
+                return []
+            absent = sorted(run.expected - loading)[: len(run.expected) - len(loading)]
+            return self._time_out(absent, f"connect within {wait_s:g} s")
+        self._all_connected_s = now_s  # a worker that is restarted later gets the whole time to connect
+        if now_s - self._began_s > run.admission.loading_s:
+            return self._time_out(sorted(loading), f"call prepare() within {run.admission.loading_s:g} s")
+        return run.name_loading(loading) if now_s - self._began_s > wait_s else []
+
+    def _time_out(self, ranks: list[int], task: str) -> list[Action]:
+        fix = f"see {self.run.logs.of(('worker', ranks[0]))}; raise start_s if starting takes longer"
+        return self.run.abort("TimedOut", f"worker {', '.join(map(str, ranks))} did not {task}", fix)
 
     def _expect_any_ranks(self) -> None:
         """A run that launched no workers waits for a number of them, not for particular ranks."""

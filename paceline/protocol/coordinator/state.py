@@ -10,7 +10,7 @@ from paceline.config.backends import Complete
 from paceline.errors import PacelineError
 from paceline.policies.core import Policy
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, EndRun, SendTo, broadcast
+from paceline.protocol.actions import Action, EndRun, SendTo, broadcast, notice
 from paceline.protocol.backends.initial_weights import InitialWeights
 from paceline.protocol.coordinator.checkpoints import CheckpointTracker
 from paceline.protocol.coordinator.missing_data import MissingData
@@ -58,6 +58,7 @@ class RunState:
     initial: InitialWeights = field(default_factory=InitialWeights)
     training: Training | None = None
     empty_since_s: float | None = None  # when the last training worker failed
+    named_loading: set[int] = field(default_factory=set)  # workers whose slow start the user has been told of
     interrupted: bool = False
     failure: m.Failed | None = None  # a script's error, held back while its worker saves the weights
 
@@ -80,6 +81,19 @@ class RunState:
     @property
     def unfinished(self) -> set[int]:
         return self.connected - self.standby
+
+    @property
+    def loading(self) -> set[int]:
+        """The workers that send heartbeats, but have yet to call `prepare`."""
+        return self.unfinished - self.registered.keys()
+
+    def name_loading(self, ranks: set[int]) -> list[Action]:
+        """Say once that the run waits for these loading workers beyond its start-up timeout."""
+        if ranks <= self.named_loading:
+            return []
+        self.named_loading |= ranks
+        names, hours = ", ".join(map(str, sorted(ranks))), self.admission.loading_s / 3600
+        return [notice(f"worker {names} is alive, but has not called prepare() yet. The run waits up to {hours:g} h")]
 
     def is_optional(self, rank: int) -> bool:
         """Return whether this is an external worker that may leave or fail in any phase without ending the run."""

@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from paceline.errors import NoPlace
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS, Membership
 
+LOADING_S = 86_400.0
+"""How long a run waits for a worker that sends heartbeats, but has not called `prepare`, unless `wait_s` is longer."""
+
 
 @dataclass(frozen=True, slots=True)
 class Admission:
@@ -20,6 +23,11 @@ class Admission:
     launched: int
     slots: int
     wait_s: float
+
+    @property
+    def loading_s(self) -> float:
+        """How long the run waits for a connected worker to call `prepare`."""
+        return max(self.wait_s, LOADING_S)
 
     def is_external(self, rank: int) -> bool:
         return rank >= self.launched
