@@ -145,7 +145,7 @@ class Stepper:
         )
         self.padding_check.on_step()
         if weight and context.loader is not None:
-            self.loader_check.on_step(context.loader.is_iterating)
+            self.loader_check.on_step(context.loader.is_iterating, part)
         self.count += 1
         context.exchange.steps[part] += 1
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import UserDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +83,39 @@ def test_a_bypassed_loader_warns(stderr: Stderr, used: str, examples: int, peeks
             optimizer.step()
 
     assert ("the loader that prepare() returned" in stderr(train)) == (used != "prepared")
+
+
+def read_ahead(loader: Any, depth: int) -> Iterator[Tensor]:
+    held: list[Tensor] = []
+    for batch in loader:
+        held.append(batch)
+        if len(held) > depth:
+            yield held.pop(0)
+    yield from held
+
+
+STAGES: dict[str, tuple[Callable[[Any], Iterable[Tensor]], bool]] = {
+    "second loader": (lambda loader: chain(loader, DataLoader(torch.arange(4), shuffle=True)), True),
+    "after a break": (lambda loader: chain(islice(loader, 2), torch.arange(4).split(1)), True),
+    "one more step": (lambda loader: chain(*[loader, [torch.arange(1)]] * 4), False),
+    "read ahead": (lambda loader: read_ahead(loader, 4), False),
+    "collected": (lambda loader: list(loader) * 3, False),
+}
+
+
+@pytest.mark.parametrize("stages", STAGES)
+def test_a_second_stage_on_another_loader_warns(stderr: Stderr, stages: str) -> None:
+    batches, warns = STAGES[stages]
+
+    def train(worker: Any) -> None:
+        model, data = Tagger(), DataLoader(torch.arange(12))
+        model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters()), data)
+        for tokens in batches(loader):
+            model(tokens=tokens).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    assert ("a loader that prepare() never saw" in stderr(train)) == warns
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from paceline.log import notice
@@ -9,6 +10,9 @@ from paceline.model import trees
 
 STEPS_WITHOUT_LOADER = 10
 """A script may warm up for fewer steps than this before it reads its loader."""
+
+STEPS_AFTER_LOADER = 3
+"""A script may make fewer steps than this after a pass over its loader, for example on its last micro-batches."""
 
 SCANNED_ON_CPU, SCANNED_ON_DEVICE = 1000, 10
 """How many batches are searched for padding. Reading a tensor on a GPU stalls the host."""
@@ -18,6 +22,11 @@ BYPASSED = (
     "loader splits the data: with the original, or one rebuilt from its dataset or sampler, every worker trains on all "
     "examples. Pass the final loader to worker.prepare(), and iterate over the result"
 )
+SECOND_LOADER = (
+    "the optimizer keeps stepping after the loop has left the prepared loader. If these steps read a loader that "
+    "prepare() never saw, every worker trains on all of its examples. Prepare one iterable that yields the batches of "
+    "all stages, or give each worker its share, as in data[worker.data_rank :: worker.data_world]"
+)
 PADDED = (
     "targets are padded with -100, but gradients are not weighted by their targets. If the loss is a mean "
     "over the unpadded targets, the result differs from one process: call worker.weight((labels != -100).sum()) for "
@@ -26,23 +35,44 @@ PADDED = (
 
 
 class LoaderCheck:
-    """Warns when a script trains without reading its sharded loader, beyond one look at a sample batch."""
+    """Warns when a script trains without reading its sharded loader, or goes on training after it has left that loader.
+
+    A loop may hold batches that it has read ahead or collected in a list, so steps on those do not count.
+    """
 
     def __init__(self) -> None:
         self.is_active = False
         self._batches = 0
         self._steps_outside = 0
+        self._has_trained = False
+        """Whether a step was made inside a loop over the prepared loader."""
+        self._unstepped = self._held = 0
+        """The batches since the last step, and the most that the loop may hold because it has drawn them ahead."""
+        self._steps_after = Counter[int]()
+        """Each optimizer's steps since the loop has left the prepared loader."""
 
     def on_batch(self, _: Any) -> None:
         """Count a batch of the prepared loader."""
         self._batches += 1
+        self._unstepped += 1
+        self._steps_after.clear()
 
-    def on_step(self, is_iterating: bool) -> None:
-        """Count an optimizer step, made inside or outside a loop over the prepared loader."""
-        self.is_active = self.is_active and not is_iterating and self._batches <= 1
-        self._steps_outside += 1
-        if self.is_active and self._steps_outside == STEPS_WITHOUT_LOADER:
-            notice(BYPASSED)
+    def on_step(self, is_iterating: bool, part: int = 0) -> None:
+        """Count a step of the optimizer `part`, made inside or outside a loop over the prepared loader."""
+        drawn, self._unstepped = self._unstepped, 0
+        if not self.is_active:
+            return
+        if is_iterating:
+            self._has_trained, self._held = True, max(self._held, drawn - 1)
+        elif self._has_trained:
+            self._held = max(self._held, drawn - 1)
+            self._steps_after[part] += 1
+            if self._steps_after[part] == STEPS_AFTER_LOADER + self._held:
+                notice(SECOND_LOADER)
+        else:
+            self._steps_outside += 1
+            if self._batches <= 1 and self._steps_outside == STEPS_WITHOUT_LOADER:
+                notice(BYPASSED)
 
     def on_finish(self) -> None:
         """Check a run that was too short for `on_step` to warn."""
