@@ -57,6 +57,8 @@ class Script:
                 optimizer.step()
                 optimizer.zero_grad()
                 counts["steps"] += 1
+                if counts["steps"] == 2:
+                    model[1].p = 0.25
                 self.trace.append((epoch, counts["steps"], optimizer.param_groups[0]["lr"], x.sum().item()))
             schedule.step()
             self.trace.append((epoch, "end", schedule.last_epoch, torch.rand(1).item()))

@@ -187,7 +187,7 @@ class EpochIterator:
         self._is_over = self._state.is_replaying and self.epoch < self._state.position["epoch"]
         self._read = 0
         if self._peeks and self.epoch == 0 and self._state.position is None:
-            self._state.variables.forget_initial()
+            self._state.forget_peek()
         self._state.begin_pass()
         if self._is_over:
             self.source.skip_epoch(self.epoch)

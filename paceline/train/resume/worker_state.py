@@ -25,6 +25,7 @@ from paceline.train import rng_state
 from paceline.train.resume import object_registry, rank_states
 from paceline.train.resume.frozen_layers import FrozenLayers
 from paceline.train.resume.hyperparameters import Hyperparameters
+from paceline.train.resume.layer_attributes import LayerAttributes
 from paceline.train.resume.progress_reports import EPOCH_START, POSITION, ProgressReports
 from paceline.train.resume.schedules import Schedules
 from paceline.train.resume.variable_capture import ScriptVariables
@@ -119,6 +120,7 @@ class WorkerState:
         self._checkpoint = checkpoint
         self._exchange: Exchange
         self._variables: ScriptVariables
+        self._layers: LayerAttributes
         self._writer: threading.Thread | None = None
         self._to_restore: dict[str, Any] = {}
         if checkpoint is not None:
@@ -225,11 +227,18 @@ class WorkerState:
         pace.forget()
         self._variables = ScriptVariables(model, loader)
         self._variables.kept = self._kept_objects
+        self._layers = LayerAttributes(model)
 
     def begin_pass(self) -> None:
         if self.is_tracked:
             self.schedules.record_definitions()
             self._variables.begin_pass()
+            self._layers.observe()
+
+    def forget_peek(self) -> None:
+        """Treat the script's code since its look at a sample batch as setup."""
+        self._variables.forget_initial()
+        self._layers.forget_initial()
 
     def after_batch(self) -> None:
         self._has_trained = True
@@ -242,7 +251,8 @@ class WorkerState:
         # Loading the step counts starts a new round of local steps, so the saved round must be loaded afterwards.
         exchange = {"steps": self._settings["steps"], **self._exchange.stateful()}
         components = {**object_registry.find(self._optimizers), **kept, **exchange, **self._settings}
-        return {"data": self.data, **components, "variables": self._variables, "random": RngState()}
+        script: dict[str, Stateful] = {"variables": self._variables, "layer attributes": self._layers}
+        return {"data": self.data, **components, **script, "random": RngState()}
 
     def _reported_components(self) -> dict[str, Any]:
         """Return the components that one worker can take from another."""
