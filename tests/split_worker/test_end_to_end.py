@@ -50,6 +50,7 @@ def test_twenty_steps_equal_one_process(tmp_path: Path, parallel: str, accumulat
     scripts.assert_weights(run.weights(), model)
     scripts.assert_weights(load_file(tmp_path / "saved.safetensors"), model)
 
+    assert run.metrics["examples"] == scripts.EPOCHS * scripts.EXAMPLES  # the batches are weighted by tokens
     *steps, evaluated, alone = scripts.logs(run)
     final = scripts.loss_of(model, scripts.dataset()[:]).item()
     assert (evaluated, alone) == (pytest.approx({"examples": scripts.EXAMPLES, "final": final}), {"alone": 7})

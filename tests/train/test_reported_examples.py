@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+import paceline
 from paceline.artifacts.report.summary import summarise
 from paceline.runtime.launch.threads import launch_threads
 
@@ -52,3 +53,8 @@ def test_examples_are_rows_and_not_tokens(tmp_path: Path, train: Any, settings: 
     run = launch_threads(train, workers=2, runs=tmp_path, **settings)
     assert run.metrics["examples"] == ROWS
     assert sum(worker.examples for worker in summarise(run.folder).workers) == ROWS
+
+
+def test_a_library_counts_the_rows_of_all_fsdp_ranks(tmp_path: Path) -> None:
+    run = paceline.launch(library_loop, workers=1, parallel="fsdp=2", runs=tmp_path, progress=False)
+    assert run.metrics["examples"] == ROWS
