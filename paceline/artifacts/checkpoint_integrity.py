@@ -27,6 +27,8 @@ FIX = "resume from another checkpoint"
 def encode_manifest(manifest: Manifest) -> bytes:
     """Return the manifest as JSON, with the checksum of its other keys under `crc32`."""
     fields = msgspec.json.decode(msgspec.json.encode(manifest))
+    if not manifest.training_stage:
+        del fields["training_stage"]
     return msgspec.json.format(msgspec.json.encode(fields | {"crc32": _json_checksum(fields)}))
 
 

@@ -36,10 +36,13 @@ def export(run: Path, out: Path) -> str:
     final = run / "model.safetensors"
     if final.exists():
         weights, which = load_weights(final), "the final weights"
+        started = event_log.stream(run / "events" / "server-0.jsonl", "training_stage")
+        training_stage = max((event["index"] for event in started), default=0)
     else:
         checkpoint = checkpoint_folder.resumable(run)
         weights, which = _weights(checkpoint), f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
-    if out.suffix not in FILE_SUFFIXES and (pretrained := _find_pretrained(run)) is not None:
+        training_stage = checkpoint.manifest.training_stage
+    if out.suffix not in FILE_SUFFIXES and (pretrained := _find_pretrained(run, training_stage)) is not None:
         _write_pretrained(pretrained, weights, out)
         return f"{which}, for from_pretrained()"
     write_plain(weights, out)
@@ -72,11 +75,12 @@ def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:
     return {name: saved.values(place, 0, prod(shapes[place])).view(shapes[place]) for name, place in names.items()}
 
 
-def _find_pretrained(run: Path) -> Pretrained | None:
-    """Return the description of the run's Hugging Face model, or None if it trained another model."""
+def _find_pretrained(run: Path, training_stage: int) -> Pretrained | None:
+    """Return the description of a stage's Hugging Face model, or None if it trained another model."""
     for path in event_log.paths(run).values():
         for event in event_log.stream(path, "pretrained"):
-            return msgspec.convert(event["model"], Pretrained)
+            if event.get("training_stage", 0) == training_stage:
+                return msgspec.convert(event["model"], Pretrained)
     return None
 
 

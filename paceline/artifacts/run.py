@@ -135,6 +135,7 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
     """
     to_utf8(to_table(job))
     checkpoint = checkpoint_folder.resumable(folder, job.machines if is_served and job.is_pooled else 0)
+    checkpoint.manifest.check_resumable()
     before = Run(folder).job
     if checkpoint.manifest.plan is not None and not job.autotune:
         what = 'the checkpoint holds the optimizer state of the local steps that preset = "auto" chose'

@@ -84,6 +84,18 @@ def describe(model: nn.Module, optimizers: Sequence[optim.Optimizer], here: bool
     )
 
 
+def with_optimizers(spec: ModelSpec, parameters: Sequence[Tensor], optimizers: Sequence[optim.Optimizer]) -> ModelSpec:
+    """Return the spec of the same model with other optimizers. `parameters` are in the order of `spec.tensors`."""
+    pairs = list(zip(spec.tensors, parameters, strict=True))
+    indices = _group_indices(optimizers, {id(parameter): tensor.name for tensor, parameter in pairs})
+    off, tensors = _temporarily_frozen(optimizers), []
+    for tensor, parameter in pairs:
+        trained = parameter.requires_grad or id(parameter) in off
+        part, group = indices.get(id(parameter), (0, FROZEN)) if trained else (0, FROZEN)
+        tensors.append(TensorSpec(tensor.name, tensor.shape, tensor.dtype, group, part))
+    return ModelSpec(tuple(tensors), spec.buffers, tuple(_optimizer_spec(each, here=True) for each in optimizers))
+
+
 def _optimizer_spec(optimizer: optim.Optimizer, here: bool) -> OptimizerSpec:
     cls = type(optimizer)
     if here and not is_standard(optimizer):  # the groups are only compared, so they may also hold other objects

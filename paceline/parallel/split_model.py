@@ -14,9 +14,9 @@ from torch.optim import Optimizer
 
 from paceline.errors import ModelError
 from paceline.job import Job
-from paceline.model.describe import describe
+from paceline.model.describe import describe, with_optimizers
 from paceline.model.sparse.embedding import find_embeddings
-from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec, difference
+from paceline.model.spec import FROZEN, BufferSpec, ModelSpec, TensorSpec, difference
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.blocks import find_block_lists
@@ -90,6 +90,25 @@ class SplitModel:
         """This rank's lasting copies of other stages' weights, if it is a pipeline's alone and spans hosts."""
         is_only_pipeline = self.mesh.parallel.pipeline == self.mesh.size
         return self.pipeline.spares if self.pipeline and is_only_pipeline and self.pipeline.spares.are_lasting else None
+
+    def spec_with(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> ModelSpec:
+        """Return the spec for `replace_optimizers`. Raises ModelError unless they train the same model's parameters."""
+        fix = "start a new run for this stage, and load the weights of the previous one"
+        if [self._by_id.get(id(each)) for each in model.parameters()] != self.shards:
+            raise ModelError("a split worker cannot change to another model, or replace parameters of its own", fix)
+        spec = with_optimizers(self.spec, [shard.parameter for shard in self.shards], optimizers)
+        for before, now in zip(self.spec.tensors, spec.tensors, strict=True):
+            if before.group == FROZEN != now.group:
+                raise ModelError(f"{now.name} was frozen when the model was split, and cannot be trained now", fix)
+        return spec
+
+    def replace_optimizers(self, optimizers: Sequence[Optimizer], spec: ModelSpec) -> None:
+        """Train with other optimizers from now on, and split their state."""
+        for optimizer in optimizers:
+            rebind(optimizer, self._by_id)
+            if optimizer not in self.optimizers:
+                allow_mixed_parameters(optimizer)
+        self.optimizers, self.spec = optimizers, spec
 
     def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:
         """Return the shards of these parameters, which may date from before the split. Other tensors are skipped."""

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
+from paceline.errors import JobError
 from paceline.model.spec import ModelSpec
 from paceline.protocol import messages as m
 
@@ -68,3 +69,13 @@ class Manifest(Struct, frozen=True):
     """The digests of the tensors in the frozen-weight archive, by name."""
     progress: m.Progress | None = None
     """The furthest progress report, for workers that enter the resumed run without a state file."""
+    training_stage: int = 0
+    """The number of earlier training stages. The file omits 0, so that older releases can read it."""
+
+    def check_resumable(self) -> None:
+        """Raise JobError if a script would have to skip earlier training stages to reach this checkpoint."""
+        if self.training_stage:
+            raise JobError(
+                f"the run was saved in training stage {self.training_stage + 1}, and only the first stage can resume",
+                "write its weights with `paceline export`, and start a new run that loads them and trains the rest",
+            )

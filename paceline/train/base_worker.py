@@ -74,7 +74,10 @@ class BaseWorker(ABC):
 
     @abstractmethod
     def prepare(self, *things: Any, shard: bool = True, per_rank: bool = False) -> Any:
-        """Join distributed training. Call it once. The models are set in place to worker 0's initial weights.
+        """Join distributed training. The models are set in place to worker 0's initial weights.
+
+        A further call, which every worker must make, ends the current training stage and starts another. Its models,
+        optimizers and loader may be new, or those of an earlier stage. An optimizer keeps its state.
 
         A DataLoader's examples are assigned to workers on demand, in batches of each worker's `batch_size`. A custom
         `batch_sampler`'s batches stay whole. Each worker reads other or infinite iterables in full, and keeps every
@@ -90,7 +93,7 @@ class BaseWorker(ABC):
             The objects to use in the loop, in the order of the arguments.
 
         Raises:
-            ModelError: The model is missing or unsupported, or `prepare` was called before.
+            ModelError: The model is missing or unsupported, or this job allows only one training stage.
             OptimizerError: The optimizer is missing, or cannot run with the job's settings.
             DataError: The loader cannot be sharded.
 

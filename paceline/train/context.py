@@ -13,6 +13,7 @@ from paceline.errors import ModelError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
+from paceline.model.serialization.huggingface import Pretrained
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.data.loader import EpochIterator
 from paceline.train.resume.step_loops import StepLoops
@@ -33,12 +34,18 @@ class WorkerContext:
     in_flight: InFlightBatches
     model: nn.Module | None = None
     loader: EpochIterator | None = None
+    pretrained: Pretrained | None = None
+    """On worker 0, the description of a Hugging Face model."""
     has_batch_size: bool = False
     """Whether the job's `batch_size` was applied to a loader."""
     in_lockstep: bool = False
     """Whether a library's loop needs all workers at every step."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """Removes hooks and patches when the worker leaves."""
+    stage_cleanup: ExitStack = field(default_factory=ExitStack)
+    """Removes those of the prepared model and optimizers, when the training stage ends or the worker leaves."""
+    earlier_updates: int = 0
+    """The number of updates in the training stages that have ended."""
     loops: StepLoops = field(init=False)
 
     def __post_init__(self) -> None:

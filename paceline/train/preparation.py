@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import nn
@@ -37,13 +37,13 @@ from paceline.train.data.batch_sources import (
     StridedSource,
     make_source,
 )
-from paceline.train.data.loader import EpochIterator, PreparedLoader, wrap_loader
+from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.custom_methods import following_weights
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.optim.sparse_gradients import SparseGradients
-from paceline.train.optim.wrappers import PreparedOptimizer, PreparedScheduler
+from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer, PreparedScheduler
 from paceline.train.patches import clipping, guards, loss_scaling
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
@@ -64,9 +64,9 @@ class Preparation:
     _slice = WHOLE
 
     def __init__(self, context: WorkerContext, stepper: Stepper, objects: Sequence[Any], shard: bool) -> None:
-        if context.model is not None:
-            fix = "prepare the model, optimizer and loader in one call; for another model, start another run"
-            raise ModelError("prepare() was called twice", fix)
+        earlier = [each for each in objects if isinstance(each, PreparedOptimizer)]
+        self._wrappers = {id(PreparedOptimizer.unwrap(each)): each for each in earlier}
+        objects = [unwrap_loader(PreparedScheduler.unwrap(PreparedOptimizer.unwrap(each))) for each in objects]
         self._context, self._stepper, self._objects, self._shard = context, stepper, objects, shard
         self._models = [each for each in objects if isinstance(each, nn.Module)]
         self._optimizers = [each for each in objects if is_optimizer(each)]
@@ -81,18 +81,22 @@ class Preparation:
         if not loaders and not context.has_batch_size:
             resized(None, context.job.batch_size)  # raises if there is a batch size to apply
         self._loader: Any = loaders[0] if loaders else None
-        self._source = self._make_source() if loaders else None
+        self._has_loader = bool(loaders)
         self._model = self._models[0] if len(self._models) == 1 else nn.ModuleList(self._models)
-        guards.check_unwrapped(self._model)
         self._data_owner = "" if shard else f"{context.rank} of {context.job.workers}"
+
+    def _set_up_model(self) -> None:
+        context = self._context
+        guards.check_unwrapped(self._model)
         # These read the state dict, which a split model would have to gather.
         context.state.names = spec_names(self._model)
-        self._pretrained = describe_pretrained(self._model) if context.rank == 0 else None
-        remove_wrappers(self._model)
+        context.pretrained = describe_pretrained(self._model) if context.rank == 0 else None
         self._transform_model()
 
     def _transform_model(self) -> None:
         job = self._context.job
+        self._context.stage_cleanup.callback(remove_gradient_hooks, list(self._model.parameters()))
+        remove_wrappers(self._model)
         widen(self._model, self._optimizers, job.precision)
         apply_recompute(self._model, job.recompute, job.parallel.blocks)
         apply_autocast(self._model, job.precision)
@@ -114,13 +118,14 @@ class Preparation:
 
     def join(self) -> JoinResult:
         """Wait for the other workers, load the common weights, and set up the stepper."""
+        self._source = self._make_source() if self._has_loader else None
+        self._set_up_model()
         context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
         data = self._source.spec if self._source is not None else m.DataSpec(in_lockstep=context.in_lockstep)
         exchange = context.exchange = context.exchange.for_optimizers(model, optimizers)
         is_independent = exchange.optimizer_home == "independent"
         context.client.protocol.weights = ExchangeWeightSync(exchange, stepper.rejoin)
         context.state.attach(exchange, model, optimizers, self._loader, stepper, context.job)
-        context.cleanup.callback(remove_gradient_hooks, list(model.parameters()))
         with following_weights(optimizers if is_independent else ()):
             result = exchange.join(model, optimizers, data, context.in_flight.expected_weight)
         context.model, context.in_flight.stopped = model, result.stop
@@ -141,8 +146,9 @@ class Preparation:
 
         if context.rank == 0:
             context.log.write("model", spec=spec, data=data)
-            if self._pretrained is not None:
-                context.log.write("pretrained", model=self._pretrained)
+            if context.pretrained is not None:
+                stage = context.client.protocol.training_stage
+                context.log.write("pretrained", model=context.pretrained, training_stage=stage)
         context.meter.ready()
         return result
 
@@ -157,10 +163,19 @@ class Preparation:
             context.exchange.finish_replay()
             context.loops.is_late = True
 
-    def wrap(self) -> tuple[Any, ...]:
-        """Return the objects for the loop, in the order of the arguments."""
+    def wrap(self, add_group: Callable[[AddGroup], None]) -> tuple[Any, ...]:
+        """Return the objects for the loop, in the order of the arguments. `add_group`: see `PreparedOptimizer`."""
         stepper = self._stepper
-        optimizers = [self._wrap_optimizer(part, each) for part, each in enumerate(self._optimizers)]
+        optimizers = [self._wrappers.get(id(each)) or self._wrap_optimizer(each) for each in self._optimizers]
+        for part, optimizer in enumerate(optimizers):
+            optimizer.attach(
+                functools.partial(stepper.step, part),
+                functools.partial(self._context.exchange.optimizer_state, part),
+                stepper.windows[part].tables,
+                functools.partial(self._context.in_flight.forget, part),
+                add_group,
+                self._context.exchange.optimizer_home,
+            )
         wrapped: dict[int, Any] = dict(zip(map(id, self._optimizers), optimizers, strict=True))
         for scheduler in (each for each in self._objects if isinstance(each, LRScheduler)):
             wrapped[id(scheduler)] = PreparedScheduler(scheduler, lambda: stepper.is_due)
@@ -172,15 +187,8 @@ class Preparation:
         guard_resume(self._context, self._loader, self._data_owner)
         return tuple(wrapped.get(id(each), each) for each in self._objects)
 
-    def _wrap_optimizer(self, part: int, optimizer: Optimizer) -> PreparedOptimizer:
-        return PreparedOptimizer(
-            optimizer,
-            functools.partial(self._stepper.step, part),
-            functools.partial(self._context.exchange.optimizer_state, part),
-            self._stepper.windows[part].tables,
-            functools.partial(self._context.in_flight.forget, part),
-            self._context.exchange.optimizer_home,
-        )
+    def _wrap_optimizer(self, optimizer: Optimizer) -> PreparedOptimizer:
+        return PreparedOptimizer(optimizer)
 
     def _wrap_loader(self, source: BatchSource) -> PreparedLoader:
         context, stepper, job, state = self._context, self._stepper, self._context.job, self._context.state
@@ -192,7 +200,7 @@ class Preparation:
         stepper.loader_check.is_active = (
             self._shard and job.max_workers * job.parallel.fsdp > 1 and not state.is_replaying
         )
-        wrapped = wrap_loader(context.loader)
+        wrapped = wrap_loader(context.loader, self._loader)
         with contextlib.suppress(TypeError):  # no len()
             whole = len(self._loader) if job.batch_size else source.unsharded_len()
             stepper.steps_per_epoch = -(-len(source) // job.accumulate)
@@ -201,8 +209,8 @@ class Preparation:
         return wrapped
 
     def _add_hooks(self, prepared: Sequence[Optimizer]) -> None:
-        """Connect the model to the patches and checks until the worker leaves."""
-        stepper, job, cleanup = self._stepper, self._context.job, self._context.cleanup
+        """Connect the model to the patches and checks until the training stage ends."""
+        stepper, job, cleanup = self._stepper, self._context.job, self._context.stage_cleanup
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))

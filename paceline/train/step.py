@@ -214,6 +214,12 @@ class Stepper:
         if (result := self._context.exchange.rejoin()) is not None:
             self._in_flight.stopped = result.stop
 
+    def begin_stage(self) -> None:
+        """Forget the optimizers and the loader of the training stage that has ended."""
+        self.windows.clear()
+        self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
+        self.loader_check = LoaderCheck()
+
     def state_dict(self) -> dict[str, Any]:
         scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}
         return {"steps": self.count, "by_part": list(self._context.exchange.steps), **scale}

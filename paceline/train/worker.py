@@ -17,16 +17,18 @@ from paceline.errors import DataError, JobError, ModelError, PacelineError, Stop
 from paceline.exchange.client.all_gather import all_gather
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.run_files import RunFolder
+from paceline.exchange.factory import create_exchange
 from paceline.exchange.interfaces import Exchange, JoinResult
 from paceline.job import Job
 from paceline.model.serialization.weights_file import save_weights
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
-from paceline.train import shutdown
+from paceline.train import shutdown, training_stages
 from paceline.train.base_worker import BaseWorker, Kept
 from paceline.train.context import WorkerContext
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.library_loop import LibraryLoop, RunLoop
+from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer
 from paceline.train.patches import table, torch_save
 from paceline.train.preparation import Preparation, apply_batch_size
 from paceline.train.resume.worker_state import WorkerState
@@ -77,6 +79,10 @@ class Worker(BaseWorker):
         self._context = WorkerContext(rank, job, client, exchange, log, meter, state, in_flight)
         self._stepper = self._stepper_class(self._context)
         self.on_prepared: Callable[[JoinResult], None] = lambda _: None
+        self.new_exchange: Callable[[], Exchange] = lambda: create_exchange(job, client, meter)
+        """Builds the exchange of a later training stage."""
+        self._stage_objects: list[Any] = []
+        """The models and the prepared optimizers of the current training stage."""
         self.record_weight = self._stepper.add_weight
         self._context.cleanup.enter_context(table.applied(job.patch_torch))
         self._context.cleanup.enter_context(torch_save.watching(lambda: state.is_replaying))
@@ -92,7 +98,8 @@ class Worker(BaseWorker):
 
     @property
     def version(self) -> int:
-        return self._context.exchange.version if self._context.model is not None else -1
+        context = self._context
+        return context.earlier_updates + context.exchange.version if context.model is not None else -1
 
     @property
     def stopped(self) -> bool:
@@ -106,10 +113,33 @@ class Worker(BaseWorker):
         if per_rank and shard:
             raise DataError("prepare() got per_rank=True for a loader that it shards", "pass shard=False too")
         preparation = self._preparation(things, shard, per_rank)
+        if not (is_first := self._context.model is None):
+            self._end_stage()
         result = preparation.join()
-        prepared = preparation.wrap()
-        self.on_prepared(result)
+        prepared = self._wrap(preparation)
+        if is_first:
+            self.on_prepared(result)
         return prepared[0] if len(prepared) == 1 else prepared
+
+    def _wrap(self, preparation: Preparation) -> tuple[Any, ...]:
+        prepared = preparation.wrap(self._add_param_group)
+        self._stage_objects = [each for each in prepared if isinstance(each, torch.nn.Module | PreparedOptimizer)]
+        return prepared
+
+    def _end_stage(self) -> None:
+        optimizers = [each for each in self._stage_objects if isinstance(each, PreparedOptimizer)]
+        training_stages.end_stage(self._context, self._stepper, optimizers)
+        self._context.exchange = self.new_exchange()
+
+    def _add_param_group(self, add: AddGroup) -> None:
+        """Go on to a training stage with the same objects, in which an optimizer has one more param group."""
+        training_stages.check_can_add_group(self._context)
+        trained = [each for window in self._stepper.windows for each in window.parameters.values()]
+        preparation = self._preparation(self._stage_objects, True, False)
+        self._end_stage()
+        with training_stages.requiring_gradients([*trained, *add()]):
+            preparation.join()
+            self._wrap(preparation)
 
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
         return Preparation(self._context, self._stepper, things, shard)
@@ -253,6 +283,7 @@ class Worker(BaseWorker):
 
     def close(self) -> None:
         """Release this worker's hooks and patches of PyTorch. paceline calls this last, however the run ended."""
+        self._context.stage_cleanup.close()
         self._context.cleanup.close()
 
 

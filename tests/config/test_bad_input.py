@@ -196,13 +196,13 @@ def test_a_parameter_replaced_after_prepare_is_refused(tmp_path: Path) -> None:
         launch_threads(train, workers=2, runs=str(tmp_path))
 
 
-def test_a_param_group_that_others_have_not_is_refused(tmp_path: Path) -> None:
+def test_a_param_group_from_outside_the_model_is_refused(tmp_path: Path) -> None:
     def grow(worker: Any) -> None:
         model = small_model()
-        model, optimizer = worker.prepare(model, torch.optim.SGD(list(model.parameters())[:2], lr=0.1))
-        optimizer.add_param_group({"params": list(model.parameters())[2:]})
+        model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        optimizer.add_param_group({"params": small_model().parameters()})
 
-    with pytest.raises(OptimizerError, match="add all param groups before prepare"):
+    with pytest.raises(OptimizerError, match="not in the model"):
         launch_threads(grow, workers=1, via="allreduce", runs=tmp_path)
 
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
-from paceline.errors import DataError, JobError, ModelError, ScriptError
+from paceline.errors import DataError, JobError, ScriptError
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
 from paceline.runtime.launch.threads import launch_threads
@@ -44,11 +44,8 @@ def test_trainer(tmp_path: Path) -> None:
         trainer = make()
         with pytest.raises(ScriptError, match="needs a Trainer class"):
             distributed(trainer, worker)
-        trainer.train()
-        trainer.train()
 
-    with pytest.raises(ModelError, match="started twice"):
-        launch_threads(train, workers=1, runs=str(tmp_path))
+    launch_threads(train, workers=1, runs=str(tmp_path))
 
 
 @pytest.mark.parametrize(

@@ -209,6 +209,10 @@ class MissingData(_Tagged):
     worker: int = 0
 
 
+class TrainingStage(_Tagged):
+    index: int = 0
+
+
 class Notice(_Tagged):
     text: str = ""
 
@@ -281,7 +285,8 @@ class Finish(Outcome):
 
 _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Step | Log | Now | Pipeline)
-    | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed),
+    | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
+    | TrainingStage,
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

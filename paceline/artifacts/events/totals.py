@@ -107,6 +107,7 @@ class RunTotals:
         processes: Each process's own totals, by its name.
         applied: The examples in updates.
         versions: The latest version of each optimizer group.
+        earlier_updates: The sum of the versions with which earlier training stages ended.
         discards: The number of unused contributions by worker. `discarded` has them by reason.
         left: Each worker's last reason for leaving.
     """
@@ -117,6 +118,7 @@ class RunTotals:
         self.plan: ev.Plan | None = None
         self.updates, self.applied = 0, Throughput(start_s)
         self.versions: dict[int, int] = {}
+        self.earlier_updates = 0
         self.staleness, self.discards, self.discarded = Counter[int](), Counter[int](), Counter[str]()
         self.left: dict[int, str] = {}
         self.epochs: list[ev.Epoch] = []
@@ -146,6 +148,8 @@ class RunTotals:
                 self.epochs.append(event)
             case ev.MissingData():
                 self.missing_data.add(event.worker)
+            case ev.TrainingStage():
+                self.earlier_updates, self.versions = self.earlier_updates + sum(self.versions.values()), {}
             case ev.Plan():
                 self.plan = event
             case ev.Job():

@@ -118,11 +118,11 @@ class Progress:
                 self._print(event.text, "yellow")
             case ev.Leave() if event.reason != "finished":
                 self._print(f"worker {event.worker} has left: {event.reason}", "yellow")
-            case ev.Join() if event.incarnation or self._totals.updates:
+            case ev.Join() if event.incarnation or self._totals.versions:
                 self._print(f"worker {event.worker} has joined{' again' if event.incarnation else ''}", "green")
 
     def _headline(self, separator: str) -> str:
-        updates = self._count.format(sum(self._totals.versions.values()))
+        updates = self._count.format(self._totals.earlier_updates + sum(self._totals.versions.values()))
         return f"{time.monotonic() - self._began_s:.0f} s{separator} {updates}"
 
     def _table(self) -> Table:

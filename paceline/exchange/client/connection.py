@@ -116,7 +116,7 @@ class Client:
         self._greeted = 0
         self._hosts: dict[int, str] = {}
         self._routes: dict[type, tuple[Handler, Allocate | None]] = {}
-        self._reset_callbacks: list[Callable[[], object]] = []
+        self._reset_callbacks: dict[type, Callable[[], object]] = {}
         self._heartbeat_s = time.monotonic()
         self._coordinator_liveness = transport.LivenessProbe()
         self._thread = threading.Thread(target=self._loop.run, name=f"paceline-worker-{rank}", daemon=True)
@@ -287,7 +287,7 @@ class Client:
         self._links, self._by_server = [], []
         self._greeted = 0
         self.protocol.next_incarnation()
-        for reset in self._reset_callbacks:
+        for reset in self._reset_callbacks.values():
             reset()
 
     def _fail_rejoin(self) -> None:
@@ -319,7 +319,13 @@ class Client:
         `reset` is called on rejoining, which invalidates all earlier messages.
         """
         self._routes[kind] = handler, allocate
-        self._reset_callbacks.append(reset)
+        self._reset_callbacks[kind] = reset
+
+    def begin_stage(self) -> None:
+        """Detach the exchange of the training stage that has ended."""
+        self.request_handlers.clear()
+        self.abort_group = lambda: None
+        self.protocol.begin_stage()
 
     def call(self, function: Callable[..., object], *args: Any) -> None:
         """Call a function under the event loop's lock, after all earlier calls."""
@@ -328,7 +334,9 @@ class Client:
     def send(self, message: m.Message) -> None:
         """Send a message to the coordinator. It is dropped if the run has ended without this worker."""
         if isinstance(message, m.Register):  # Every backend builds its own, including custom ones.
-            message = msgspec.structs.replace(message, reconnect_s=self.reconnect_s)
+            message = msgspec.structs.replace(
+                message, reconnect_s=self.reconnect_s, training_stage=self.protocol.training_stage
+            )
         if self._links:
             self._loop.call(self._links[0].send, message)
 

@@ -140,6 +140,7 @@ class DistributedTrainer(TrainerFiles):
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
+        self._losses.load_state_dict({"unlogged": [], "means": []})  # Forget those of an earlier call.
         if self._checkpoints.saved is not None:
             resume_from_checkpoint = None  # The run's own checkpoint was saved after that one was loaded.
             if self.args.ignore_data_skip:

@@ -48,7 +48,15 @@ class CheckpointTracker:
     last: int | None = None
     archived: dict[str, str] = field(default_factory=dict)
     retries: int = 0
+    training_stage: int = 0
+    is_paused: bool = False
+    """Whether a worker has ended the training stage, so that its state belongs to no step of it."""
     _last_periodic: tuple[int, float] | None = None
+
+    def begin_stage(self, training_stage: int) -> None:
+        """Count updates from 0 again. A checkpoint that is due is taken in the new stage."""
+        self.training_stage, self.is_paused, self._last_periodic = training_stage, False, None
+        self.captured.clear()
 
     def on_update(self, updates: int) -> bool:
         """Record update number `updates`, and return whether it made a checkpoint due."""
@@ -78,6 +86,8 @@ class CheckpointTracker:
 
     def is_ready(self, workers: Collection[int]) -> bool:
         """Return whether all `workers` have captured, with equal edits. Shards can write a final checkpoint alone."""
+        if self.is_paused:
+            return False
         if not workers and self.last is not None and self.shards:
             return self.is_due and self.saving is None
         edits = {self.captured.get(worker) for worker in workers} if self.is_due and self.saving is None else set()
@@ -96,6 +106,7 @@ class CheckpointTracker:
         self.saving = Manifest(
             self.number, versions, self.spec, data, order, plan=plan, format=FORMAT, archived=self.archived
         )
+        self.saving = msgspec.structs.replace(self.saving, training_stage=self.training_stage)
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.captured}
         self.is_due, self.number = False, self.number + 1

@@ -11,6 +11,7 @@ from paceline.protocol.coordinator.preemption import Preemption
 from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import RunState
+from paceline.protocol.coordinator.training_stages import TrainingStages
 from paceline.protocol.membership import leases
 from paceline.protocol.membership.leases import Member, name
 
@@ -24,12 +25,15 @@ class Coordinator:
         self.shutdown = Shutdown(run)
         self.preemption = Preemption(run)
         self.departures = Departures(run, self.startup, self.shutdown)
+        self.stages = TrainingStages(run, self.startup)
 
     def assign_slot(self, wanted: int = -1) -> tuple[int, int]:
         """Return the rank and incarnation for an external worker, or raise NoPlace or RunOver."""
         run = self.run
         if run.phase in ("saving", "ended") or run.interrupted or (run.training and run.training.updates.stopping):
             raise RunOver("the run is over and accepts no more workers", "start another one: paceline serve JOB.toml")
+        if run.training_stage:
+            raise RunOver("the run accepts workers only in its first training stage", "start each stage as its own run")
         may_return = {*self.departures.timed_out, *self.departures.absent}
         if wanted < 0 and run.phase == "running":
             awaited = run.missing.reasons.keys() - run.connected - may_return
@@ -76,6 +80,7 @@ class Coordinator:
             return []
         out = self.departures.expire_leases(now_s) + self.departures.expire_absent(now_s)
         out += self.run.complete_gather()  # a worker may have left before training began
+        out += self.stages.advance()
         return out + (
             self.startup.check_timeout(now_s)
             or self.departures.check_missing(now_s)
@@ -88,7 +93,7 @@ class Coordinator:
             return []
         try:
             out = self.run.training.checkpoint_committed(number, problem)
-            return out + self.preemption.release_workers(number, problem)
+            return out + self.preemption.release_workers(number, problem) + self.stages.advance()
         except PacelineError as error:
             return self.run.abort(type(error).__name__, error.what, error.fix)
 
@@ -139,7 +144,10 @@ class Coordinator:
                 run.interrupted, run.on_loss = True, "continue"
                 run.expected &= run.connected
             case m.Finished(early):
-                return run.review_missing() + self.departures.on_finished(rank, incarnation, early, now_s)
+                out = run.review_missing() + self.departures.on_finished(rank, incarnation, early, now_s)
+                return out + self.stages.advance()
+            case m.EndStage():
+                return self.stages.on_end(rank, message)
             case m.WeightsSaved() if rank == self.shutdown.saver:
                 return self.shutdown.on_weights_saved(rank, incarnation)
             case m.Gather() if run.phase == "running" and rank not in run.registered:

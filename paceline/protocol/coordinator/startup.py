@@ -8,7 +8,7 @@ from itertools import islice
 import msgspec
 
 from paceline.config.backends import AMONG_WORKERS, Complete
-from paceline.errors import DataError, ModelError
+from paceline.errors import DataError, ModelError, WorkerLost
 from paceline.model.layout import Layout, lay_out
 from paceline.model.spec import ModelSpec, difference
 from paceline.policies import ASP
@@ -46,6 +46,12 @@ class Startup:
         if run.phase == "saving":
             what = f"worker {rank} joined when the run was over"
             return [SendTo(("worker", rank), m.Abort("WorkerLost", what, "nothing is left to do"))]
+        if message.training_stage != run.training_stage:
+            raise WorkerLost(
+                f"worker {rank} is in training stage {message.training_stage + 1}, and cannot skip to the run's stage "
+                f"{run.training_stage + 1}",
+                "workers can join or restart only in the first stage; start a new run from the last saved weights",
+            )
         check_same_model_and_data(run.registered or self._reference, rank, message)
         run.registered[rank] = message
         run.reconnect_s.pop(rank, None)
@@ -110,6 +116,10 @@ class Startup:
         self._expect_any_ranks()
         return self.set_up_if_ready()
 
+    def begin_stage(self) -> None:
+        """Accept another model, optimizers and data than those of the training stage that has ended."""
+        self.provider, self._began_s, self._reference, self._digest = -1, None, {}, ""
+
     def verify_weights(self, rank: int, message: m.WeightsDigest) -> None:
         """Record that a worker has the weights. Raise ModelError if its initial weights differ from the others'."""
         self._digest = self._digest or message.digest
@@ -146,7 +156,7 @@ class Startup:
     def _expect_any_ranks(self) -> None:
         """A run that launched no workers waits for a number of them, not for particular ranks."""
         run = self.run
-        if run.phase == "gathering" and not run.admission.launched:
+        if run.phase == "gathering" and not run.admission.launched and not run.training_stage:
             free = (rank for rank in range(run.admission.slots) if rank not in run.registered)
             run.expected = set(islice(free, max(0, run.workers - len(run.registered))))
 
@@ -233,6 +243,7 @@ def check_same_model_and_data(registered: Mapping[int, m.Register], rank: int, m
 
 def check_resumed(manifest: Manifest, register: m.Register) -> None:
     """Raise ModelError or DataError if a worker does not fit the checkpoint. Hyperparameters may differ."""
+    manifest.check_resumable()
     if (mismatch := difference(_structure(manifest.spec), _structure(register.spec))) is not None:
         raise ModelError(
             f"the model is not the one that the run was saved with: {mismatch}",

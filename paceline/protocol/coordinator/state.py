@@ -57,6 +57,8 @@ class RunState:
     gathers: dict[int, m.Gather] = field(default_factory=dict)  # workers waiting in an all-gather
     initial: InitialWeights = field(default_factory=InitialWeights)
     training: Training | None = None
+    training_stage: int = 0  # the number of times that the workers have called `prepare()` again
+    ending: dict[int, Literal["waiting", "loading", "loaded"]] = field(default_factory=dict)  # workers between stages
     empty_since_s: float | None = None  # when the last training worker failed
     named_loading: set[int] = field(default_factory=set)  # workers whose slow start the user has been told of
     interrupted: bool = False
@@ -109,7 +111,7 @@ class RunState:
         if alone := sorted(replaying & self.gathers.keys()):
             return [SendTo(("worker", rank), m.Gathered({rank: self.gathers.pop(rank)})) for rank in alone]
         ahead = self.training.progress.ahead_of(self.gathers) if self.training is not None and self.gathers else set()
-        if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying - ahead:
+        if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying - ahead - self.ending.keys():
             return []
         requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}
         return broadcast(sorted(requests), m.Gathered(requests))
@@ -126,6 +128,7 @@ class RunState:
         self.registered.pop(rank, None)
         self.initial.left(rank)
         self.gathers.pop(rank, None)
+        self.ending.pop(rank, None)
         return [] if self.training is None else self.training.retire(rank, reason) + self.complete_gather()
 
     def remove(self, rank: int, incarnation: int, reason: str) -> list[Action]:

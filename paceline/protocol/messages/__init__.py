@@ -15,6 +15,7 @@ from paceline.protocol.messages.relay import *
 from paceline.protocol.messages.shard_control import *
 from paceline.protocol.messages.tensors import *
 from paceline.protocol.messages.to_worker import *
+from paceline.protocol.messages.training_stages import *
 
 MESSAGES = (
     Hello | Heartbeat | Register | WeightsDigest | EpochOrder | RequestBatch | ReturnBatches | LeaveEpoch | Stop
@@ -27,7 +28,7 @@ MESSAGES = (
     | Welcome | WriteFile | FileWritten | CaughtUp | StateCaptured | Suspend | ReadFile | FileData | CheckpointDue
     | SaveCheckpoint | CheckpointSaved | AwaitingRelease | AverageModels | Halt | Halted | SnapshotTaken | WriteArchive
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
-    | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader
+    | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
 )  # fmt: skip
 

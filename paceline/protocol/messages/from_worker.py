@@ -52,6 +52,8 @@ class Register(Message, frozen=True, tag="Register"):
     """How this worker's ranks divide the model, if they sum gradients with the same ranks of the other workers."""
     endpoints: tuple[tuple[str, str, Gpu | None], ...] = ()
     """With a `split`, the address, host and GPU of each rank."""
+    training_stage: int = 0
+    """The number of this worker's earlier calls of `prepare()`."""
 
 
 class ArchiveWritten(Message, frozen=True, tag="ArchiveWritten"):

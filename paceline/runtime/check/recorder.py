@@ -43,6 +43,8 @@ class Recorder:
         train(worker)
 
     def _prepare(self, *things: Any, **options: Any) -> Any:
+        if self._context.model is not None:  # Only the first training stage is compared.
+            raise Stopped
         prepared = Worker.prepare(self._worker, *things, **options)
         self._probe = probe = Probe(things)
         start = {"batch_norms": list(probe.batch_norms), "dropout": bool(probe.dropouts), "tables": list(probe.tables)}

@@ -27,9 +27,15 @@ class ServerRecovery:
         self._is_served = is_served
 
     def rewind(self, job: Job) -> str | None:
-        """Roll the run folder back and describe the restart point. Return None after too many attempts."""
+        """Roll the run folder back and describe the restart point. Return None after too many attempts.
+
+        Raises:
+            JobError: The newest checkpoint is of a later training stage.
+        """
         known = _updates(self._folder)
         found = next(iter(checkpoint_folder.pending(self._folder)), None) or checkpoint_folder.newest(self._folder)
+        if found is not None:
+            found.manifest.check_resumable()
         number = found.manifest.number if found is not None else -1
         self._attempts = self._attempts + 1 if number == self._number else 1
         if self._attempts > MAX_ATTEMPTS:

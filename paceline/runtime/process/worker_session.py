@@ -24,7 +24,7 @@ from paceline.errors import PacelineError, Stopped, TrainError
 from paceline.exchange.client.interrupts import Interrupts, runs_script
 from paceline.exchange.client.reconnection import Reconnector
 from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.interfaces import JoinResult
+from paceline.exchange.interfaces import Exchange, JoinResult
 from paceline.protocol import messages as m
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.membership.log_locations import LogLocations
@@ -117,6 +117,7 @@ class Session:
         checkpoint = checkpoint_folder.load(Path(spec.checkpoint)) if spec.checkpoint else None
         self._state = state = parts.state(rank, self._client, log, folder, any(job.saves), checkpoint)
         self.worker = parts.worker_class(kind)(rank, job, self._client, self._exchange, log, self._meter, state)
+        self.worker.new_exchange = self._replace_exchange
         if LAUNCHED not in os.environ and (place := launcher_environment.find(os.environ)) is not None:
             self.worker.local_rank = place.local_rank
         if not self.is_guest:
@@ -179,6 +180,10 @@ class Session:
         self._exchange.close()
         self._client.close()
         self._signals.close()
+
+    def _replace_exchange(self) -> Exchange:
+        self._exchange = self._parts.exchange(self._job, self._client, self._meter)
+        return self._exchange
 
     def _suspend_alone(self) -> None:
         """Ask to leave after a checkpoint. A guest that has lost its connection has nothing to wait for."""

@@ -38,6 +38,10 @@ class Peer:
         """The revision of each chunk that the worker is known to hold."""
         self._liveness = pulse
 
+    def forget_weights(self) -> None:
+        """Start again with the shard of another training stage."""
+        self.sent, self.announced_slots, self.held, self.revisions, self.uses_codec = 0, 0, {}, {}, False
+
     def seen_s(self) -> float:
         """Return the `time.monotonic` time at which the peer was last known to be alive."""
         return self._liveness.seen_s(max(lane.last_received for lane in self.lanes))

@@ -93,6 +93,7 @@ class Server:
         self.interface: TrafficCounter | None = None
         """Counts traffic on an emulated host."""
         self._shard: ShardDriver | None = None
+        self._shard_totals: dict[str, Any] = {"updates": 0, "apply_s": 0.0, "cpu_s": 0.0}
         self._coordinator: CoordinatorDriver | None = None
         self._uploads = UploadWriter(folder, self._soon)
         self._relay = Relay(self._links)
@@ -172,7 +173,7 @@ class Server:
         bytes_in, bytes_out = self._total_traffic()
         self._log.write(
             "end",
-            **(self._shard.summary() if self._shard is not None else {"updates": 0, "apply_s": 0.0, "cpu_s": 0.0}),
+            **self._shard_summary(),
             idle_s=round(self._loop.idle_s, 6),
             bytes_in=bytes_in,
             bytes_out=bytes_out,
@@ -388,6 +389,8 @@ class Server:
         match message:
             case m.SetUpShard():
                 self._set_up(message)
+            case m.ClearShard():
+                self._clear_shard()
             case m.Abort(error, what, fix):
                 self.aborted = self._coordinator is None
                 self._stop(by_name(error)(what, fix))
@@ -395,6 +398,16 @@ class Server:
                 self._stop(None)
             case _ if self._shard is not None:
                 self._shard.on_command(message)
+
+    def _clear_shard(self) -> None:
+        self._shard_totals, self._shard, self._checkpoint = self._shard_summary(), None, None
+        for link in self._links.values():
+            link.peer.forget_weights()
+
+    def _shard_summary(self) -> dict[str, Any]:
+        """Add up the work of this server's shards in all training stages."""
+        current = self._shard.summary() if self._shard is not None else {}
+        return {key: earlier + current.get(key, 0) for key, earlier in self._shard_totals.items()}
 
     def _set_up(self, setup: m.SetUpShard) -> None:
         own = any(o.cls.startswith(("__main__:", f"{SCRIPT_MODULE}:")) for o in setup.spec.optimizers)

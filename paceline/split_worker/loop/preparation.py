@@ -9,6 +9,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.log import notice
+from paceline.model.tensor_bytes import remove_gradient_hooks
+from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
@@ -49,6 +51,7 @@ class SplitPreparation(Preparation):
         if not self._per_rank:
             self._slice = FsdpSlice(mesh.index("fsdp"), mesh.parallel.fsdp)
         super().__init__(context, stepper, objects, shard)
+        self._next_spec = None if context.model is None else stepper.split.spec_with(self._model, self._optimizers)
         if self._per_rank:
             self._data_owner += f", fsdp rank {mesh.index('fsdp')} of {mesh.parallel.fsdp}"
 
@@ -56,11 +59,22 @@ class SplitPreparation(Preparation):
         source = super()._make_source()
         return PerRankSource(source.loader, self._mesh) if self._per_rank else source
 
+    def _set_up_model(self) -> None:
+        """In a later training stage, the model is split already."""
+        if self._next_spec is None:
+            super()._set_up_model()
+            return
+        assert isinstance(self._context.exchange, SplitExchange)
+        self._stepper.split.replace_optimizers(self._optimizers, self._next_spec)
+        self._context.exchange.attach(self._stepper.split)
+
     def _transform_model(self) -> None:
         context, stepper, job = self._context, self._stepper, self._context.job
         in_flight, exchange, cleanup = context.in_flight, context.exchange, context.cleanup
         assert isinstance(in_flight, SplitInFlightBatches)
         assert isinstance(exchange, SplitExchange)
+        cleanup.callback(lambda: remove_gradient_hooks(list(self._model.parameters())))
+        remove_wrappers(self._model)
         originals = list(self._model.parameters())  # the script may have kept such a list for clipping
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
         exchange.attach(split)
@@ -79,8 +93,8 @@ class SplitPreparation(Preparation):
     def _on_any_rank(self, has_overflowed: bool) -> bool:
         return any(self._mesh.all_gather("the check for overflowed gradients", has_overflowed))
 
-    def _wrap_optimizer(self, part: int, optimizer: Optimizer) -> PreparedOptimizer:
-        prepared = super()._wrap_optimizer(part, optimizer)
+    def _wrap_optimizer(self, optimizer: Optimizer) -> PreparedOptimizer:
+        prepared = super()._wrap_optimizer(optimizer)
         if not self._context.job.patch_torch:
             prepared.register_step_pre_hook(loss_scaling.reject_grad_scaler)
         return prepared

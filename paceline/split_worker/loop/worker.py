@@ -48,7 +48,7 @@ class SplitWorker(Worker):
         meter: Meter,
         state: WorkerState,
     ) -> None:
-        self._mesh, self._commands, self._exchange = client.mesh, client.commands, exchange
+        self._mesh, self._commands = client.mesh, client.commands
         self._in_flight = SplitInFlightBatches(client, log)
         super().__init__(rank, job, client, exchange, log, meter, state, self._in_flight)
         self.process_rank, self.device = self._mesh.rank, self._mesh.device
@@ -110,7 +110,8 @@ class SplitWorker(Worker):
         self._commands.lead(functools.partial(super().save, path, folder=folder), None, "worker.save()")
 
     def _write_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
-        self._exchange.save_weights(path, archived, upload)
+        assert isinstance(self._context.exchange, SplitExchange)
+        self._context.exchange.save_weights(path, archived, upload)
 
     def finish(self, failed: PacelineError | None = None, early: bool = False) -> bool:
         return super().finish(failed, self._in_flight.pool("the end of the script", early)[0])

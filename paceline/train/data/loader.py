@@ -60,6 +60,7 @@ class EpochIterator:
         self._early_peeks = Peeks()
         self._retries = script_loops.RetryDetector()
         self._client = client
+        self._training_stage = client.protocol.training_stage
         self._in_flight = in_flight
         self._meter = meter
         self._look_ahead = look_ahead
@@ -99,6 +100,9 @@ class EpochIterator:
 
     def training_pass(self) -> Iterator[Any]:
         """End the previous pass, and yield this worker's share. Raises Stopped if training has ended."""
+        if self._training_stage != self._client.protocol.training_stage:
+            what = "this loader belongs to a training stage that has ended"
+            raise DataError(what, "pass it to the new call of prepare(), and use the loader that this returns")
         if self._state.is_replaying:
             script_loops.check_no_library_loop()
             if self.epoch < 0 and self._early_peeks.is_replayed(self._state.position.get("peeks", ())):
@@ -396,5 +400,12 @@ def _is_restartable(iterator: Iterator[Any]) -> bool:
     return before.keys() != after.keys() or any(after[name] is not value for name, value in before.items())
 
 
-def wrap_loader(epochs: EpochIterator) -> PreparedLoader:
-    return (PreparedIterator if isinstance(epochs.source.loader, Iterator) else PreparedLoader)(epochs)
+def unwrap_loader(thing: Any) -> Any:
+    """Return the script's loader inside a prepared one, and any other object as it is."""
+    return thing._original if issubclass(type(thing), PreparedLoader) else thing
+
+
+def wrap_loader(epochs: EpochIterator, original: Any = None) -> PreparedLoader:
+    prepared = (PreparedIterator if isinstance(epochs.source.loader, Iterator) else PreparedLoader)(epochs)
+    vars(prepared)["_original"] = original
+    return prepared

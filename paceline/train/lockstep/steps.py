@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import functools
+import itertools
 import math
+import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.errors import DataError, ModelError
+from paceline.errors import DataError
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep.loss_weight import AccumulationDetector, count_targets
@@ -70,6 +71,7 @@ class Lockstep(Peers):
         self._detector = AccumulationDetector(0)
         self._ungathered_weight: float | None = None
         self._prepared: list[Any] = []
+        self._ever_prepared = weakref.WeakSet[torch.optim.Optimizer]()
 
     @property
     def is_prepared(self) -> bool:
@@ -77,24 +79,23 @@ class Lockstep(Peers):
 
     def steps_with(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether `prepare` has returned this optimizer."""
-        return any(optimizer is each for each in self._prepared)
+        return optimizer in self._ever_prepared
 
     def prepare(self, models: Sequence[nn.Module], optimizers: Sequence[torch.optim.Optimizer]) -> list[Any]:
         """Start training together, and return the optimizers that exchange gradients.
 
-        Parameters that only the optimizers hold, such as those of a loss, are trained as a further model.
+        Parameters that only the optimizers hold, such as those of a loss, are trained as a further model. Each call
+        starts a training stage.
         """
-        if self.worker.version >= 0:
-            fix = "start one run for each training stage, and prepare all optimizers of a stage in one call"
-            raise ModelError("Training was started twice in one run", fix)
         inside = {parameter for model in models for parameter in model.parameters()}
         stepped = [p for each in optimizers for group in each.param_groups for p in group["params"]]
         self._loss_parameters = nn.ParameterList(p for p in stepped if isinstance(p, nn.Parameter) and p not in inside)
         models = [*models, *([self._loss_parameters] if self._loss_parameters else [])]
         self._prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
         self._detector, self._optimizers = AccumulationDetector(len(optimizers)), optimizers
-        for index, optimizer in enumerate(self._prepared):
-            optimizer.register_step_post_hook(functools.partial(self._count_step, index))
+        for optimizer in itertools.filterfalse(self.steps_with, self._prepared):
+            optimizer.register_step_post_hook(self._count_step)
+            self._ever_prepared.add(optimizer)
         self.worker.record_weight = self._state_weight
         return list(self._prepared)
 
@@ -103,11 +104,11 @@ class Lockstep(Peers):
         for each in filter(None, things):
             object_registry.register(each)
 
-    def _count_step(self, optimizer: int, *_: Any) -> None:
+    def _count_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if self._stated is not None:
             raise DataError("worker.weight() was called after the backward pass", "call it just before each one")
         self.steps, self._step_weight = self.steps + 1, 0.0
-        self._detector.on_step(optimizer)
+        self._detector.on_step(self._prepared.index(optimizer))
 
     @property
     def is_between_steps(self) -> bool:

@@ -20,38 +20,66 @@ from paceline.train.optim import opacus_usage
 from paceline.train.optim.custom_methods import OptimizerMethods
 from paceline.train.optim.sparse_gradients import SparseGradients
 
+AddGroup = Callable[[], list[Tensor]]
+"""Adds a param group to the user's optimizer, and returns its parameters."""
+
 
 class PreparedOptimizer(torch.optim.Optimizer):
     """An optimizer whose `step` exchanges gradients. It shares `inner`'s param groups, so schedulers work on either.
 
-    `exchange(skipped)` makes the step, `fetch_state` returns the current state, and `forget` reports a `zero_grad`.
+    Call `attach` for each training stage that it takes part in, and `detach` when that stage ends.
     """
 
     is_prepared = True
     grad_scale: Tensor | None
     found_inf: Tensor
 
-    def __init__(
-        self,
-        inner: torch.optim.Optimizer,
-        exchange: Callable[[bool], None],
-        fetch_state: Callable[[], defaultdict[Tensor, Any]],
-        tables: SparseGradients,
-        forget: Callable[[], None],
-        home: OptimizerHome,
-    ) -> None:
+    def __init__(self, inner: torch.optim.Optimizer) -> None:
         super().__init__([dict(group) for group in inner.param_groups], getattr(inner, "defaults", {}))
         self.param_groups = inner.param_groups
         self._inner = inner
-        self._exchange = exchange
-        self._fetch_state = fetch_state
-        self._tables = tables
-        self._forget = forget
         self._step_supports_amp_scaling = True
         for name in STEP_HOOKS:
             getattr(self, name).update(vars(inner).get(name, {}))
         self._is_custom = not is_standard(inner)
-        self._methods = OptimizerMethods(inner, home)
+
+    @staticmethod
+    def unwrap(thing: Any) -> Any:
+        """Return the user's optimizer inside a prepared one, and any other object as it is."""
+        return thing._inner if isinstance(thing, PreparedOptimizer) else thing
+
+    def attach(
+        self,
+        exchange: Callable[[bool], None],
+        fetch_state: Callable[[], defaultdict[Tensor, Any]],
+        tables: SparseGradients,
+        forget: Callable[[], None],
+        add_group: Callable[[AddGroup], object],
+        home: OptimizerHome,
+    ) -> None:
+        """Connect the optimizer to a training stage.
+
+        Args:
+            exchange: Makes the step. Its argument says whether a loss scaler has skipped it.
+            fetch_state: Returns the current state.
+            tables: The gradients of the optimizer's sparse tables.
+            forget: Reports a `zero_grad`.
+            add_group: Starts another stage, and calls its argument to change the param groups in between.
+            home: Where the optimizer steps.
+        """
+        self._exchange = exchange
+        self._fetch_state = fetch_state
+        self._tables = tables
+        self._forget = forget
+        self._add_group = add_group
+        self._methods = OptimizerMethods(self._inner, home)
+
+    def detach(self) -> None:
+        """Keep the state that was fetched last, and refuse further steps."""
+        inner = self._inner
+        self.attach(
+            _refuse_step, lambda: inner.state, SparseGradients([]), lambda: None, lambda add: add(), "independent"
+        )
 
     @property
     def state(self) -> defaultdict[Tensor, Any]:
@@ -78,12 +106,15 @@ class PreparedOptimizer(torch.optim.Optimizer):
         self.param_groups = self._inner.param_groups
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if "_inner" in self.__dict__:  # not while PyTorch's own constructor runs
-            what = "add_param_group() after prepare(): its parameters would not be synchronized"
-            raise OptimizerError(
-                what, "add all param groups before prepare(); lr = 0 freezes a group until it is needed"
-            )
-        super().add_param_group(param_group)
+        """Train more parameters from the next step on. Every worker must call it at the same step."""
+        if "_inner" in self.__dict__:
+            self._add_group(functools.partial(self._add_to_inner, param_group))
+        else:  # PyTorch's own constructor runs
+            super().add_param_group(param_group)
+
+    def _add_to_inner(self, param_group: dict[str, Any]) -> list[Tensor]:
+        self._inner.add_param_group(param_group)
+        return list(self._inner.param_groups[-1]["params"])
 
     def __reduce__(self) -> Any:
         """Copy or pickle the user's optimizer, with its current state."""
@@ -166,12 +197,24 @@ class PreparedOptimizer(torch.optim.Optimizer):
         return True
 
 
+def _refuse_step(_skipped: bool) -> None:
+    raise OptimizerError(
+        "step() of an optimizer whose training stage has ended, because prepare() was called again without it",
+        "prepare all models and optimizers that train together in one call",
+    )
+
+
 class PreparedScheduler:
     """A learning-rate scheduler that advances once per step, instead of once per micro-batch."""
 
     def __init__(self, inner: LRScheduler, is_due: Callable[[], bool]) -> None:
         self._inner = inner
         self._is_due = is_due
+
+    @staticmethod
+    def unwrap(thing: Any) -> Any:
+        """Return the user's scheduler inside a prepared one, and any other object as it is."""
+        return thing._inner if isinstance(thing, PreparedScheduler) else thing
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         if self._is_due():

@@ -229,6 +229,11 @@ class WorkerState:
         self._variables.kept = self._kept_objects
         self._layers = LayerAttributes(model)
 
+    def begin_stage(self) -> None:
+        """Forget the checkpoint and the position at which this worker entered an earlier training stage."""
+        self._checkpoint = self.position = self._files = None
+        self._folder.archived, self.data = {}, DictState({})
+
     def begin_pass(self) -> None:
         if self.is_tracked:
             self.schedules.record_definitions()
