@@ -22,7 +22,7 @@ from peft import LoraConfig
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from torch.utils.data import DataLoader, IterableDataset, default_collate
-from torchmetrics import SumMetric
+from torchmetrics import MeanMetric, SumMetric
 from transformers import (
     EarlyStoppingCallback,
     GPT2Config,
@@ -175,8 +175,8 @@ def accelerate_script(
     return model, {"eval_loss": losses}
 
 
-def accelerate_by_hand_script(worker: Any, out: Path, examples: int) -> tuple[Any, Any]:
-    """Manual accumulation whose first step has a single backward pass."""
+def accelerate_by_hand_script(worker: Any, out: Path, examples: int, sums: bool = False) -> tuple[Any, Any]:
+    """Manual accumulation whose first step has a single backward pass. A loss that `sums` is a fault."""
     accelerator = Accelerator(worker, cpu=True, split_batches=True) if worker else accelerate.Accelerator(cpu=True)
     model = gpt()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -184,7 +184,7 @@ def accelerate_by_hand_script(worker: Any, out: Path, examples: int) -> tuple[An
     model, optimizer, data, scheduler = accelerator.prepare(model, optimizer, loader(6, examples, False), scheduler)
     for _ in range(2):
         for index, batch in enumerate(data):
-            accelerator.backward(model(**batch).loss / 2)
+            accelerator.backward(model(**batch).loss * (len(batch["labels"]) if sums else 1 / 2))
             if index % 2 == 0:
                 optimizer.step()
                 scheduler.step()
@@ -383,11 +383,14 @@ class StatefulModule(LanguageModel):
     def __init__(self) -> None:
         super().__init__()
         self.total, self.seen, self.hooked = SumMetric(), [], bytearray()
+        self.average = MeanMetric()
 
     def training_step(self, batch: Any, index: int) -> torch.Tensor:
         loss = self.gpt(**batch).loss * (1 + torch.rand(()))
         self.log("mean", loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=3)
         self.total.update(loss.detach())
+        self.average.update(loss.detach())
+        self.log("average", self.average, on_step=False, on_epoch=True)
         self.hooked.append(index)
         return loss
 

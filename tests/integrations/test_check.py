@@ -25,3 +25,10 @@ def test_a_correct_script_agrees(script: str, options: dict[str, Any], tmp_path:
     assert statuses == dict.fromkeys(["one process", "global batch", "resume"], "agrees"), str(report)
     assert report.findings["one process"].detail == "8 steps"
     assert trained.read_text() == "trained"
+
+
+def test_only_the_global_batch_reveals_a_summed_loss(tmp_path: Path) -> None:
+    args = {"script": "accelerate_by_hand", "folder": str(tmp_path), "examples": 24, "sums": True}
+    findings = check(job(script=SCRIPT, args=args), steps=2).findings
+    assert (findings["one process"].status, findings["global batch"].status) == ("agrees", "differs")
+    assert "not a mean" in findings["global batch"].cause

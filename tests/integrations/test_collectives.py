@@ -106,7 +106,7 @@ class Scores(lightning.LightningModule):
         self.log_dict({"mean": batch.mean(), "total": self.total.update(batch) or self.total})
         self.log("largest", batch.max(), reduce_fx="max")
         if 3 in batch:
-            self.log("rare", 1.0, reduce_fx="sum")
+            self.log("rare", 1.0, reduce_fx="sum", sync_dist=True)
 
     def predict_step(self, batch: Any) -> Any:
         return {"x": batch, "name": str(len(batch))}
@@ -121,15 +121,17 @@ class CollectedScores(Scores):
         self.seen += batch.tolist()
 
     def on_test_epoch_end(self) -> None:
-        self.log("median", torch.tensor(self.seen).median())
+        self.log("sum", sum(self.seen), sync_dist=True, reduce_fx="sum")
+        self.log("count", self.all_gather(float(len(self.seen))).sum())
 
 
 def evaluate_with_lightning(worker: Any) -> dict[str, Any]:
-    def make() -> lightning.Trainer:
-        return lightning.Trainer(strategy=PacelineStrategy(worker) if worker else "auto", logger=False)
+    def make(**options: Any) -> lightning.Trainer:
+        return lightning.Trainer(strategy=PacelineStrategy(worker, **options) if worker else "auto", logger=False)
 
     trainer, loader = make(), DataLoader(torch.arange(9.0), 2)
     results = {"divided": trainer.test(Scores(), loader), "whole": make().test(CollectedScores(), loader)}
+    results["forced"] = make(divide_evaluation=True).test(CollectedScores(), loader)
     assert trainer.num_test_batches == [3 - worker.rank if worker else 5]
     return results | {"predicted": [[each["x"].tolist(), each["name"]] for each in make().predict(Scores(), loader)]}
 

@@ -36,6 +36,10 @@ class DividedEvaluation(Callback):
         self._updates: dict[int, int] = {}
         self._attributes: dict[str, Any] = {}
 
+    def has_own_share(self, trainer: Any) -> bool:
+        """Return whether the script's values now come from this worker's share of the data."""
+        return bool(trainer.training or (self.is_divided and not self.is_in_step))
+
     def wrap(self, trainer: Any, loader: Any) -> Any:
         """Return the loader of an evaluation. FSDP ranks must call the model equally often, so they read all of it."""
         if isinstance(loader, EvaluationLoader) or self._lockstep.world == 1:
@@ -113,7 +117,8 @@ class DividedEvaluation(Callback):
             operation = "max" if merged.meta.is_max_reduction else "min" if merged.meta.is_min_reduction else "sum"
             for name in merged.metric_state:
                 setattr(merged, name, reduce([torch.as_tensor(each["values"][name]) for each in states], operation))
-            results[key] = merged
+            count = merged.cumulated_batch_size if merged.meta.is_mean_reduction else 1
+            results[key], merged._computed = merged, merged.value / count  # so that sync_dist adds nothing
 
     def _merge_predictions(self, own: list[Any]) -> None:
         """Put all workers' outputs in one process's order. Containers that cannot be sent copy this worker's first."""

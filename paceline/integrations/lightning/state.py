@@ -42,6 +42,7 @@ class LightningProgress:
     def state_dict(self) -> dict[str, Any]:
         trainer, loop = self._trainer, self._trainer.fit_loop
         results = loop.epoch_loop._results
+        trainer.lightning_module._metric_attributes = None  # a cache of object ids, which must not be saved
         return {
             "epoch": trainer.current_epoch,
             "step": trainer.global_step,

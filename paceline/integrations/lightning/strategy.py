@@ -216,14 +216,14 @@ class PacelineStrategy(Strategy):
         return False not in votes if all else True in votes
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduce a training metric over the workers. Those of an evaluation cover the whole data already."""
-        if not isinstance(tensor, Tensor) or not self._trainer.training or self.world_size == 1:
+        """Reduce over the workers. In an evaluation step, or after an undivided one, act as a single device does."""
+        if not isinstance(tensor, Tensor) or not self._evaluation.has_own_share(self._trainer) or self.world_size == 1:
             return tensor
         return reduce(self.all_gather(tensor).unbind(), reduce_op or "sum")
 
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
         """Stack the workers' tensors. In an evaluation step, or after an undivided one, act as a single device does."""
-        if not self._trainer.training and (self._evaluation.is_in_step or not self._evaluation.is_divided):
+        if not self._evaluation.has_own_share(self._trainer):
             return tensor
         if self.world_size == 1:
             return tensor[None]
