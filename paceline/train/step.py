@@ -162,6 +162,7 @@ class Stepper:
         finally:
             if self.is_due:
                 self._micro_batches = 0
+            self._in_flight.is_in_window = not self.is_due
             self._is_accumulating, self.is_due = False, True
 
     def _close_windows(self) -> None:
@@ -169,7 +170,7 @@ class Stepper:
         for part, window in enumerate(self.windows):
             if window.weight:
                 self.step(part)
-        self._is_accumulating, self._micro_batches = False, 0
+        self._is_accumulating, self._micro_batches, self._in_flight.is_in_window = False, 0, False
 
     def add_weight(self, amount: float) -> None:
         self.padding_check.is_active = False
@@ -205,7 +206,7 @@ class Stepper:
         if self._context.model is not None:
             for window in self.windows:
                 window.clear()
-            self._micro_batches = 0
+            self._micro_batches, self._in_flight.is_in_window = 0, False
             self._in_flight.mark_lost()
 
     def rejoin(self) -> None:

@@ -439,6 +439,9 @@ def with_accelerate(worker: Any, out: Path) -> tuple[Any, Any]:
                 optimizer.zero_grad()
             if accelerator.sync_gradients:
                 epochs.append(epoch)
+                for layer in model.modules() if len(epochs) == 1 else ():
+                    if isinstance(layer, torch.nn.Dropout):
+                        layer.p = 0.3
                 after_step(worker, len(epochs))
     return model, epochs
 

@@ -16,6 +16,7 @@ from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
+from paceline.train.data.loader_state import LoaderBookmarks
 
 SEEDS_PER_JOB = 1_000_003
 """An epoch's seed is `job.seed * SEEDS_PER_JOB + epoch`."""
@@ -77,6 +78,8 @@ class BatchSource:
         self.loader = loader
         """The user's loader or a copy of it. The prepared loader forwards attribute access to it."""
         self.start = EpochStart(loader)
+        self.bookmarks = LoaderBookmarks(loader)
+        """Only sources that open their passes through it use the loader's own state."""
 
     def __len__(self) -> int:
         return self.unsharded_len()
@@ -87,10 +90,13 @@ class BatchSource:
 
     def draw(self, epoch: int) -> Iterator[Any]:
         """Iterate over this worker's batches of an epoch. A second call yields the remaining or reassigned ones."""
+        self._begin(epoch)
+        return self._with_first_checked(iter(self.loader))
+
+    def _begin(self, epoch: int) -> None:
         self._offset = 0
         if isinstance(self.loader, OwnDataLoader):
             self.loader.epoch = epoch
-        return self._with_first_checked(iter(self.loader))
 
     def _with_first_checked(self, batches: Iterator[Any]) -> Iterator[Any]:
         # A `for` loop would call iter() again, which restarts some iterators.
@@ -114,6 +120,10 @@ class BatchSource:
     def position(self) -> Any:
         """Return the plain data that `resume` needs."""
         return [1, self._offset] if self._offset else None
+
+    def bookmark(self, epoch: int, read: int) -> dict[str, Any] | None:
+        """Return the loader's own state from within this worker's first `read` batches, if it has one."""
+        return self.bookmarks.latest(epoch, _batches_read(read, self.position() or 1))
 
     def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
         """Like `draw`, but start after `read` batches. By default, these are loaded again and discarded."""
@@ -141,6 +151,24 @@ class BatchSource:
         return copy_loader(self.loader)[0] if isinstance(self.loader, DataLoader) else self.loader
 
 
+class UnshardedSource(BatchSource):
+    """Yields every batch of a worker's own loader, and resumes through the loader's state if it has one."""
+
+    def draw(self, epoch: int) -> Iterator[Any]:
+        self._begin(epoch)
+        return self._with_first_checked(self.bookmarks.open(epoch)[1])
+
+    def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
+        if position is not None:
+            return super().resume(epoch, read, position)
+        self._begin(epoch)
+        skipped, batches = self.bookmarks.open(epoch, read)
+        batches = batches if skipped else self._with_first_checked(batches)
+        for _ in range(read - skipped):
+            next(batches, END)
+        return batches
+
+
 def _batches_read(read: int, position: Any) -> int:
     """Return how many batches of a stream all readers have consumed when each has `read` so many."""
     readers, offset = position if isinstance(position, list) else (position, 0)
@@ -160,6 +188,7 @@ class StridedSource(BatchSource):
         self._epoch = -1
         self._skipped = 0
         self._share, self._readers = share, world * share.ranks
+        self.bookmarks = LoaderBookmarks(loader, spacing=self._readers)
         self._fillers: deque[bool] = deque()
         self._rest: Iterator[Any] = iter(())
         self._peeked: list[Any] | None = None
@@ -214,20 +243,26 @@ class StridedSource(BatchSource):
         rng, first = IsolatedRng(self._seed * SEEDS_PER_JOB + epoch), self._skipped
         self._skipped, self._offset = 0, self._offset if first else 0
         with rng:
-            batches = iter(self.loader)
-        for index in itertools.count():
+            skipped, batches = self.bookmarks.open(epoch, first)
+        if skipped:
+            self._share_first(epoch, self.bookmarks.first_digest)
+        for index in itertools.count(skipped):
             with rng:
                 batch = next(batches, END)
             if batch is END:
                 return
             if index == 0:
                 self.start.on_first_batch(batch)
-            if index == 0 and self._readers > 1:
-                self.order_digest = digest(batch)
-            if index == 0 and self._world > 1:
-                self._client.send(m.EpochOrder(epoch, 0, self.order_digest))
+                self._share_first(epoch, digest(batch) if self._readers > 1 else "")
             if index >= first and (index - first) % self._world == self._rank:
                 yield batch
+
+    def _share_first(self, epoch: int, first_digest: str) -> None:
+        """Let the other readers compare the hash of the epoch's first batch."""
+        if self._readers > 1:
+            self.order_digest = first_digest
+        if self._world > 1:
+            self._client.send(m.EpochOrder(epoch, 0, self.order_digest))
 
 
 class OwnDataSource(StridedSource):
@@ -347,6 +382,9 @@ class DispatchedSource(BatchSource):
         """Return this epoch's ranges if the loader has subprocesses, whose random state depends on all they loaded."""
         return [list(ranges) for ranges in self._granted] if self._has_processes else None
 
+    def bookmark(self, epoch: int, read: int) -> None:
+        """The dispatcher knows the position."""
+
     def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
         """Reload earlier batches only for loader subprocesses. The dispatcher knows the position."""
         if not position:
@@ -431,7 +469,7 @@ def make_source(
     if not isinstance(loader, Iterable) and not is_sequence:
         raise DataError(f"{type(loader).__name__} is not a loader", "give a DataLoader or an iterable of batches")
     if not shard:
-        return BatchSource(loader) if share.ranks == 1 else OwnDataSource(loader, 0, 1, seed + rank, client, share)
+        return UnshardedSource(loader) if share.ranks == 1 else OwnDataSource(loader, 0, 1, seed + rank, client, share)
     if isinstance(loader, OwnDataLoader):
         raise DataError("this loader holds only this worker's partition", "pass shard=False to prepare()")
     if not isinstance(loader, DataLoader):

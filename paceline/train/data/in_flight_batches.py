@@ -170,6 +170,8 @@ class InFlightBatches:
         """Grants of skipped batches."""
         self.is_last = False
         """Whether no batch follows for now, so that an accumulation window must close."""
+        self.is_in_window = False
+        """Whether `worker.accumulate` has begun a step that needs further micro-batches."""
         self.is_evaluating = False
         """Whether the current batch was drawn with gradients disabled, and is therefore not sharded."""
         self._contributor = contributor or WorkerProtocol()

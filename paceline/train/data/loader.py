@@ -48,6 +48,7 @@ class EpochIterator:
         worker_state: WorkerState,
     ) -> None:
         self.source = source
+        source.bookmarks.is_recording = worker_state.saves
         self.epoch = -1
         self.prefetchers: list[Callable[[Any], None]] = []
         self.on_replayed_epoch: Callable[[], None] = lambda: None
@@ -263,10 +264,11 @@ class EpochIterator:
             if self._state.is_replaying:
                 position = self._state.position
                 self.source.start.rewind(self.epoch, position)
+                self.source.bookmarks.resume_from(position.get("bookmark"))
                 self._read = position["read"]
                 pace.reset(self.epoch, self._share(), self._read)
                 return self.source.resume(self.epoch, position["read"], position["source"])
-            if self._read == 0 and self._state.is_tracked:
+            if self._read == 0 and (self._state.is_tracked or self._state.position is not None):
                 self.source.start.record(self.epoch, self.source.is_open(self.epoch))
             return self.source.draw(self.epoch)
 
@@ -297,7 +299,9 @@ class EpochIterator:
         worker_state.flush_if_final()
         if self._reported != (self.epoch, self._in_flight.steps):  # a failure would repeat unfinished micro-batches
             self._report(self.epoch, self._read)
-        state = worker_state.snapshot(self._position(ahead)) if worker_state.is_due else None
+        # Only the dispatcher hands out the batches of an unfinished step again. Other sources would skip them.
+        can_save = isinstance(self.source, DispatchedSource) or not self._in_flight.is_in_window
+        state = worker_state.snapshot(self._position(ahead)) if can_save and worker_state.is_due else None
         self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
             batch = next(batches, NOTHING)
@@ -310,6 +314,7 @@ class EpochIterator:
         """Return the loop's position, as checkpoints store it."""
         start = self.source.start
         position = {"epoch": self.epoch, "read": self._read, "source": self.source.position(), "ahead": ahead}
+        position["bookmark"] = self.source.bookmark(self.epoch, self._read)
         return position | {"began": start.random, "start": start.state_dict()} | self._script_position()
 
     def _script_position(self) -> dict[str, Any]:

@@ -146,7 +146,12 @@ class WorkerState:
             self._to_restore["variables"]["drawn"] = {}
             self.position |= {"began": {}, "ahead": None}
             if not self.position.get("start", {}).get("shared"):
-                self.position["start"] = {}
+                self.position |= {"start": {}, "bookmark": None}
+
+    @property
+    def saves(self) -> bool:
+        """Whether the run saves checkpoints."""
+        return self._saves
 
     @property
     def is_replaying(self) -> bool:
