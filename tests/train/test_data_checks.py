@@ -118,6 +118,20 @@ def test_a_second_stage_on_another_loader_warns(stderr: Stderr, stages: str) -> 
     assert ("a loader that prepare() never saw" in stderr(train)) == warns
 
 
+def test_a_second_stage_on_a_prepared_loader_uses_its_examples_once(tmp_path: Path) -> None:
+    def train(worker: Any) -> None:
+        model = Tagger()
+        optimizer = torch.optim.SGD(model.parameters())
+        for examples in 4, 12:
+            model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.arange(examples)))
+            for tokens in loader:
+                worker.weight(50)
+                model(tokens=tokens).backward()
+                optimizer.step()
+
+    assert launch_threads(train, workers=2, runs=tmp_path).metrics["examples"] == 16
+
+
 @pytest.mark.parametrize(
     ("variant", "warnings"), [("loader", 1), ("no loader", 1), ("weighted", 0), ("unpadded", 0), ("one worker", 0)]
 )

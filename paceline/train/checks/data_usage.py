@@ -24,8 +24,8 @@ BYPASSED = (
 )
 SECOND_LOADER = (
     "the optimizer keeps stepping after the loop has left the prepared loader. If these steps read a loader that "
-    "prepare() never saw, every worker trains on all of its examples. Prepare one iterable that yields the batches of "
-    "all stages, or give each worker its share, as in data[worker.data_rank :: worker.data_world]"
+    "prepare() never saw, every worker trains on all of its examples. Call worker.prepare(model, optimizer, loader) "
+    "again with that loader, and iterate over the result. Data that the script splits by worker needs no change"
 )
 PADDED = (
     "targets are padded with -100, but gradients are not weighted by their targets. If the loss is a mean "
