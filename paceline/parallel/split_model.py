@@ -35,6 +35,8 @@ from paceline.parallel.state_dicts import WholeStateDicts
 from paceline.parallel.tensor import allow_mixed_parameters, apply_tensor_parallel
 from paceline.parallel.torch_mesh import TorchMesh
 
+OWN_RUN = "start a new run for this stage, and load the weights of the previous one"
+
 
 class SplitModel:
     """Splits `model` in place, and binds the optimizers to this rank's shards. All ranks construct it together.
@@ -60,6 +62,7 @@ class SplitModel:
         _check_splittable(model)
         dtypes = master_dtypes(model, optimizers, job.precision)
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
+        self._trained_dtypes = {tensor.name: tensor.dtype for tensor in self.spec.tensors if tensor.group != FROZEN}
         _equalize(model, self.spec, mesh)
         self._memory = MemoryPlan(model, optimizers, dtypes, mesh) if isinstance(mesh, LinkMesh) else None
         slots = find_slots(model, dtypes)
@@ -91,23 +94,33 @@ class SplitModel:
         is_only_pipeline = self.mesh.parallel.pipeline == self.mesh.size
         return self.pipeline.spares if self.pipeline and is_only_pipeline and self.pipeline.spares.are_lasting else None
 
-    def spec_with(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> ModelSpec:
-        """Return the spec for `replace_optimizers`. Raises ModelError unless they train the same model's parameters."""
-        fix = "start a new run for this stage, and load the weights of the previous one"
+    def check_same_model(self, model: nn.Module) -> None:
+        """Raise ModelError unless `model` has exactly the parameters that were split."""
         if [self._by_id.get(id(each)) for each in model.parameters()] != self.shards:
-            raise ModelError("a split worker cannot change to another model, or replace parameters of its own", fix)
-        spec = with_optimizers(self.spec, [shard.parameter for shard in self.shards], optimizers)
-        for before, now in zip(self.spec.tensors, spec.tensors, strict=True):
-            if before.group == FROZEN != now.group:
-                raise ModelError(f"{now.name} was frozen when the model was split, and cannot be trained now", fix)
-        return spec
+            raise ModelError("a split worker cannot change to another model, or replace parameters of its own", OWN_RUN)
 
-    def replace_optimizers(self, optimizers: Sequence[Optimizer], spec: ModelSpec) -> None:
-        """Train with other optimizers from now on, and split their state."""
+    def replace_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
+        """Train with other optimizers from now on, and split their state.
+
+        Raises:
+            ModelError: The ranks train different parameters. Or a newly trained one may lack a master copy, or mix
+                the dtypes of an FSDP block.
+        """
         for optimizer in optimizers:
             rebind(optimizer, self._by_id)
             if optimizer not in self.optimizers:
                 allow_mixed_parameters(optimizer)
+        spec = with_optimizers(self.spec, [shard.parameter for shard in self.shards], optimizers)
+        by_rank = self.mesh.all_gather("the trained parameters", [[each.part, each.group] for each in spec.tensors])
+        for tensor, *places in zip(spec.tensors, *by_rank, strict=True):
+            if any(place != places[0] for place in places):
+                what = f"the ranks of a worker have {tensor.name} in different param groups"
+                raise ModelError(what, "choose parameters by name or module, because each rank has other values")
+        dtypes = set(self._trained_dtypes.values())
+        for tensor in spec.tensors:
+            if tensor.group != FROZEN and tensor.name not in self._trained_dtypes and {tensor.dtype} != dtypes:
+                what = f"{tensor.name} was frozen as {tensor.dtype} when the model was split, and cannot be thawed"
+                raise ModelError(what, f"give all parameters one dtype before the first stage, or {OWN_RUN}")
         self.optimizers, self.spec = optimizers, spec
 
     def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:

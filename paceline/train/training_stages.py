@@ -78,8 +78,6 @@ def check_can_add_group(context: WorkerContext) -> None:
     if context.loader is not None:
         what = "add_param_group() cannot continue the epochs of a loader from prepare()"
         raise OptimizerError(what, f"call prepare() again with a new optimizer, or {ALL_GROUPS}")
-    if context.job.parallel.ranks > 1:
-        raise OptimizerError("add_param_group() after prepare() cannot change a split model", ALL_GROUPS)
 
 
 @contextlib.contextmanager

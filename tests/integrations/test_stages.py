@@ -32,20 +32,19 @@ def make_trainer(worker: Any, out: Path, model: Any, examples: int, **settings: 
 
 
 def trainer_again(worker: Any, out: Path) -> tuple[Any, list[float]]:
-    """The same Trainer trains twice, and then a new one with other settings and data."""
-    trainer = make_trainer(worker, out, gpt(), 12)
+    """The same Trainer trains one block twice, and then a new one trains everything with other settings and data."""
+    model = gpt().requires_grad_(False)
+    model.transformer.h[1].requires_grad_(True)
+    trainer = make_trainer(worker, out, model, 12)
     losses = [trainer.train().training_loss for _ in range(2)]
-    trainer = make_trainer(worker, out, trainer.model, 18, learning_rate=0.003, weight_decay=0.1)
-    return trainer.model, [*losses, trainer.train().training_loss]
+    trainer = make_trainer(worker, out, model.requires_grad_(True), 18, learning_rate=0.003, weight_decay=0.1)
+    return model, [*losses, trainer.train().training_loss]
 
 
 def trainer_stages(worker: Any, out: Path) -> tuple[Any, list[float]]:
-    """After those, one block of another model trains, and then all of it with another optimizer."""
+    """After those, another model trains with another optimizer."""
     _, losses = trainer_again(worker, out)
-    model = gpt().requires_grad_(False)
-    model.transformer.h[1].requires_grad_(True)
-    losses.append(make_trainer(worker, out, model, 12).train().training_loss)
-    model.requires_grad_(True)
+    model = gpt()
     return model, [*losses, make_trainer(worker, out, model, 12, optim="sgd").train().training_loss]
 
 
@@ -71,20 +70,14 @@ def lightning_trainer(worker: Any, out: Path, **settings: Any) -> Any:
     )
 
 
-def lightning_again(worker: Any, out: Path) -> tuple[Any, list[float]]:
-    """The same Trainer fits for one more epoch, and then a new one on other data."""
+def lightning_stages(worker: Any, out: Path) -> tuple[Any, list[float]]:
+    """The same Trainer fits for one more epoch. Then a new one freezes the backbone, and thaws it during its fit."""
     model, trainer = Pretrained(), lightning_trainer(worker, out, max_epochs=1)
     steps = [fit(worker, trainer, model, 12)]
     trainer.fit_loop.max_epochs = 2
     steps.append(fit(worker, trainer, model, 12))
-    return model, [*steps, fit(worker, lightning_trainer(worker, out, max_epochs=1), model, 18)]
-
-
-def lightning_stages(worker: Any, out: Path) -> tuple[Any, list[float]]:
-    """After those, the backbone is frozen, and thawed in the middle of a fit."""
-    model, steps = lightning_again(worker, out)
     trainer = lightning_trainer(worker, out, max_epochs=3, callbacks=[BackboneFinetuning(1)])
-    return model, [*steps, fit(worker, trainer, model, 12)]
+    return model, [*steps, fit(worker, trainer, model, 18)]
 
 
 def train(worker: Any) -> None:
@@ -99,8 +92,8 @@ def train(worker: Any) -> None:
     [
         (trainer_stages, {"workers": 2, "save_every": 1}),
         (lightning_stages, {"workers": 2, "via": "allreduce", "save_every": 1}),
-        (trainer_again, {"workers": 1, "fsdp": 2}),
-        (lightning_again, {"workers": 1, "pipeline": 2}),
+        (trainer_again, {"workers": 1, "pipeline": 2}),
+        (lightning_stages, {"workers": 1, "fsdp": 2}),
     ],
 )
 def test_equal_to_one_process(script: Any, settings: dict[str, Any], tmp_path: Path) -> None:

@@ -51,7 +51,9 @@ class SplitPreparation(Preparation):
         if not self._per_rank:
             self._slice = FsdpSlice(mesh.index("fsdp"), mesh.parallel.fsdp)
         super().__init__(context, stepper, objects, shard)
-        self._next_spec = None if context.model is None else stepper.split.spec_with(self._model, self._optimizers)
+        self._is_split = context.model is not None
+        if self._is_split:
+            stepper.split.check_same_model(self._model)
         if self._per_rank:
             self._data_owner += f", fsdp rank {mesh.index('fsdp')} of {mesh.parallel.fsdp}"
 
@@ -61,11 +63,11 @@ class SplitPreparation(Preparation):
 
     def _set_up_model(self) -> None:
         """In a later training stage, the model is split already."""
-        if self._next_spec is None:
+        if not self._is_split:
             super()._set_up_model()
             return
         assert isinstance(self._context.exchange, SplitExchange)
-        self._stepper.split.replace_optimizers(self._optimizers, self._next_spec)
+        self._stepper.split.replace_optimizers(self._optimizers)
         self._context.exchange.attach(self._stepper.split)
 
     def _transform_model(self) -> None:
