@@ -442,7 +442,7 @@ def test_the_worker_has_the_ordinary_api_and_patches_nothing():
 
     def train(worker: FederatedWorker):
         step, _ = counter(worker)
-        assert {name for name in public if not hasattr(worker, name)} == {"finish", "close", "prefetch"}
+        assert {name for name in public if not hasattr(worker, name)} == {"finish", "close"}
         assert (torch.save, nn.utils.clip_grad_norm_) == before
         with worker.accumulate():
             worker.backward(lambda batch: step.model(batch).sum(), torch.ones(4, 1), weight=len)
