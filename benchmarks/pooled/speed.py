@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import statistics
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -57,23 +58,23 @@ def pooled_smollm(long: bool = False) -> Rows:
 
 def pooled_sft_trainer(long: bool = False) -> Rows:
     """The gain of TRL's SFTTrainer from two machines on SmolLM2-135M, against the gain of the plain loop."""
-    recipe, names = _recipe("smollm", long), ("SFTTrainer alone", "SFTTrainer on two machines")
-    with _sides(recipe) as loop, _sides(recipe._replace(sft_trainer=True)) as trainer:
-        runs = dict(zip((PLAIN, POOLED, *names), (*loop, *trainer), strict=True))
-        seen = _take_turns({name: run.advance for name, run in runs.items()}, long)
-        name = "pooled_sft_trainer: an SFTTrainer step of SmolLM2-135M at 100 Mbit/s"
-        yield _speedup(name, {PLAIN: seen[names[0]], POOLED: seen[names[1]]}, None)
-        gains = [[one / two for one, two in zip(seen[a], seen[b], strict=True)] for a, b in (names, (PLAIN, POOLED))]
-        yield row(
-            "pooled_sft_trainer: the gain from two machines, SFTTrainer / the plain loop",
-            (gains[0], gains[1]),
-            0.95,
-            "x",
-            cases=("SFTTrainer", "plain loop"),
-            how=IN_TURNS,
-            higher_is_better=True,
-        )
-        yield loss_agreement("pooled_sft_trainer", *trainer)
+    gains = {}
+    for name, uses_trainer in (("SFTTrainer", True), ("plain loop", False)):  # Both pairs at once exceed 24 GB.
+        with _sides(_recipe("smollm", long)._replace(sft_trainer=uses_trainer)) as (plain, pooled):
+            seen = _take_turns({PLAIN: plain.advance, POOLED: pooled.advance}, long)
+            yield _speedup(f"pooled_sft_trainer: a SmolLM2-135M step at 100 Mbit/s with the {name}", seen, None)
+            if uses_trainer:
+                yield loss_agreement("pooled_sft_trainer", plain, pooled)
+        gains[name] = [statistics.median(one / two for one, two in zip(seen[PLAIN], seen[POOLED], strict=True))]
+    yield row(
+        "pooled_sft_trainer: the gain from two machines, SFTTrainer / the plain loop",
+        (gains["SFTTrainer"], gains["plain loop"]),
+        0.95,
+        "x",
+        cases=("SFTTrainer", "plain loop"),
+        how="the two comparisons above, made one after the other",
+        higher_is_better=True,
+    )
 
 
 def pooled_int8(long: bool = False) -> Rows:
