@@ -210,6 +210,6 @@ class FederatedWorker(BaseWorker):
         """Write the whole model to a safetensors file at the site. Raises ModelError or SaveError."""
         self._session.save(Path(path))
 
-    def all_gather(self, name: str, value: Any = None, timeout_s: float = 0.0, *, per_rank: bool = False) -> NoReturn:
+    def all_gather(self, name: str, *_: Any, **__: Any) -> NoReturn:
         """Raise ScriptError, because clients send each other nothing."""
         raise ScriptError(f"all_gather({name!r}) in a federation", "send metrics to the server with worker.report()")
