@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import importlib
 import inspect
+import pkgutil
 import json
 import os
 import platform
@@ -26,6 +27,9 @@ from safetensors.torch import save_file
 import paceline
 
 RELEASES = Path(__file__).resolve().parent / "releases"
+CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
+TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
+EXTRAS = ("huggingface", "keras")
 DOCUMENTED = {
     "cli": "policies_markdown main",
     "codecs.core": "Codec Form register",
@@ -66,6 +70,25 @@ def surface():
                 members = vars(thing).items() if inspect.isclass(thing) else ()
                 for path, item in [(name, thing), *((f"{name}.{key}", v) for key, v in members if key[0] != "_")]:
                     yield " ".join([f"{module.__name__}:{path}", *parameters(item)])
+
+
+def broken_names(release, extra=None):
+    """Return a release's names that are gone or have lost parameters: the core's, or an optional integration's."""
+    broken = []
+    for line in (RELEASES / release / "surface.txt").read_text().splitlines():
+        path, *old = line.split()
+        if extra != next((name for name in EXTRAS if path.startswith(f"paceline.integrations.{name}:")), None):
+            continue
+        try:
+            new = parameters(pkgutil.resolve_name(path))
+        except (AttributeError, ImportError):
+            broken.append(path)
+            continue
+        positional = [name for name in old if name[0] != "*" and path not in TWO_POSITIONAL_ORDERS]
+        missing = {name.lstrip("*") for name in old} - {name.lstrip("*") for name in new}
+        if not line.startswith(CALLED_BY_PACELINE) and (missing or new[: len(positional)] != positional):
+            broken.append(f"{line} is now {' '.join(new)}")
+    return broken
 
 
 def flags(app, prefix=()):

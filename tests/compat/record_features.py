@@ -94,14 +94,15 @@ def store_interrupted(name, function, **settings):
 
 
 def store(out):
-    from tests.compat import library_scripts, record_features
+    from tests.compat import record_features
+    from tests.integrations import released_scripts
 
     Path("recording").touch()
     Path("runs").mkdir()
     for name, settings in SPLIT.items():
         store_interrupted(name, record_features.train, **settings)
     for name in LIBRARIES:
-        store_interrupted(name, getattr(library_scripts, f"with_{name}"), workers=2)
+        store_interrupted(name, getattr(released_scripts, f"with_{name}"), workers=2)
     for site, file in federate(Path("whole"), runs="whole", rounds=4, **FEDERATION).items():
         shutil.copy(file, f"runs/site-{site}.safetensors")
     federate(Path("runs"), name="federation", rounds=2, **FEDERATION)

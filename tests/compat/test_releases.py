@@ -16,25 +16,11 @@ from paceline.runtime.launch.threads import launch_threads
 from tests.compat import record, record_features
 
 each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729"])
-CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
-TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
 
 
 @each_release
 def test_names_and_parameters_remain(release):
-    broken = []
-    for line in (record.RELEASES / release / "surface.txt").read_text().splitlines():
-        path, *old = line.split()
-        try:
-            new = record.parameters(pkgutil.resolve_name(path))
-        except (AttributeError, ImportError):
-            broken.append(path)
-            continue
-        positional = [name for name in old if name[0] != "*" and path not in TWO_POSITIONAL_ORDERS]
-        missing = {name.lstrip("*") for name in old} - {name.lstrip("*") for name in new}
-        if not line.startswith(CALLED_BY_PACELINE) and (missing or new[: len(positional)] != positional):
-            broken.append(f"{line} is now {' '.join(new)}")
-    assert not broken, "\n".join(broken)
+    assert not record.broken_names(release)
 
 
 @each_release

@@ -9,12 +9,17 @@ import torch
 from safetensors.torch import load_file
 
 import paceline
-from tests.compat import library_scripts, record, record_features
+from tests.compat import record, record_features
+from tests.integrations import released_scripts
+
+
+def test_released_names_and_parameters_remain() -> None:
+    assert not record.broken_names("5ff8729", extra="huggingface")
 
 
 @pytest.mark.parametrize("library", record_features.LIBRARIES)
 def test_a_released_checkpoint_resumes(library: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # Trainer creates its output folder.
     runs = record.unpack("5ff8729", "features", tmp_path)
-    run = paceline.launch(getattr(library_scripts, f"with_{library}"), resume=runs / library)
+    run = paceline.launch(getattr(released_scripts, f"with_{library}"), resume=runs / library)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{library}.safetensors"))

@@ -1,4 +1,4 @@
-"""The library scripts whose checkpoints `record_features.py` stores. They must stay as a release's users wrote them.
+"""The library scripts whose checkpoints `tests/compat/` stores. They must stay as a release's users wrote them.
 
 Each trains for three epochs on shuffled data, with dropout, a schedule, and two micro-batches in a step.
 """
