@@ -8,9 +8,9 @@ import contextlib
 import dataclasses
 import importlib
 import inspect
-import pkgutil
 import json
 import os
+import pkgutil
 import platform
 import re
 import shutil

@@ -186,19 +186,22 @@ class StepEstimator:
         return 2 * self._to_next_stage_s(plan, nbytes) if nbytes else 0.0
 
     def _bubble_s(self, plan: Strategy, m: int, mean_s: float, hop_s: float) -> float:
-        """Return a stage's idle time. Zero-bubble defers weight gradients, which are half of backward."""
+        """Return a stage's idle time. Zero-bubble defers weight gradients, which are half of backward.
+
+        Under FSDP they already hide the transfers, so they cannot fill the bubble as well.
+        """
         if plan.pipeline == 1:
             return 0.0
-        if plan.schedule != "zero-bubble":
+        if plan.schedule != "zero-bubble" or plan.is_sharded_pipeline:
             return self._idle(plan, m) * m * (mean_s + hop_s)
         block = self.blocks(plan)[0]
         backward = Seconds(mean_s * block.backward_s / block.total_s)
         times = (Seconds(mean_s + hop_s - backward), backward)
         return pipeline.bubble(Count(plan.pipeline), Count(m), plan.schedule, Count(1), *times) * m * (mean_s + hop_s)
 
-    @cached_by("pipeline", "schedule", "chunks")
+    @cached_by("pipeline", "chunks")
     def _idle(self, plan: Strategy, m: int) -> float:
-        return float(pipeline.bubble(Count(plan.pipeline), Count(m), plan.schedule, Count(plan.chunks)))
+        return float(pipeline.bubble(Count(plan.pipeline), Count(m))) / plan.chunks
 
     @cached_by("pipeline", "chunks", "tensor", "data", "context", "micro_batch")
     def _hop_s(self, plan: Strategy) -> float:
