@@ -141,10 +141,9 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Spark": {
         "elastic joining": ("each partition needs a worker", "give one number of workers"),
-        "split models": ("a Spark task is one process", "leave `parallel` and `machines` out"),
+        "machines": ("a Spark task runs on one machine", "leave `machines` out; fsdp, pipeline and tensor work"),
         "dropping a failed worker": ("that would drop the rows of a lost task", 'use "restart" or "stop"'),
         "federation": ("its driver controls all partitions", "use paceline.federated, or give a paceline.Job"),
-        "paceline check": ("a check has no DataFrame", "check a train function that builds its own loader"),
     },
     # Commands
     "federation": {

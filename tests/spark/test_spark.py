@@ -25,7 +25,7 @@ from torch import nn
 
 from paceline import federated
 from paceline.errors import DataError, JobError, ModelError, SaveError, ScriptError, WorkerLost
-from paceline.integrations.spark import Partition, TorchEstimator, TorchModel, launch, task
+from paceline.integrations.spark import Partition, TorchEstimator, TorchModel, check, launch, task
 from tests.spark.cluster import local_cluster
 from tests.support.slow_link import pretend_slow_link
 
@@ -97,6 +97,57 @@ def test_auto_on_a_slow_link_counts_each_row_once_an_epoch(spark: Any) -> None:
     assert run.weights()["weight"][0].tolist() == pytest.approx([4 / 2] * 20)
 
 
+def regression(reduction: str = "mean") -> Any:
+    def train(worker: Any, partition: Any) -> None:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+        loader = partition.loader(4 // worker.job.parallel.fsdp)
+        model, optimizer, loader = worker.prepare(model, optimizer, loader, shard=False)
+        for _ in worker.epochs(3):
+            for x, y in loader:
+                nn.functional.mse_loss(model(x)[:, 0], y, reduction=reduction).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    return train
+
+
+def points(spark: Any) -> Any:
+    """Return partitions of 11 and 12 rows."""
+    features = "array(sin(id), cos(id), sin(2 * id), id / 23) as x"
+    return spark.range(0, 23, 1, 2).selectExpr(features, "cos(3 * id) as y")
+
+
+@pytest.fixture(scope="module")
+def unsplit_weights(spark: Any) -> dict[str, torch.Tensor]:
+    return launch(regression(), points(spark), progress=False).weights()
+
+
+@pytest.mark.parametrize("split", ["fsdp", "pipeline"])
+def test_a_task_splits_its_model(spark: Any, unsplit_weights: dict[str, torch.Tensor], split: str) -> None:
+    run = launch(regression(), points(spark), progress=False, **{split: 2})
+    assert run.job.parallel.ranks == 2
+    torch.testing.assert_close(run.weights(), unsplit_weights)
+
+
+def test_the_estimator_shuffles_alike_under_fsdp(spark: Any) -> None:
+    common = {"model": nn.Linear, "modelArgs": {"in_features": 4, "out_features": 1}, "loss": "mse"}
+    common |= {"optimizer": torch.optim.SGD, "stepSize": 0.1, "maxIter": 2, "featuresCol": "x", "labelCol": "y"}
+    whole = TorchEstimator(**common, batchSize=4).fit(points(spark))
+    split = TorchEstimator(**common, batchSize=2, settings={"fsdp": 2}).fit(points(spark))
+    torch.testing.assert_close(split.module().state_dict(), whole.module().state_dict())
+
+
+def test_check_accepts_a_mean_and_finds_a_summed_loss(spark: Any) -> None:
+    for reduction, status in (("mean", "agrees"), ("sum", "differs")):
+        findings = check(regression(reduction), points(spark), steps=5).findings
+        statuses = {name: finding.status for name, finding in findings.items()}
+        assert statuses == {"one process": "agrees", "global batch": status, "resume": "agrees"}
+    with pytest.raises(DataError, match="1 rows for two workers"):
+        check(regression(), points(spark).limit(1))
+
+
 def test_the_estimator_matches_mllib_on_weighted_mixed_vectors(spark: Any, tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     x = rng.normal(size=(200, 4)) * (rng.random((200, 4)) < 0.6)
@@ -149,8 +200,7 @@ def test_bad_input(spark: Any) -> None:
     for settings, message in [
         ({"workers": 3, "slots_s": 0}, "2 task slots"),
         ({"workers": "1:2"}, "one number"),
-        ({"fsdp": 2}, "Spark does not support split models"),
-        ({"machines": 2}, "Spark does not support split models"),
+        ({"machines": 2}, "Spark does not support machines"),
         ({"on_failure": "continue"}, "drop the rows"),
     ]:
         with pytest.raises(JobError, match=message):

@@ -6,6 +6,7 @@ import importlib
 from typing import Any
 
 from paceline.errors import JobError
+from paceline.integrations.spark.checking import check as check
 from paceline.integrations.spark.driver import INSTALL
 from paceline.integrations.spark.driver import launch as launch
 

@@ -67,18 +67,16 @@ def launch(
         WorkerLost: A task was lost, and no retry has trained its partition.
         PacelineError: Any error of `paceline.launch`.
     """
-    try:
-        from pyspark.sql.functions import xxhash64
+    rows = tensor_rows(dataframe)
 
-        from paceline.integrations.spark import schema, task
-    except ModuleNotFoundError as error:
-        raise JobError(f"{error.name} is not installed", INSTALL) from error
+    from pyspark.sql.functions import xxhash64
+
+    from paceline.integrations.spark import schema, task
     from paceline.runtime.api.serve import serve
 
     context = schema.context_of(dataframe)
     resolved = _resolve(context, job, resume, settings)
-    rows = dataframe.select([schema.tensor_column(dataframe, name).alias(name) for name in dataframe.columns])
-    function = _serialize(train)
+    function = serialize(train)
     with _ONE_RUN:
         _wait_for_slots(context, resolved.workers, slots_s)
         if not rows.columns or rows.isEmpty():
@@ -92,6 +90,16 @@ def launch(
         with serve(resolved, listen=listen, progress=progress, wait_s=resolved.start_s, resume=resume) as served:
             tasks = rows.mapInArrow(functools.partial(task.run, served.invitation, function, outcomes), "rank int")
             return _run(served, tasks, outcomes)
+
+
+def tensor_rows(dataframe: Any) -> Any:
+    """Return the DataFrame with columns that a `Partition` can decode. Raises DataError, or JobError without Spark."""
+    try:
+        from paceline.integrations.spark import schema, task  # noqa: F401
+    except ModuleNotFoundError as error:
+        raise JobError(f"{error.name} is not installed", INSTALL) from error
+    schema.context_of(dataframe)
+    return dataframe.select([schema.tensor_column(dataframe, name).alias(name) for name in dataframe.columns])
 
 
 def _resolve(context: Any, job: Job | None, resume: str | os.PathLike[str], settings: dict[str, Any]) -> Job:
@@ -112,7 +120,8 @@ def _resolve(context: Any, job: Job | None, resume: str | os.PathLike[str], sett
     return job
 
 
-def _serialize(train: Any) -> bytes:
+def serialize(train: Any) -> bytes:
+    """Pickle a train function. Raises ScriptError if it is none, or holds something of the driver."""
     if not callable(train):
         raise ScriptError(f"train is {train!r}", "pass a function train(worker, partition)")
     try:

@@ -52,6 +52,9 @@ class Training:
     l2: float
 
     def __call__(self, worker: Any, partition: Any) -> None:
+        if self.l2 and worker.job.parallel.ranks > 1:
+            what = f"regParam = {self.l2} needs all weights in one process, but the model is split"
+            raise ModelError(what, 'set optimizerArgs={"weight_decay": ...} instead')
         model = self.model().to(worker.device)
         loader = partition.loader(self.batch_size, shuffle=True, dtype=dtype_of(model))
         model, optimizer, loader = worker.prepare(model, self.optimizer(model.parameters()), loader, shard=False)

@@ -75,21 +75,17 @@ def _run_worker(order: dict[str, Any], file: IO[bytes]) -> Any:
         visible = environment.get("CUDA_VISIBLE_DEVICES", "").split(",")
         if len(visible) != len(gpus.addresses) or not visible[0]:  # Otherwise the cluster has isolated them.
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus.addresses)
-    message = msgspec.msgpack.encode(order)
-    with (
-        tempfile.TemporaryFile() as report,
-        subprocess.Popen(
-            [sys.executable, "-m", f"{__package__}.worker_process", str(len(message)), str(report.fileno())],
+    with tempfile.TemporaryFile() as message, tempfile.TemporaryFile() as report:
+        message.write(msgspec.msgpack.encode(order))
+        message.flush()
+        with subprocess.Popen(
+            [sys.executable, "-m", f"{__package__}.worker_process", str(message.fileno()), str(report.fileno())],
             stdin=subprocess.PIPE,
             stdout=2,
-            pass_fds=[file.fileno(), report.fileno()],
+            pass_fds=[file.fileno(), message.fileno(), report.fileno()],
             env=environment,
-        ) as child,
-    ):
-        assert child.stdin is not None
-        child.stdin.write(message)
-        child.stdin.flush()
-        code = child.wait()  # The run's timeouts apply: the driver cancels this task when the run fails.
+        ) as child:
+            code = child.wait()  # The run's timeouts apply: the driver cancels this task when the run fails.
         report.seek(0)
         if not (text := report.read()):
             raise WorkerLost(f"worker {order['rank']} exited with code {code}", "see the executor's stderr")

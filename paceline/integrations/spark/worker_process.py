@@ -1,8 +1,12 @@
-"""The child process of a Spark task. It reads its order from stdin, and writes its outcome to an inherited file."""
+"""The child process of a Spark task. It reads its order from an inherited file, and writes its outcome to another.
+
+For a split model, it runs its own command again for each further rank.
+"""
 
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import sys
 import threading
@@ -16,22 +20,25 @@ from paceline.errors import PacelineError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import RankTaken, RestartRequired
 from paceline.integrations.spark.partition import Partition
-from paceline.runtime.launch.joined_worker import JoinedRank
+from paceline.runtime.launch.follower_processes import FOLLOWER, FollowerProcesses, follow_parent
+from paceline.runtime.launch.joined_ranks import lead
 from paceline.runtime.launch.script_restart import wait_for_slot
 
 JOIN_S = 30.0
 """How long a worker retries the join handshake."""
 
 
-def work(invitation: str, function: bytes, rank: int, spilled: dict[str, Any]) -> Any:
+def work(invitation: str, function: bytes, rank: int, spilled: dict[str, Any], order_file: int) -> Any:
     """Run the worker. Return None, "restart", or an error's class name, problem and fix."""
 
     def find() -> Callable[[Any], Any]:
         train = cloudpickle.loads(function)  # Only now, so that names such as `clip_grad_norm_` bind to the patches.
-        return lambda worker: train(worker, Partition(**spilled, seed=worker.seed))
+        return lambda worker: train(worker, Partition(**spilled, seed=worker.job.seed + worker.rank))
 
+    followers = FollowerProcesses(invitation, dict(os.environ), inherited=(order_file, spilled["descriptor"]))
     try:
-        JoinedRank(wait_for_slot(invitation, rank, JOIN_S)).run(find, Interrupts())
+        joined = follow_parent() or lead(wait_for_slot(invitation, rank, JOIN_S), followers.start)
+        joined.run(find, Interrupts())
     except RankTaken:
         raise  # The replacement reports for this rank.
     except RestartRequired:
@@ -48,7 +55,10 @@ def _exit_with_task() -> None:
 
 
 if __name__ == "__main__":
-    report, size = int(sys.argv.pop()), int(sys.argv.pop())
-    order = msgspec.msgpack.decode(sys.stdin.buffer.read(size))
-    threading.Thread(target=_exit_with_task, daemon=True).start()
-    os.write(report, json.dumps(work(**order)).encode())
+    report, order_file = int(sys.argv.pop()), int(sys.argv.pop())
+    order = msgspec.msgpack.decode(mmap.mmap(order_file, 0, access=mmap.ACCESS_READ))
+    if FOLLOWER in os.environ:  # It ends with its leader, which reports for it.
+        work(**order, order_file=order_file)
+    else:
+        threading.Thread(target=_exit_with_task, daemon=True).start()
+        os.write(report, json.dumps(work(**order, order_file=order_file)).encode())

@@ -49,12 +49,13 @@ UNREPEATABLE = (
 )
 
 
-def check(job: Job, steps: int = 8) -> Report:
+def check(job: Job, steps: int = 8, train: TrainFunction | None = None) -> Report:
     """Compare the first updates of a job on two synchronous workers with one process, and with a resumed run.
 
     Args:
         job: The script and its settings. Those that change the result on purpose, such as compression, are not used.
         steps: The number of updates to compare.
+        train: A function to check in place of the job's script. It is pickled.
 
     Returns:
         The findings, which include any failure of the script.
@@ -66,8 +67,10 @@ def check(job: Job, steps: int = 8) -> Report:
     if steps < 2:
         raise JobError(f"--steps {steps}", "give 2 or more, so that a step follows the interruption")
     combinations.require("paceline check", job)
-    script = parse(job.script)
-    verify(script)
+    if train is None:
+        verify(script := parse(job.script))
+    else:
+        script = Script(pickled=pickling.dumps(train, {}, ()))
     with tempfile.TemporaryDirectory(prefix="paceline-check-") as scratch:
         return _Check(job, script, steps, Path(scratch).resolve()).run()
 
@@ -90,7 +93,7 @@ class _Check:
             report.findings["two workers"] = failure
             return report
         if not self._trace.steps:
-            what = f"{self._job.script} made no update"
+            what = f"{self._job.script or 'the train function'} made no update"
             raise ScriptError(what, "call worker.prepare(), and step the optimizer that it returns")
         self._start = self._trace.read("start")
         resume = self._attempt(self._resume)
@@ -173,7 +176,7 @@ class _Check:
         return Trace(folder)
 
     def _launch(self, role: Role, name: str, resume: Path | None = None, **settings: Any) -> None:
-        entry = functools.partial(_enter, role, Script(self._script.module, self._script.name), str(self._scratch))
+        entry = functools.partial(_enter, role, msgspec.structs.replace(self._script, path=""), str(self._scratch))
         script = Script(path=self._script.path, pickled=pickling.dumps(entry, {}, ()))
         job = jobs.job(self._job, name=resume.name if resume else name, **settings)
         try:

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from paceline.errors import ScriptError
 from paceline.runtime.launch import joined_ranks
@@ -38,9 +38,13 @@ def runs_from_file() -> bool:
 
 
 class FollowerProcesses:
-    """A leader's child processes. They share its stderr, and their stdout, which would repeat its own, is dropped."""
+    """A leader's child processes. They share its stderr, and their stdout, which would repeat its own, is dropped.
 
-    def __init__(self, invited: str, environment: Mapping[str, str]) -> None:
+    They also get the file descriptors `inherited`.
+    """
+
+    def __init__(self, invited: str, environment: Mapping[str, str], inherited: Sequence[int] = ()) -> None:
+        self._inherited = inherited
         self._invited, self._environment, self._owner = invited, environment, os.getpid()
         self._children: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -57,6 +61,7 @@ class FollowerProcesses:
                 env={**self._environment, FOLLOWER: f"{rank} {key} {self._invited}"},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
+                pass_fds=self._inherited,
                 start_new_session=True,  # Ctrl-C reaches only the leader.
             )
         return self._check
