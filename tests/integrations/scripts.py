@@ -320,7 +320,21 @@ def augment(examples: list[Any]) -> Any:
     return batch
 
 
+def stateful_stream(worker: Any) -> Any:
+    """A Hugging Face stream, which has a `state_dict`. It logs the number of each row that it reads."""
+
+    def read(row: Any, index: int) -> Any:
+        with Path(worker.args["folder"], f"read-{worker.rank}").open("a") as log:
+            print(index, file=log)
+        return row
+
+    table = datasets.Dataset.from_list(rows(EXAMPLES))
+    return table.to_iterable_dataset().map(read, with_indices=True).with_format("torch")
+
+
 def augmented(worker: Any) -> DataLoader:
+    if worker.args["stream"] == "stateful":
+        return DataLoader(stateful_stream(worker), 3, collate_fn=augment)
     if worker.args["stream"]:
         return DataLoader(Stream(EXAMPLES), 3, collate_fn=augment)
     return DataLoader(rows(EXAMPLES), 3, True, collate_fn=augment, generator=torch.Generator().manual_seed(1))

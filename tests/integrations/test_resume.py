@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,9 @@ STOPS = (2, 4, 11)
     [
         ("trainer", False, STOPS, {"via": "servers"}),
         ("trainer", True, (6,), {"via": "allreduce", "patch_torch": False}),
+        ("trainer", "stateful", (3, 7), {}),
+        ("lightning", "stateful", (3,), {}),
+        ("accelerate", "stateful", (7,), {}),
         ("lightning", False, STOPS, {"via": "allreduce"}),
         ("lightning", True, (2, 9), {"via": "servers"}),
         ("lightning", False, (1, 8), {"every": 3}),
@@ -32,7 +36,7 @@ STOPS = (2, 4, 11)
         ("accelerate", True, (10,), {"via": "allreduce"}),
     ],
 )
-def test_sigterm_and_resume(script: str, stream: bool, stops: Any, settings: Any, tmp_path: Path) -> None:
+def test_sigterm_and_resume(script: str, stream: Any, stops: Any, settings: Any, tmp_path: Path) -> None:
     def start(name: str, stops: Any, **more: Any) -> Any:
         args = {"script": script, "stream": stream, "stops": list(stops), "folder": str(tmp_path / name)}
         return paceline.launch(train, workers=2, runs=str(tmp_path), name=name, args=args, **settings, **more)
@@ -43,10 +47,14 @@ def test_sigterm_and_resume(script: str, stream: bool, stops: Any, settings: Any
     for _ in stops[1:]:
         with pytest.raises(Suspended):
             paceline.launch(train, resume=folder)
-    if script == "accelerate" and stream:
+    if script == "accelerate" and stream is True:
         with pytest.raises(DataError, match="global batch"):
             paceline.launch(train, resume=folder, workers=1)
+    (folder / "read-1").unlink(missing_ok=True)
     assert difference(paceline.launch(train, resume=folder, workers=2).weights(), whole.weights()) == 0
+    if stream == "stateful":  # The interrupted epoch continues behind its first rows.
+        read = [0, *map(int, (folder / "read-1").read_text().split())]
+        assert max(after - before for before, after in pairwise(read)) > 1
     for rank in range(2):
         (weights, logs), expected = (torch.load(each / f"result-{rank}.pt") for each in (folder, whole.folder))
         assert difference(weights, expected[0]) == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import time
 from collections import deque
@@ -14,17 +15,16 @@ from paceline.errors import DataError
 from paceline.exchange.client.connection import Client
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
-from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.loader_state import END, LoaderBookmarks
+from paceline.train.data.shared_stream import read_shared
 
 SEEDS_PER_JOB = 1_000_003
 """An epoch's seed is `job.seed * SEEDS_PER_JOB + epoch`."""
 
 PEEKED_BATCHES = 10
 """The number of a stream's first batches that are cached, in case the loop only peeks at them."""
-
-END = object()
 
 Ranges = tuple[tuple[int, int], ...]
 
@@ -101,7 +101,7 @@ class BatchSource:
     def _with_first_checked(self, batches: Iterator[Any]) -> Iterator[Any]:
         # A `for` loop would call iter() again, which restarts some iterators.
         if (batch := next(batches, END)) is not END:
-            self.start.on_first_batch(batch)
+            self.start.on_first_batch(digest(batch))
         while batch is not END:
             yield batch
             batch = next(batches, END)
@@ -240,25 +240,14 @@ class StridedSource(BatchSource):
         self._skipped = batches
 
     def _read(self, epoch: int) -> Iterator[Any]:
-        rng, first = IsolatedRng(self._seed * SEEDS_PER_JOB + epoch), self._skipped
-        self._skipped, self._offset = 0, self._offset if first else 0
-        with rng:
-            skipped, batches = self.bookmarks.open(epoch, first)
-        if skipped:
-            self._share_first(epoch, self.bookmarks.first_digest)
-        for index in itertools.count(skipped):
-            with rng:
-                batch = next(batches, END)
-            if batch is END:
-                return
-            if index == 0:
-                self.start.on_first_batch(batch)
-                self._share_first(epoch, digest(batch) if self._readers > 1 else "")
-            if index >= first and (index - first) % self._world == self._rank:
-                yield batch
+        first, self._skipped, self._offset = self._skipped, 0, self._offset if self._skipped else 0
+        seed, on_start = self._seed * SEEDS_PER_JOB + epoch, functools.partial(self._on_start, epoch)
+        stream = read_shared(self.bookmarks, epoch, seed, first, on_start)
+        yield from itertools.islice(stream, self._rank, None, self._world)
 
-    def _share_first(self, epoch: int, first_digest: str) -> None:
+    def _on_start(self, epoch: int, first_digest: str) -> None:
         """Let the other readers compare the hash of the epoch's first batch."""
+        self.start.on_first_batch(first_digest)
         if self._readers > 1:
             self.order_digest = first_digest
         if self._world > 1:

@@ -10,7 +10,6 @@ from typing import Any
 from paceline.log import notice
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import generators, rng_state
-from paceline.train.data.epoch_order import digest
 
 REORDERED = (
     "epoch {epoch} starts with another batch than before the interruption. If the order of the examples has changed, "
@@ -59,10 +58,9 @@ class EpochStart:
         if "first" in saved:
             self._state["first"] = saved["first"]
 
-    def on_first_batch(self, batch: Any) -> None:
-        """Record the batch's hash, and warn if it differs from that of the interrupted pass."""
+    def on_first_batch(self, first: str) -> None:
+        """Record the batch's hash `first`, and warn if it differs from that of the interrupted pass."""
         if self._state:
-            first = digest(batch)
             if self._state.get("first", first) != first:
                 notice(REORDERED.format(epoch=self._state["epoch"]))
             self._state, self._encoded = self._state | {"first": first}, b""

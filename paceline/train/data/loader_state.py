@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -29,15 +29,19 @@ BYTES_PER_BATCH = 4096
 INEXACT = "the loader's state_dict() does not reproduce its batches, so the consumed ones are read again"
 END = object()
 
+WRAPPED = "base_dataloader"
+"""accelerate's loaders hold the real one in this attribute, and read it one batch ahead."""
+
 
 class LoaderBookmarks:
     """Opens the passes over `loader`, and sets a bookmark at most every `spacing` batches if it `is_recording`."""
 
     def __init__(self, loader: Any, spacing: int = 1) -> None:
         self.is_recording = False
-        self._loader, self._spacing = loader, spacing
+        self._wrapper, self._spacing = loader, spacing
+        self._loader = loader = getattr(loader, "__dict__", {}).get(WRAPPED, loader)
         self._data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
-        self._owner = _owner_of_state(loader)
+        self._owner = None if getattr(self._wrapper, "skip_batches", 0) else _owner_of_state(loader)
         self._generators: list[Any] = []
         self._bookmarks: deque[dict[str, Any]] = deque(maxlen=KEPT_BOOKMARKS)
         self._saved: dict[str, Any] | None = None
@@ -70,7 +74,15 @@ class LoaderBookmarks:
     def open(self, epoch: int, skip: int = 0) -> tuple[int, Iterator[Any]]:
         """Start a pass, and return how many of the first `skip` batches it has left out, and the remaining batches."""
         if self._owner is None or not (self.is_recording or self._saved or self._after_load):
-            return 0, iter(self._loader)
+            return 0, iter(self._wrapper)
+        if self._wrapper is self._loader:
+            return self._open(epoch, skip)
+        inner = vars(self._wrapper)[WRAPPED] = _Opener(self._wrapper, self._loader, lambda: self._open(epoch, skip))
+        batches = iter(self._wrapper)
+        first = list(itertools.islice(batches, 1))
+        return inner.skipped, itertools.chain(first, batches)
+
+    def _open(self, epoch: int, skip: int) -> tuple[int, Iterator[Any]]:
         saved, self._saved = self._saved, None
         self._bookmarks.clear()
         self._generators = []
@@ -150,6 +162,22 @@ class LoaderBookmarks:
         if len(random["private"]) == len(self._generators):
             for generator, state in zip(self._generators, random["private"], strict=True):
                 generators.set_state(generator, state)
+
+
+class _Opener:
+    """Stands in for the loader inside `wrapper` until that starts its pass."""
+
+    def __init__(self, wrapper: Any, loader: Any, open_pass: Callable[[], tuple[int, Iterator[Any]]]) -> None:
+        self._wrapper, self._loader, self._open_pass = wrapper, loader, open_pass
+        self.skipped = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        vars(self._wrapper)[WRAPPED] = self._loader
+        self.skipped, batches = self._open_pass()
+        return batches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
 
 
 def _owner_of_state(loader: Any) -> Any:

@@ -111,6 +111,7 @@ class LoopCheckpoints:
             yield from loader.read()
             return
         self.watch_variables()
+        loader.bookmarks.is_recording = self._saves
         position: dict[str, Any]
         if saved is None:
             position = {"epoch": loader.epoch + 1, "drawn": loader.skipped, "began": rng_state.states(), "last": {}}
@@ -174,6 +175,7 @@ class LoopCheckpoints:
             "peeks": loader.peeks_so_far(is_in_pass=position["drawn"] > 0),
             "layout": loader.layout,
             "digest": loader.digest,
+            "bookmark": loader.bookmark(position["drawn"]),
             "lockstep": self._lockstep.state_dict(),
             "state": self._library.state_dict(),
         }
@@ -208,8 +210,9 @@ class LoopCheckpoints:
         loader.skipped = 0
         loader.seek(saved["first_epoch"], saved["epoch"], saved["peeks"])
         rng_state.restore(saved["began"])
-        # accelerate's loaders read one batch ahead, so the last draw is repeated with its random state.
-        first = max(saved["drawn"] - 2, 0) if loader.can_skip else 0
+        if saved["world"] == self._lockstep.world and saved["digest"]:  # Otherwise the batches have another size.
+            loader.bookmarks.resume_from(saved.get("bookmark"))
+        first = loader.first_to_repeat(saved["drawn"])
         batches, last = loader.read(first), []
         for index in range(first, saved["drawn"]):
             if index == saved["drawn"] - 1:

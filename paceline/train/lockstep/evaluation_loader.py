@@ -8,10 +8,19 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from paceline.errors import DataError
+from paceline.log import notice
 from paceline.train.data.batch_sources import SamplerProxy
-from paceline.train.data.epoch_order import IsolatedRng, copy_loader, digest
+from paceline.train.data.epoch_order import copy_loader, digest
+from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import Lockstep
-from paceline.train.lockstep.training_loader import LoaderWrapper, listed_sampling, rounds
+from paceline.train.lockstep.training_loader import LoaderWrapper, listed_sampling
+
+DIVIDED = (
+    "the evaluation loop gathers its results, so the workers divide its batches, as under DDP. A sum that it keeps "
+    "without gathering covers only one worker's share. Pass divide_evaluation=True to confirm this, or False to give "
+    "every worker all batches"
+)
 
 
 @dataclasses.dataclass(slots=True)
@@ -96,6 +105,7 @@ class EvaluationLoader(LoaderWrapper):
             yield batch, (current := EvaluationBatch(is_shared=True))
             if index == 0 and current.was_gathered:
                 self._shared_batches = 1
+                notice(DIVIDED)
                 return
 
     def _of_indices(self, sampler_name: str, indices: list[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
@@ -117,12 +127,10 @@ class EvaluationLoader(LoaderWrapper):
                 yield batch, EvaluationBatch(is_last=start + rank == count - 1, is_filler=start + rank >= count)
 
     def _of_stream(self) -> Iterator[tuple[Any, EvaluationBatch]]:
-        rank, rng = self._rank, IsolatedRng(self._passes)
-        with rng:
-            stream = iter(self._loader)
+        rank, stream = self._rank, read_shared(LoaderBookmarks(self._loader), self._passes, seed=self._passes)
         if self.divides is None:
-            yield from self._share_until_gathered(batch for (batch,) in rounds(self._loader, stream, rng, 1))
-        for batches in rounds(self._loader, stream, rng, self._world):
+            yield from self._share_until_gathered(stream)
+        for batches in rounds(self._loader, stream, self._world):
             is_last = rank == len(batches) - 1 and getattr(self._loader, "end_of_dataloader", False)
             yield batches[rank if rank < len(batches) else 0], EvaluationBatch(False, is_last, rank >= len(batches))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +16,9 @@ from paceline.errors import DataError
 from paceline.model.trees import count_examples, has_padding
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 from paceline.train.data.batch_sources import SEEDS_PER_JOB, SamplerProxy
-from paceline.train.data.epoch_order import IsolatedRng, Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
 
 SCRIPT_SEEDS = 2**32
@@ -42,20 +45,6 @@ def listed_sampling(loader: Any) -> Sampling | None:
     sampling = Sampling.of(copy_loader(loader)[1])
     count = sampling.count(0)
     return None if count is None or sampling.is_endless(count, loader.dataset) else sampling
-
-
-def rounds(loader: Any, stream: Iterator[Any], rng: IsolatedRng, size: int) -> Iterator[list[Any]]:
-    """Read a stream with the same random numbers as the other workers, `size` batches at a time."""
-    while True:
-        batches = []
-        with rng:
-            for batch in itertools.islice(stream, size):
-                batches.append(batch)
-                if getattr(loader, "end_of_dataloader", False):
-                    break  # accelerate closes its accumulation window by this flag, and forgets it when exhausted.
-        if not batches:
-            return
-        yield batches
 
 
 class LoaderWrapper:
@@ -102,6 +91,8 @@ class ShardedLoader(LoaderWrapper):
         self._sizes: deque[int | None] = deque()
         self._sampling: Sampling | None = None
         self._global_batch = world = lockstep.world
+        self.bookmarks = LoaderBookmarks(loader, spacing=world)
+        """Only a stream uses them."""
         if listed_sampling(loader) is not None:
             self._loader, inner = copy_loader(loader)
             self._sampling = sampling = Sampling.of(inner)
@@ -129,7 +120,8 @@ class ShardedLoader(LoaderWrapper):
         self._choose_seed()
         self._peeks, self._backward_passes = self.peeks_so_far(), self._lockstep.backward_passes
         first, self.skipped = first or self.skipped, 0
-        self.epoch, self._passes, self._first_batch = self.epoch + 1, self._passes + 1, first * self.can_skip
+        self.epoch, self._passes = self.epoch + 1, self._passes + 1
+        self._first_batch = first if self._sampling is None or self._can_skip else 0
         self._sizes.clear()
         if not self._window_spans_epochs:
             self.pending.clear()
@@ -153,9 +145,19 @@ class ShardedLoader(LoaderWrapper):
             of_script = self._lockstep.broadcast("the seed", torch.initial_seed() % SCRIPT_SEEDS)
             self.seed = of_job + (0 if of_script == of_job else of_script * SEEDS_PER_JOB)
 
+    def bookmark(self, drawn: int) -> dict[str, Any] | None:
+        """Return a stream's own state from before the last of so many batches, if it has one."""
+        return self.bookmarks.latest(self.epoch, (drawn - 1) * self._lockstep.world)
+
+    def first_to_repeat(self, drawn: int) -> int:
+        """Return the first of so many batches that a resumed run must draw again."""
+        if self._sampling is None:
+            return max(drawn - 1, 0)
+        return max(drawn - 2, 0) if self._can_skip else 0  # accelerate's loaders read one batch ahead.
+
     @property
-    def can_skip(self) -> bool:
-        """Whether batches can be left out unread. Streams and loader processes need them for their random state."""
+    def _can_skip(self) -> bool:
+        """Whether listed batches can be left out unread. Loader processes need them for their random state."""
         return self._sampling is not None and not self._loader.num_workers
 
     @property
@@ -204,7 +206,7 @@ class ShardedLoader(LoaderWrapper):
         assert sampling is not None
         consume_base_seed(self.unsharded, self.epoch == 0)
         order = sampling.order(self._seed)
-        self._compare("order of examples", order)
+        self._compare("order of examples", digest(order))
         starts = range(0, len(order) - (len(order) % size if sampling.drop_last else 0), size)
         turn = self._lockstep.loop.first_batch(len(starts))
         for start in itertools.islice(itertools.chain(starts[turn:], starts[:turn]), self._first_batch, None):
@@ -219,17 +221,15 @@ class ShardedLoader(LoaderWrapper):
 
     def _stream(self) -> Iterator[Any]:
         """Read all batches with the same random numbers as the other workers, and keep one of each round."""
-        rank, rng = self._lockstep.rank, IsolatedRng(self._seed)
-        with rng:
-            stream = iter(self._loader)
-        for index, batches in enumerate(rounds(self._loader, stream, rng, self._lockstep.world)):
-            if index == 0:
-                self._compare("first batch", batches[0])
+        rank, world = self._lockstep.rank, self._lockstep.world
+        on_start = functools.partial(self._compare, "first batch")
+        stream = read_shared(self.bookmarks, self.epoch, self._seed, self._first_batch * world, on_start)
+        for batches in rounds(self._loader, stream, world):
             self._sizes.append(None if rank < len(batches) else 0)
             yield batches[rank if rank < len(batches) else 0]
 
-    def _compare(self, what: str, data: Any) -> None:
-        self.digest = digest(data)
+    def _compare(self, what: str, own_digest: str) -> None:
+        self.digest = own_digest
         if self._lockstep.world > 1 and len(set(self._lockstep.gather("start of an epoch", self.digest).values())) > 1:
             raise DataError(
                 f"The training loader's {what} differs between workers in epoch {self.epoch}",

@@ -1,0 +1,51 @@
+"""Read a stream alike in several processes, so that each can keep its own turn of the batches."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from paceline.train.data.epoch_order import IsolatedRng, digest
+from paceline.train.data.loader_state import END, LoaderBookmarks
+
+
+def read_shared(
+    bookmarks: LoaderBookmarks, epoch: int, seed: int, skip: int = 0, on_start: Callable[[str], None] | None = None
+) -> Iterator[Any]:
+    """Yield a pass over the loader of `bookmarks`. It draws random numbers of its own, which depend only on `seed`.
+
+    Args:
+        bookmarks: They open the pass, through the loader's own state if they can.
+        epoch: The pass's epoch.
+        seed: The same number in all processes.
+        skip: The number of batches to leave out, counted over all processes.
+        on_start: Receives the hash of the pass's first batch, also if that batch is left out.
+    """
+    rng = IsolatedRng(seed)
+    with rng:
+        skipped, batches = bookmarks.open(epoch, skip)
+    if skipped and on_start is not None:
+        on_start(bookmarks.first_digest)
+    for index in itertools.count(skipped):
+        with rng:
+            batch = next(batches, END)
+        if batch is END:
+            return
+        if index == 0 and on_start is not None:
+            on_start(digest(batch))
+        if index >= skip:
+            yield batch
+
+
+def rounds(loader: Any, stream: Iterator[Any], size: int) -> Iterator[list[Any]]:
+    """Group the batches that are read from `loader`, `size` at a time."""
+    while True:
+        batches = []
+        for batch in itertools.islice(stream, size):
+            batches.append(batch)
+            if getattr(loader, "end_of_dataloader", False):
+                break  # accelerate closes its accumulation window by this flag, and forgets it when exhausted.
+        if not batches:
+            return
+        yield batches
