@@ -132,7 +132,7 @@ class OverlappedLocalSGD(LocalSGD):
         backend, plan = self._backend, self._tuner.plan
         is_late = backend.version > plan.since
         states = [
-            optimizer.state if is_late else backend.optimizer_state(part) for part, optimizer in enumerate(optimizers)
+            optimizer.state if is_late else backend.optimizer_state(index) for index, optimizer in enumerate(optimizers)
         ]
         backend.publish_edits()
         for optimizer, state in zip(optimizers, states, strict=True):
@@ -147,15 +147,15 @@ class OverlappedLocalSGD(LocalSGD):
         result = None
         for fragment in fragments:
             fragment.steps += 1
-            is_due = fragment.steps >= self._intervals[fragment.part]
-            is_ready = not fragment.is_sent or self._backend.has_arrived(fragment.part)
+            is_due = fragment.steps >= self._intervals[fragment.outer_index]
+            is_ready = not fragment.is_sent or self._backend.has_arrived(fragment.outer_index)
             if fragment.merge_at is not None and (is_due or is_ready):
                 result = self._merge(fragment)
             if is_due:
                 self._stepper.catch_up()
                 self._receive_all()  # now all workers know the same plan
-                self._intervals[fragment.part] = every = self._tuner.plan.every
-                if fragment.part == 0:
+                self._intervals[fragment.outer_index] = every = self._tuner.plan.every
+                if fragment.outer_index == 0:
                     self._tuner.report(contribution.of)
                 self._exchange(fragment, every)
         return result

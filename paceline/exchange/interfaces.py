@@ -32,7 +32,7 @@ class Contribution:
     """One worker's weighted gradient for one optimizer step.
 
     Attributes:
-        part: The index of the optimizer that stepped.
+        part: The index of the optimizer that stepped, under its released name. Elsewhere it is `optimizer_index`.
         weight: The number of examples or tokens behind the gradient, or 0 if it must be ignored.
         grants: The ids of the batch assignments that it was computed from.
         gradients: Gradients by parameter name, or None to use each parameter's `.grad`.
@@ -117,7 +117,7 @@ class Stepping(Protocol):
         """Start a contribution. Until `collect`, its gradients must stay unchanged and no other may be submitted."""
         self._submitted = contribution
 
-    def collect(self, part: int, is_delayed: bool = False) -> StepResult:
+    def collect(self, optimizer_index: int, is_delayed: bool = False) -> StepResult:
         """Finish the submitted contribution. `is_delayed` means that the worker has kept training since `submit`."""
         return self.contribute(self._submitted)
 
@@ -129,7 +129,7 @@ class Stepping(Protocol):
         """Send pending local updates before an epoch or the run ends. Return True if training has stopped."""
         return False
 
-    def discard(self, part: int) -> None:
+    def discard(self, optimizer_index: int) -> None:
         """Abandon an optimizer's current step, including gradients sent during the backward pass."""
         return
 
@@ -176,7 +176,7 @@ class ModelState(Protocol):
         """The number of updates in the model's weights, counting weights that are still in flight."""
 
     @abstractmethod
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
         """Return an optimizer's current `state`."""
 
     def wait(self) -> None:
@@ -250,7 +250,7 @@ class SwitchableExchange(Exchange):
         """
 
     @abstractmethod
-    def has_arrived(self, part: int) -> bool:
+    def has_arrived(self, optimizer_index: int) -> bool:
         """Return whether the weights that answer the last `submit` are here, so that `collect` will not wait.
 
         An answer that stops training does not count, because all workers must read it at the same step.

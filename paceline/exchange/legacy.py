@@ -41,7 +41,10 @@ LEGACY_NAMES = {
 
 
 class LegacyExchange(Protocol):
-    """The earlier base class. `LEGACY_NAMES` and `LegacyAdapter` give the current name of each member."""
+    """The earlier base class. `LEGACY_NAMES` and `LegacyAdapter` give the current name of each member.
+
+    `part` is the index of an optimizer.
+    """
 
     spec: ModelSpec
     steps: list[int]
@@ -114,10 +117,10 @@ class LegacyAdapter:
     def contribute(self, contribution: Contribution) -> StepResult:
         return StepResult.from_message(self._legacy.contribute(contribution))
 
-    def collect(self, part: int, is_delayed: bool = False) -> StepResult:
+    def collect(self, optimizer_index: int, is_delayed: bool = False) -> StepResult:
         if is_delayed:
-            self._legacy.stand(part)
-        return StepResult.from_message(self._legacy.collect(part))
+            self._legacy.stand(optimizer_index)
+        return StepResult.from_message(self._legacy.collect(optimizer_index))
 
 
 class WithShards(ServerProtocol):

@@ -12,7 +12,7 @@ from torch import Tensor, nn, optim
 from paceline.errors import ModelError, OptimizerError
 from paceline.model.layout import ITEMSIZES
 from paceline.model.optimizers.introspection import entries, is_scalar
-from paceline.model.spec import ALL_PARTS, FROZEN, BufferSpec, ModelSpec, OptimizerSpec, TensorSpec
+from paceline.model.spec import ALL_OPTIMIZERS, FROZEN, BufferSpec, ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import dtype_name
 
 # Each element's update depends on that element's own history alone. Exact classes: a subclass may do otherwise.
@@ -52,11 +52,11 @@ def can_rebuild(optimizer: optim.Optimizer) -> bool:
 
 
 def describe(model: nn.Module, optimizers: Sequence[optim.Optimizer], here: bool = False) -> ModelSpec:
-    """Build the spec, with one part per optimizer. `here` means that workers run the optimizers instead of servers.
+    """Build the spec, with one group per optimizer. `here` means that workers run the optimizers instead of servers.
 
     A parameter is frozen if it is in no param group or requires no gradient, unless its whole optimizer is waiting for
     its turn. Tied tensors appear once, under their first name, and non-persistent buffers are omitted. On servers,
-    buffers belong to all parts, because every forward pass may write to them.
+    buffers belong to all groups, because every forward pass may write to them.
 
     Raises OptimizerError if an optimizer cannot run on servers, has foreign parameters, overlaps another one, or is one
     of several and trains nothing. Raises ModelError for a tensor that cannot be sent.
@@ -72,13 +72,13 @@ def describe(model: nn.Module, optimizers: Sequence[optim.Optimizer], here: bool
     for name, parameter in parameters.items():
         _check_tensor(f"parameter {name}", parameter)
         trained = parameter.requires_grad or id(parameter) in off
-        part, group = indices.get(id(parameter), (0, FROZEN)) if trained else (0, FROZEN)
-        tensors.append(TensorSpec(name, tuple(parameter.shape), dtype_name(parameter.dtype), group, part))
+        optimizer_index, group = indices.get(id(parameter), (0, FROZEN)) if trained else (0, FROZEN)
+        tensors.append(TensorSpec(name, tuple(parameter.shape), dtype_name(parameter.dtype), group, optimizer_index))
     buffers = []
     for name, buffer in persistent_buffers(model):
         _check_tensor(f"buffer {name}", buffer)
-        part = ALL_PARTS if len(optimizers) > 1 and not here else 0
-        buffers.append(BufferSpec(name, tuple(buffer.shape), dtype_name(buffer.dtype), part))
+        optimizer_index = ALL_OPTIMIZERS if len(optimizers) > 1 and not here else 0
+        buffers.append(BufferSpec(name, tuple(buffer.shape), dtype_name(buffer.dtype), optimizer_index))
     return ModelSpec(
         tuple(tensors), tuple(buffers), tuple(_optimizer_spec(optimizer, here) for optimizer in optimizers)
     )
@@ -91,8 +91,8 @@ def with_optimizers(spec: ModelSpec, parameters: Sequence[Tensor], optimizers: S
     off, tensors = _temporarily_frozen(optimizers), []
     for tensor, parameter in pairs:
         trained = parameter.requires_grad or id(parameter) in off
-        part, group = indices.get(id(parameter), (0, FROZEN)) if trained else (0, FROZEN)
-        tensors.append(TensorSpec(tensor.name, tensor.shape, tensor.dtype, group, part))
+        optimizer_index, group = indices.get(id(parameter), (0, FROZEN)) if trained else (0, FROZEN)
+        tensors.append(TensorSpec(tensor.name, tensor.shape, tensor.dtype, group, optimizer_index))
     return ModelSpec(tuple(tensors), spec.buffers, tuple(_optimizer_spec(each, here=True) for each in optimizers))
 
 
@@ -118,12 +118,12 @@ def _temporarily_frozen(optimizers: Sequence[optim.Optimizer]) -> set[int]:
     return found
 
 
-def enclosing_part(model: nn.Module, module: nn.Module, spec: ModelSpec) -> int:
+def enclosing_optimizer(model: nn.Module, module: nn.Module, spec: ModelSpec) -> int:
     """Return the first optimizer group that trains `module`, or else its nearest ancestor with trained parameters."""
     named = dict(model.named_parameters())
-    parts = {id(named[t.name]): t.part for t in spec.tensors if t.group != FROZEN}
+    owners = {id(named[t.name]): t.optimizer_index for t in spec.tensors if t.group != FROZEN}
     path = next(name for name, found in model.named_modules() if found is module)
-    while not (found := {parts[id(p)] for p in model.get_submodule(path).parameters() if id(p) in parts}) and path:
+    while not (found := {owners[id(p)] for p in model.get_submodule(path).parameters() if id(p) in owners}) and path:
         path = path.rpartition(".")[0]
     return min(found, default=0)
 
@@ -187,8 +187,8 @@ def _group_indices(optimizers: Sequence[optim.Optimizer], names: Mapping[int, st
     """Map each parameter's id to its optimizer index and param group. `names` has the model's parameters by id."""
     indices: dict[int, tuple[int, int]] = {}
     several = len(optimizers) > 1
-    for part, optimizer in enumerate(optimizers):
-        label = f"optimizer {part} ({type(optimizer).__name__})" if several else "the optimizer"
+    for optimizer_index, optimizer in enumerate(optimizers):
+        label = f"optimizer {optimizer_index} ({type(optimizer).__name__})" if several else "the optimizer"
         given = [(g, i, p) for g, group in enumerate(optimizer.param_groups) for i, p in enumerate(group["params"])]
         if several and not any(id(parameter) in names for _, _, parameter in given):
             raise OptimizerError(
@@ -203,10 +203,10 @@ def _group_indices(optimizers: Sequence[optim.Optimizer], names: Mapping[int, st
                     f"number {position}, shape {tuple(parameter.shape)}",
                     "build the optimizer from the parameters of the model that you prepare, after its last change",
                 )
-            other = indices.setdefault(id(parameter), (part, group))[0]
-            if other != part:
+            other = indices.setdefault(id(parameter), (optimizer_index, group))[0]
+            if other != optimizer_index:
                 raise OptimizerError(
-                    f"parameter {names[id(parameter)]} is in optimizer {other} and in optimizer {part}",
+                    f"parameter {names[id(parameter)]} is in optimizer {other} and in optimizer {optimizer_index}",
                     "give each parameter to one optimizer",
                 )
     return indices

@@ -11,7 +11,7 @@ from typing import Literal
 
 from paceline.config.backends import WHOLE_TENSORS
 from paceline.errors import ModelError
-from paceline.model.spec import ALL_PARTS, FROZEN, BufferSpec, ModelSpec, TensorSpec
+from paceline.model.spec import ALL_OPTIMIZERS, FROZEN, BufferSpec, ModelSpec, TensorSpec
 
 Kind = Literal["param", "frozen", "buffer"]
 
@@ -72,7 +72,7 @@ class Chunk:
     dtype: str
     nbytes: int
     slices: tuple[Slice, ...]
-    part: int = 0
+    optimizer_index: int = 0
     """The index of the optimizer group that updates this chunk."""
 
     @property
@@ -96,11 +96,11 @@ class Chunk:
 @dataclass(frozen=True, slots=True)
 class Layout:
     """A model's chunks. Each element is in exactly one, except that every optimizer group has its own copy of the
-    `ALL_PARTS` buffers. The copy that was updated last is the valid one."""
+    `ALL_OPTIMIZERS` buffers. The copy that was updated last is the valid one."""
 
     shards: int
     chunks: tuple[Chunk, ...]
-    table_parts: tuple[int, ...] = ()
+    table_optimizers: tuple[int, ...] = ()
     """The optimizer group of each sparse table. Every table has rows on every shard."""
 
     pieces = property(lambda self: self.chunks)  # for legacy custom exchanges
@@ -108,7 +108,7 @@ class Layout:
     @property
     def tables(self) -> int:
         """The number of sparse tables."""
-        return len(self.table_parts)
+        return len(self.table_optimizers)
 
     def table_chunk(self, table: int) -> int:
         """Return the chunk index that is used to push a table's gradients. These indices follow the dense chunks."""
@@ -117,9 +117,11 @@ class Layout:
     def of_shard(self, shard: int) -> tuple[Chunk, ...]:
         return tuple(chunk for chunk in self.chunks if chunk.shard == shard)
 
-    def of_part(self, part: int) -> tuple[Chunk, ...]:
-        """Return the dense chunks of a contribution to `part`."""
-        return tuple(chunk for chunk in self.chunks if chunk.part == part and chunk.kind != "frozen")
+    def of_optimizer(self, optimizer_index: int) -> tuple[Chunk, ...]:
+        """Return the dense chunks of a contribution to one optimizer group."""
+        return tuple(
+            chunk for chunk in self.chunks if chunk.optimizer_index == optimizer_index and chunk.kind != "frozen"
+        )
 
 
 def lay_out(spec: ModelSpec, shards: int, piece_bytes: int = 4_000_000) -> Layout:
@@ -137,17 +139,17 @@ def lay_out(spec: ModelSpec, shards: int, piece_bytes: int = 4_000_000) -> Layou
     [(0, 8192), (1, 8192), (0, 256)]
     """
     chunks = [
-        Chunk(index, 0, kind, dtype, (slices[-1].offset + slices[-1].numel) * ITEMSIZES[dtype], slices, part)
-        for index, (part, (kind, dtype, slices)) in enumerate(
-            (part, split)
-            for part in range(len(spec.optimizers))
-            for split in _split_part(spec, part, shards, piece_bytes)
+        Chunk(index, 0, kind, dtype, (slices[-1].offset + slices[-1].numel) * ITEMSIZES[dtype], slices, optimizer_index)
+        for index, (optimizer_index, (kind, dtype, slices)) in enumerate(
+            (index, split)
+            for index in range(len(spec.optimizers))
+            for split in _split_optimizer(spec, index, shards, piece_bytes)
         )
     ]
     held = [0] * shards
     shard_of: dict[int, int] = {}
-    for part in range(len(spec.optimizers)):
-        together = [chunk for chunk in chunks if chunk.part == part and chunk.kind != "frozen"]
+    for optimizer_index in range(len(spec.optimizers)):
+        together = [chunk for chunk in chunks if chunk.optimizer_index == optimizer_index and chunk.kind != "frozen"]
         shard_of |= _assign_shards(together, [(0, total, shard) for shard, total in enumerate(held)])
         for chunk in together:
             held[shard_of[chunk.index]] += chunk.nbytes
@@ -155,7 +157,7 @@ def lay_out(spec: ModelSpec, shards: int, piece_bytes: int = 4_000_000) -> Layou
         [p for p in chunks if p.kind == "frozen"], [(total, 0, shard) for shard, total in enumerate(held)]
     )
     placed = tuple(replace(chunk, shard=shard_of[chunk.index]) for chunk in chunks)
-    return Layout(shards, placed, tuple(table.part for table in spec.tables))
+    return Layout(shards, placed, tuple(table.optimizer_index for table in spec.tables))
 
 
 def _assign_shards(chunks: list[Chunk], loads: list[tuple[int, int, int]]) -> dict[int, int]:
@@ -169,19 +171,19 @@ def _assign_shards(chunks: list[Chunk], loads: list[tuple[int, int, int]]) -> di
     return shard_of
 
 
-def _split_part(
-    spec: ModelSpec, part: int, shards: int, piece_bytes: int
+def _split_optimizer(
+    spec: ModelSpec, optimizer_index: int, shards: int, piece_bytes: int
 ) -> Iterator[tuple[Kind, str, tuple[Slice, ...]]]:
     """Yield the slices of each chunk of an optimizer group: trained parameters, frozen ones, then buffers."""
-    tensors = [(i, t) for i, t in enumerate(spec.tensors) if t.part == part]
+    tensors = [(i, t) for i, t in enumerate(spec.tensors) if t.optimizer_index == optimizer_index]
     trained = [(i, t) for i, t in tensors if t.group != FROZEN]
     frozen = [(i, t) for i, t in tensors if t.group == FROZEN]
     trained_bytes = sum(t.numel * ITEMSIZES.get(t.dtype, 1) for _, t in trained)
     share_bytes = min(piece_bytes, max(MIN_CHUNK_BYTES, -(-trained_bytes // shards)))
-    block = spec.block if spec.optimizers[part].elementwise else WHOLE_TENSORS
+    block = spec.block if spec.optimizers[optimizer_index].elementwise else WHOLE_TENSORS
     yield from _split_tensors("param", trained, share_bytes, block)
     yield from _split_tensors("frozen", frozen, piece_bytes, 1)
-    buffers = [(i, b) for i, b in enumerate(spec.buffers) if b.part in (part, ALL_PARTS)]
+    buffers = [(i, b) for i, b in enumerate(spec.buffers) if b.optimizer_index in (optimizer_index, ALL_OPTIMIZERS)]
     yield from _split_tensors("buffer", buffers, piece_bytes, 1)
 
 

@@ -5,22 +5,23 @@ from __future__ import annotations
 from math import prod
 from typing import Any
 
+import msgspec
 from msgspec import Struct
 
 from paceline.model.table_spec import TableSpec
 
 FROZEN = -1
-ALL_PARTS = -1
+ALL_OPTIMIZERS = -1
 
 
 class TensorSpec(Struct, frozen=True):
-    """A parameter of optimizer `part` and param group `group`. A frozen one has part 0 and group `FROZEN`."""
+    """A parameter, with its optimizer and param `group`. A frozen one has optimizer 0 and group `FROZEN`."""
 
     name: str
     shape: tuple[int, ...]
     dtype: str
     group: int
-    part: int = 0
+    optimizer_index: int = msgspec.field(default=0, name="part")
 
     @property
     def numel(self) -> int:
@@ -28,12 +29,12 @@ class TensorSpec(Struct, frozen=True):
 
 
 class BufferSpec(Struct, frozen=True):
-    """A persistent buffer, such as a running mean. It is synchronized with the updates of `part`, or `ALL_PARTS`."""
+    """A persistent buffer, such as a running mean. It is synchronized with one optimizer, or `ALL_OPTIMIZERS`."""
 
     name: str
     shape: tuple[int, ...]
     dtype: str
-    part: int = 0
+    optimizer_index: int = msgspec.field(default=0, name="part")
 
     @property
     def numel(self) -> int:
@@ -49,7 +50,7 @@ class OptimizerSpec(Struct, frozen=True):
 
 
 class ModelSpec(Struct, frozen=True):
-    """A model, with one optimizer per part. Tied parameters appear once, and splits are at multiples of `block`."""
+    """A model and its optimizers. Tied parameters appear once, and splits are at multiples of `block`."""
 
     tensors: tuple[TensorSpec, ...]
     buffers: tuple[BufferSpec, ...]
@@ -121,12 +122,12 @@ def _tables(ours: tuple[TableSpec, ...], theirs: tuple[TableSpec, ...]) -> str |
 
 def _field(field: str, value: object, short: bool = False) -> str:
     text = "none (it is frozen)" if field == "group" and value == FROZEN else str(value)
-    label = {"group": "param group", "part": "optimizer"}.get(field, field)
+    label = {"group": "param group", "optimizer_index": "optimizer"}.get(field, field)
     return text if short else f"{label} {text}"
 
 
 def _optimizers(ours: tuple[OptimizerSpec, ...], theirs: tuple[OptimizerSpec, ...]) -> str | None:
-    names = ["the optimizer"] if len(ours) == 1 else [f"optimizer {part}" for part in range(len(ours))]
+    names = ["the optimizer"] if len(ours) == 1 else [f"optimizer {index}" for index in range(len(ours))]
     found = (_optimizer(name, a, b) for name, a, b in zip(names, ours, theirs, strict=True))
     return next((clause for clause in found if clause), None)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 
 class SGD(Struct, frozen=True, tag="SGD"):
@@ -93,7 +93,7 @@ class Evict(Struct, frozen=True):
 
 
 class TableSpec(Struct, frozen=True):
-    """The settings of an `Embedding`. `rows = 0` accepts any 64-bit id, and `part` is its optimizer group."""
+    """The settings of an `Embedding`, and its optimizer group. `rows = 0` accepts any 64-bit id."""
 
     name: str
     rows: int
@@ -104,4 +104,4 @@ class TableSpec(Struct, frozen=True):
     seed: int = 0
     rule: RowRule = SGD()
     evict: Evict = Evict()
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")

@@ -111,7 +111,9 @@ class SplitModel:
             if optimizer not in self.optimizers:
                 allow_mixed_parameters(optimizer)
         spec = with_optimizers(self.spec, [shard.parameter for shard in self.shards], optimizers)
-        by_rank = self.mesh.all_gather("the trained parameters", [[each.part, each.group] for each in spec.tensors])
+        by_rank = self.mesh.all_gather(
+            "the trained parameters", [[each.optimizer_index, each.group] for each in spec.tensors]
+        )
         for tensor, *places in zip(spec.tensors, *by_rank, strict=True):
             if any(place != places[0] for place in places):
                 what = f"the ranks of a worker have {tensor.name} in different param groups"

@@ -10,12 +10,12 @@ from typing import Any, ClassVar
 from paceline.errors import JobError, nearest
 
 Key = tuple[int, int, int, int]
-"""A contribution's unique id: (worker, incarnation, part, step)."""
+"""A contribution's unique id: (worker, incarnation, optimizer index, step)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """One worker's gradient for one step of the optimizer group `part`, computed from the weights at `version`.
+    """One worker's gradient for one step of the optimizer with index `part`, from the weights at `version`.
 
     `weight` counts its examples or tokens. It is 0 for a gradient that must be ignored, such as a non-finite one.
     """

@@ -51,7 +51,7 @@ class Rounds:
     """The policy state of one optimizer group. `last_step` holds each worker's latest complete step, and
     `last_outcomes` its staleness and discard reason until the worker is released."""
 
-    part: int
+    optimizer_index: int
     policy: Policy
     state: core.State = field(init=False)
     announced: dict[Key, m.Announce] = field(default_factory=dict)
@@ -91,10 +91,12 @@ class Rounds:
 
     def complete(self, key: Key, announce: m.Announce, weight: float) -> list[Outcome]:
         """Pass a complete contribution to the policy."""
-        worker, incarnation, part, step = key
+        worker, incarnation, optimizer_index, step = key
         self.announced[key] = announce
         self.last_step[worker] = step
-        outcomes = self.step(core.Arrived(Contribution(worker, incarnation, step, announce.version, weight, part)))
+        outcomes = self.step(
+            core.Arrived(Contribution(worker, incarnation, step, announce.version, weight, optimizer_index))
+        )
         return outcomes + self._end_grace_if_blocked(worker)
 
     def await_release(self, worker: int, version: int) -> list[Outcome]:
@@ -128,7 +130,9 @@ class Rounds:
                     outcomes.append(action)
                 case core.Release(worker, version):
                     staleness, reason = self.last_outcomes.pop(worker, (0, ""))
-                    release = m.Release(self.last_step[worker], version, staleness, reason, part=self.part)
+                    release = m.Release(
+                        self.last_step[worker], version, staleness, reason, optimizer_index=self.optimizer_index
+                    )
                     match outcomes[-1:]:
                         case [Updated(released=released) | Released(released)]:
                             released[worker] = release

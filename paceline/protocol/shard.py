@@ -64,12 +64,13 @@ Action = Store | Discard | Execute | Reply | ReportStaged
 class ShardState:
     """The bookkeeping of one shard.
 
-    `parts` maps each non-frozen chunk to its optimizer group. `staged` holds the stored attempt of each chunk of a
-    contribution. `steps` holds the last settled step per (worker, incarnation, part), so that duplicates are ignored.
-    `unreported` contributions, with their counts of repeated pushes, are reported once `together` are `complete`.
+    `chunk_optimizers` maps each non-frozen chunk to its optimizer group. `staged` holds the stored attempt of each
+    chunk of a contribution. `steps` holds the last settled step per (worker, incarnation, optimizer index), so that
+    duplicates are ignored. `unreported` contributions, with their counts of repeated pushes, are reported once
+    `together` are `complete`.
     """
 
-    parts: dict[int, int]
+    chunk_optimizers: dict[int, int]
     to_init: set[int]
     sizes: Counter[int] = field(init=False)
     """The number of chunks of each optimizer group on this shard."""
@@ -83,15 +84,15 @@ class ShardState:
     report_scheduled: bool = False
 
     def __post_init__(self) -> None:
-        self.sizes = Counter(self.parts.values())
+        self.sizes = Counter(self.chunk_optimizers.values())
 
 
 def create_shard(layout: Layout, index: int) -> ShardState:
     """Return the initial state of shard `index`."""
     chunks = layout.of_shard(index)
-    parts = {chunk.index: chunk.part for chunk in chunks if chunk.kind != "frozen"}
-    parts |= {layout.table_chunk(table): part for table, part in enumerate(layout.table_parts)}
-    return ShardState(parts, {chunk.index for chunk in chunks})
+    chunk_optimizers = {chunk.index: chunk.optimizer_index for chunk in chunks if chunk.kind != "frozen"}
+    chunk_optimizers |= {layout.table_chunk(table): index for table, index in enumerate(layout.table_optimizers)}
+    return ShardState(chunk_optimizers, {chunk.index for chunk in chunks})
 
 
 def initialised(shard: ShardState, chunk: int) -> list[Action]:
@@ -103,9 +104,9 @@ def initialised(shard: ShardState, chunk: int) -> list[Action]:
 
 
 def push(shard: ShardState, worker: int, incarnation: int, message: m.Push) -> list[Action]:
-    """Stage a gradient chunk, which must be in `shard.parts`. Ignore duplicates and chunks from departed workers."""
-    part = shard.parts[message.chunk]
-    key = (worker, incarnation, part, message.step)
+    """Stage a gradient for one of `shard.chunk_optimizers`. Ignore duplicates and chunks from departed workers."""
+    optimizer_index = shard.chunk_optimizers[message.chunk]
+    key = (worker, incarnation, optimizer_index, message.step)
     held = shard.staged.get(key, {})
     settled = shard.steps.get(key[:3], -1)
     known = held.get(message.chunk, -1) >= message.attempt
@@ -114,7 +115,7 @@ def push(shard: ShardState, worker: int, incarnation: int, message: m.Push) -> l
     held = shard.staged.setdefault(key, {})
     held[message.chunk] = message.attempt
     actions: list[Action] = [Store(key, message)]
-    if len(held) < shard.sizes[part]:
+    if len(held) < shard.sizes[optimizer_index]:
         return actions
     shard.complete.add(key)
     shard.unreported[key] = sum(held.values())
@@ -138,10 +139,10 @@ def report(shard: ShardState) -> m.Staged:
 def handle_command(shard: ShardState, message: m.Message) -> list[Action]:
     """Handle a coordinator command. Every shard receives the same sequence."""
     match message:
-        case m.Update(version, terms, part=part, together=together):
+        case m.Update(version, terms, optimizer_index=optimizer_index, together=together):
             for key, _, _ in terms:
                 _settle(shard, key)
-            shard.versions[part], shard.together = version, together
+            shard.versions[optimizer_index], shard.together = version, together
             return [Execute(message), *_schedule_report(shard)]
         case m.FlushStaged():
             shard.together = 1

@@ -46,14 +46,17 @@ class AllReduceWorker(SimWorker):
                 self._backlog = (msgspec.structs.replace(message, group=None), *self._backlog)
                 self._in_flight = None
                 return self._enter_group(group)
-            case m.Release(step, version, part=part) if step < -1:
-                self._in_flight, self.arrived.versions[part] = None, version
+            case m.Release(step, version, optimizer_index=optimizer_index) if step < -1:
+                self._in_flight, self.arrived.versions[optimizer_index] = None, version
                 return self._drain_backlog()
             case _ if self._in_broadcast or (self._in_flight is not None and self._in_flight.step < 0):
                 self._backlog += (message,)
                 return []
-            case m.ContributeZeros(step, part):
-                return self._reduce(m.Announce(step, self.arrived.versions[part], 0.0, (), (), pushed=False, part=part))
+            case m.ContributeZeros(step, optimizer_index):
+                version = self.arrived.versions[optimizer_index]
+                return self._reduce(
+                    m.Announce(step, version, 0.0, (), (), pushed=False, optimizer_index=optimizer_index)
+                )
             case m.Release():
                 self._in_flight = None
         return self._reduce_before_announce(super().receive(message))
@@ -85,8 +88,8 @@ class AllReduceWorker(SimWorker):
     def _reduce(self, announce: m.Announce) -> list[Action]:
         assert self.group is not None
         self._in_flight = msgspec.structs.replace(announce, groups=())  # workers use their own hyperparameters
-        started = SendToServer(0, m.AllReduceStarted(announce.step, announce.part, self.group.generation))
-        collective = Collective(self.group, announce.part)
+        started = SendToServer(0, m.AllReduceStarted(announce.step, announce.optimizer_index, self.group.generation))
+        collective = Collective(self.group, announce.optimizer_index)
         return [started, collective] if announce.step >= 0 else [collective]
 
     def _enter_group(self, group: m.Group) -> list[Action]:

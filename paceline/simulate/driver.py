@@ -211,7 +211,7 @@ class Driver:
 
     def _shard_receive(self, index: int, message: m.Message) -> None:
         if isinstance(message, m.SetUpShard):
-            self.shards[index] = shards.create_shard(dataclasses.replace(self._layout, table_parts=()), index)
+            self.shards[index] = shards.create_shard(dataclasses.replace(self._layout, table_optimizers=()), index)
             self._send(index, 0, m.ShardReady())
         elif index in self.shards:
             self._run_shard_actions(index, shards.handle_command(self.shards[index], message))
@@ -223,8 +223,8 @@ class Driver:
                     self._send(index, 0, message)
                 case shards.ReportStaged():
                     self._at(self.now_s, self._report, index)
-                case shards.Execute(m.Update(version, to=ranks, part=part)):
-                    self._send_weights(index, ranks, {part: version})
+                case shards.Execute(m.Update(version, to=ranks, optimizer_index=optimizer_index)):
+                    self._send_weights(index, ranks, {optimizer_index: version})
                 case shards.Execute(m.SendWeights(ranks, versions, everything)):
                     self._send_weights(index, ranks, versions, everything)
 
@@ -234,10 +234,16 @@ class Driver:
     def _send_weights(
         self, index: int, ranks: Sequence[int], versions: dict[int, int], everything: bool = False
     ) -> None:
-        chunks = [p for p in self._layout.of_shard(index) if p.part in versions and (everything or p.kind != "frozen")]
+        chunks = [
+            p
+            for p in self._layout.of_shard(index)
+            if p.optimizer_index in versions and (everything or p.kind != "frozen")
+        ]
         for rank in ranks:
             for chunk in chunks:
-                values = m.Weights(versions[chunk.part], chunk.index, difference=not everything and self._sends_deltas)
+                values = m.Weights(
+                    versions[chunk.optimizer_index], chunk.index, difference=not everything and self._sends_deltas
+                )
                 self._send(index, self.connected[index, rank], values, chunk.nbytes)
 
     # Workers ----------------------------------------------------------------------------------------------------------
@@ -289,8 +295,9 @@ class Driver:
             self._run_worker_actions(worker, worker.receive(message))
 
     def _start_collective(self, worker: SimWorker, collective: workers.Collective) -> None:
-        copies, members = collective.part is None, len(collective.group.members)
-        chunks = self._layout.chunks if collective.part is None else self._layout.of_part(collective.part)
+        optimizer_index = collective.optimizer_index
+        copies, members = optimizer_index is None, len(collective.group.members)
+        chunks = self._layout.chunks if optimizer_index is None else self._layout.of_optimizer(optimizer_index)
         nbytes = sum(chunk.nbytes for chunk in chunks)
         seconds = collective_time_s(nbytes, members, self._bandwidth_bits_per_s, self._latency_s, copies)
         generation = collective.group.generation

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -40,10 +41,10 @@ class Compute(Command):
 
 @dataclass(frozen=True, slots=True)
 class Collective:
-    """All-reduce the gradients of `part`, or broadcast the weights if it is None. Then call `collective_done`."""
+    """All-reduce an optimizer's gradients, or broadcast the weights without one. Then call `collective_done`."""
 
     group: m.Group
-    part: int | None
+    optimizer_index: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,28 +194,31 @@ class SimWorker:
         incarnation = self.protocol.incarnation
         yield Compute(1 if window and self.protocol.is_remote else len(window) or self._window())
         self._batches += len(window) or self._window()
-        for part in range(len(self.steps)):
+        for optimizer_index in range(len(self.steps)):
             held = [batch.grant for batch in window if self.protocol.owns_batch(batch.grant)]
             is_void = incarnation != self.protocol.incarnation or len(held) < len(window)
-            if not (yield from self.protocol.attempt(lambda part=part: self._contribute(part, window), is_void)):  # type: ignore[misc]
+            contribute = functools.partial(self._contribute, optimizer_index, window)
+            if not (yield from self.protocol.attempt(contribute, is_void)):
                 held = [grant for grant in held if self.protocol.owns_batch(grant)]
-                if held and part == 0:
+                if held and optimizer_index == 0:
                     yield talks.Send(m.ReturnBatches(tuple(held)))
-            self.steps[part] += 1
+            self.steps[optimizer_index] += 1
 
-    def _contribute(self, part: int, window: list[m.Batch]) -> Coroutine[None]:
-        yield from self._weights.contribute(part, lambda: self._push(part, window))
+    def _contribute(self, optimizer_index: int, window: list[m.Batch]) -> Coroutine[None]:
+        yield from self._weights.contribute(optimizer_index, lambda: self._push(optimizer_index, window))
         if not self._late:
             yield from self._weights.wait()
 
-    def _push(self, part: int, window: list[m.Batch]) -> Coroutine[m.Announce]:
-        step = self.steps[part]
-        for chunk in self._layout.of_part(part):
+    def _push(self, optimizer_index: int, window: list[m.Batch]) -> Coroutine[m.Announce]:
+        step = self.steps[optimizer_index]
+        for chunk in self._layout.of_optimizer(optimizer_index):
             yield SendToServer(chunk.shard, m.Push(step, chunk.index), chunk.nbytes)
         weight = float(sum(count(batch.ranges) for batch in window)) if window else 1.0
-        grants = () if part else tuple(batch.grant for batch in window)
-        groups = self._register.spec.optimizers[part].groups
-        return m.Announce(step, self.arrived.versions[part], weight, grants, groups, part=part)
+        grants = () if optimizer_index else tuple(batch.grant for batch in window)
+        groups = self._register.spec.optimizers[optimizer_index].groups
+        return m.Announce(
+            step, self.arrived.versions[optimizer_index], weight, grants, groups, optimizer_index=optimizer_index
+        )
 
     # Running the coroutines -------------------------------------------------------------------------------------------
 

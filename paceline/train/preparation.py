@@ -135,9 +135,13 @@ class Preparation:
             self._enter(result)
 
         spec, named, embeddings = exchange.spec, dict(model.named_parameters()), find_embeddings(model)
-        for part in range(len(optimizers)):
-            trained = {t.name: named[t.name] for t in spec.tensors if t.part == part and t.group != FROZEN}
-            tables = [embeddings[table.name] for table in spec.tables if table.part == part]
+        for optimizer_index in range(len(optimizers)):
+            trained = {
+                t.name: named[t.name]
+                for t in spec.tensors
+                if t.optimizer_index == optimizer_index and t.group != FROZEN
+            }
+            tables = [embeddings[table.name] for table in spec.tables if table.optimizer_index == optimizer_index]
             stepper.windows.append(self._make_window(trained, SparseGradients(tables)))
         context.in_flight.watch([window.gradients for window in stepper.windows])
         stepper.clipper.watch(model, is_independent)
@@ -167,12 +171,12 @@ class Preparation:
         """Return the objects for the loop, in the order of the arguments. `add_group`: see `PreparedOptimizer`."""
         stepper = self._stepper
         optimizers = [self._wrappers.get(id(each)) or self._wrap_optimizer(each) for each in self._optimizers]
-        for part, optimizer in enumerate(optimizers):
+        for optimizer_index, optimizer in enumerate(optimizers):
             optimizer.attach(
-                functools.partial(stepper.step, part),
-                functools.partial(self._context.exchange.optimizer_state, part),
-                stepper.windows[part].tables,
-                functools.partial(self._context.in_flight.forget, part),
+                functools.partial(stepper.step, optimizer_index),
+                functools.partial(self._context.exchange.optimizer_state, optimizer_index),
+                stepper.windows[optimizer_index].tables,
+                functools.partial(self._context.in_flight.forget, optimizer_index),
                 add_group,
                 self._context.exchange.optimizer_home,
             )

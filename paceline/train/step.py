@@ -23,7 +23,7 @@ from paceline.train.optim.running_stats_guard import RunningStatsGuard
 
 
 class Stepper:
-    """Makes the steps of a worker's optimizers. `part` is an optimizer's index, and each has one of the `windows`."""
+    """Makes the steps of a worker's optimizers. Each optimizer has one of the `windows`."""
 
     def __init__(self, context: WorkerContext) -> None:
         self._context, self._job, self._in_flight = context, context.job, context.in_flight
@@ -50,7 +50,7 @@ class Stepper:
         self._final_steps: set[int] = set()
         """The optimizers that may step once more after training stopped at another optimizer's step."""
 
-    def step(self, part: int, skipped: bool = False) -> None:
+    def step(self, optimizer_index: int, skipped: bool = False) -> None:
         """Step an optimizer, or discard the step if this worker timed out during it.
 
         A step that a loss scaler has `skipped` contributes weight 0, so that the other workers can continue.
@@ -59,33 +59,37 @@ class Stepper:
         self._context.check_position_known()
         self._context.loops.on_step()
         if self.scaler is not None:
-            skipped |= self.scaler.must_skip(self.windows[part])
+            skipped |= self.scaler.must_skip(self.windows[optimizer_index])
         exchange.wait()
-        contribute = functools.partial(self._contribute, part, skipped)
-        if client.try_or_rejoin(contribute, is_stale=self._in_flight.is_lost(part)):
+        contribute = functools.partial(self._contribute, optimizer_index, skipped)
+        if client.try_or_rejoin(contribute, is_stale=self._in_flight.is_lost(optimizer_index)):
             if self._context.loader is None:  # a loader raises it between batches instead
                 client.raise_if_interrupted()
             return
-        if grants := self._in_flight.drop(part):
+        if grants := self._in_flight.drop(optimizer_index):
             client.send(m.ReturnBatches(grants))
-        self.windows[part].tables.clear()
-        exchange.discard(part)
+        self.windows[optimizer_index].tables.clear()
+        exchange.discard(optimizer_index)
         result = StepResult(stop=self._in_flight.stopped, discarded=True)
-        self._record(part, 0.0, exchange.version, result)
+        self._record(optimizer_index, 0.0, exchange.version, result)
 
-    def _contribute(self, part: int, skipped: bool) -> None:
-        context, window = self._context, self.windows[part]
-        if self._in_flight.stopped and not self._in_flight.has_pending_work and part not in self._final_steps:
+    def _contribute(self, optimizer_index: int, skipped: bool) -> None:
+        context, window = self._context, self.windows[optimizer_index]
+        if (
+            self._in_flight.stopped
+            and not self._in_flight.has_pending_work
+            and optimizer_index not in self._final_steps
+        ):
             raise Stopped
-        self._final_steps.discard(part)
+        self._final_steps.discard(optimizer_index)
         context.meter.computed(self._job.slow.get(context.rank, 1.0))
-        weight = self._in_flight.take_weight(part)
+        weight = self._in_flight.take_weight(optimizer_index)
         weight = 0.0 if skipped else weight
-        earlier = self._examples.get(part, 0.0) if self._is_accumulating and window.weight else 0.0
-        self._examples[part] = earlier + (self._in_flight.examples if weight else 0.0)
+        earlier = self._examples.get(optimizer_index, 0.0) if self._is_accumulating and window.weight else 0.0
+        self._examples[optimizer_index] = earlier + (self._in_flight.examples if weight else 0.0)
         for observe in self.observers:
-            observe(part, weight, skipped)
-        if (contribution := self._build_contribution(part, weight)) is None:
+            observe(optimizer_index, weight, skipped)
+        if (contribution := self._build_contribution(optimizer_index, weight)) is None:
             context.meter.ready()
             return
         if (joint := window.joint) is not None and contribution.weight > 0:
@@ -103,12 +107,12 @@ class Stepper:
         if self.stats_guard is not None:
             self.stats_guard.snapshot()
         if result.stop and not was_stopped:
-            self._final_steps = set(range(len(self.windows))) - {part}
-        self._record(part, contribution.weight, read_version, result)
+            self._final_steps = set(range(len(self.windows))) - {optimizer_index}
+        self._record(optimizer_index, contribution.weight, read_version, result)
 
-    def _build_contribution(self, part: int, weight: float) -> Contribution | None:
+    def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
         """Return None if the gradients only go into the accumulation window."""
-        window, gradients = self.windows[part], None
+        window, gradients = self.windows[optimizer_index], None
         if self._is_accumulating and (not self.is_due or window.weight):
             window.accumulate(weight)
             if not self.is_due:
@@ -117,16 +121,18 @@ class Stepper:
         rows = window.tables.take() if weight > 0 else ()
         inputs = self.fingerprint.take() if self.fingerprint is not None else ""
         grants, limits = tuple(self._in_flight.grants), (window.max_norm, window.max_value)
-        done = max(self._context.exchange.steps[part], self._context.epoch * self.steps_per_epoch)
+        done = max(self._context.exchange.steps[optimizer_index], self._context.epoch * self.steps_per_epoch)
         total = self.expected_steps or self.expected_epochs * self.steps_per_epoch
-        examples = self._examples[part]
-        return Contribution(part, weight, grants, gradients, rows, *limits, inputs, done, total, examples=examples)
+        examples = self._examples[optimizer_index]
+        return Contribution(
+            optimizer_index, weight, grants, gradients, rows, *limits, inputs, done, total, examples=examples
+        )
 
-    def _record(self, part: int, weight: float, read_version: int, result: StepResult) -> None:
+    def _record(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
         context = self._context
-        self.windows[part].clear(result.norm)
+        self.windows[optimizer_index].clear(result.norm)
         if self.schedule_checks:
-            self.schedule_checks[part].on_step(max(self._job.accumulate, len(self._in_flight.grants)))
+            self.schedule_checks[optimizer_index].on_step(max(self._job.accumulate, len(self._in_flight.grants)))
         self._in_flight.clear()
         self._in_flight.stopped |= result.stop
         context.meter.stepped(
@@ -134,20 +140,20 @@ class Stepper:
             step=self.count,
             epoch=context.epoch,
             weight=weight,
-            examples=self._examples[part] if weight else 0.0,
+            examples=self._examples[optimizer_index] if weight else 0.0,
             version=read_version,
             staleness=result.staleness,
             discarded=result.discarded,
             sent_s=context.client.sent_s,
             traffic=context.client.traffic(),
             cpu_s=context.client.cpu_s(),
-            part=part,
+            optimizer_index=optimizer_index,
         )
         self.padding_check.on_step()
         if weight and context.loader is not None:
-            self.loader_check.on_step(context.loader.is_iterating, part)
+            self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
         self.count += 1
-        context.exchange.steps[part] += 1
+        context.exchange.steps[optimizer_index] += 1
 
     @contextlib.contextmanager
     def micro_batch(self) -> Iterator[None]:
@@ -167,9 +173,9 @@ class Stepper:
 
     def _close_windows(self) -> None:
         self._is_accumulating = self.is_due = True
-        for part, window in enumerate(self.windows):
+        for optimizer_index, window in enumerate(self.windows):
             if window.weight:
-                self.step(part)
+                self.step(optimizer_index)
         self._is_accumulating, self._micro_batches, self._in_flight.is_in_window = False, 0, False
 
     def add_weight(self, amount: float) -> None:

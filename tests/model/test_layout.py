@@ -20,10 +20,10 @@ SHAPES = st.lists(st.integers(0, 9), max_size=3).map(tuple)
 @st.composite
 def specs(draw):
     optimizers = draw(st.lists(st.booleans(), min_size=1, max_size=3))
-    parts = st.integers(0, len(optimizers) - 1)
-    places = st.tuples(st.integers(0, 1), parts) | st.just((FROZEN, 0))
+    optimizer_indices = st.integers(0, len(optimizers) - 1)
+    places = st.tuples(st.integers(0, 1), optimizer_indices) | st.just((FROZEN, 0))
     tensors = draw(st.lists(st.tuples(SHAPES, DTYPES, places), max_size=8))
-    buffers = draw(st.lists(st.tuples(SHAPES, DTYPES, parts), max_size=4))
+    buffers = draw(st.lists(st.tuples(SHAPES, DTYPES, optimizer_indices), max_size=4))
     return ModelSpec(
         tuple(TensorSpec(f"t{i}", shape, dtype, *place) for i, (shape, dtype, place) in enumerate(tensors)),
         tuple(BufferSpec(f"b{i}", *b) for i, b in enumerate(buffers)),
@@ -41,14 +41,16 @@ def test_each_element_is_in_exactly_one_chunk(spec, shards, piece_bytes):
         end = 0
         for part in chunk.slices:
             tensor = (spec.buffers if chunk.kind == "buffer" else spec.tensors)[part.tensor]
-            assert (tensor.dtype, tensor.part) == (chunk.dtype, chunk.part)
+            assert (tensor.dtype, tensor.optimizer_index) == (chunk.dtype, chunk.optimizer_index)
             assert part.offset == end
             end += part.numel
             found[("b" if chunk.kind == "buffer" else "t", part.tensor)].append((part.start, part.stop))
             if chunk.kind != "buffer":
                 assert (tensor.group == FROZEN) == (chunk.kind == "frozen")
         assert chunk.nbytes == end * ITEMSIZES[chunk.dtype]
-        whole = chunk.kind == "param" and not spec.optimizers[chunk.part].elementwise and len(chunk.slices) == 1
+        whole = (
+            chunk.kind == "param" and not spec.optimizers[chunk.optimizer_index].elementwise and len(chunk.slices) == 1
+        )
         assert chunk.nbytes <= max(piece_bytes, ITEMSIZES[chunk.dtype]) or whole
     for (kind, index), ranges in found.items():
         tensor = (spec.buffers if kind == "b" else spec.tensors)[index]
@@ -57,7 +59,7 @@ def test_each_element_is_in_exactly_one_chunk(spec, shards, piece_bytes):
         assert ranges[0][0] == 0
         assert ranges[-1][1] == tensor.numel
         assert all(a[1] == b[0] for a, b in pairwise(ranges))
-        if kind == "t" and tensor.group != FROZEN and not spec.optimizers[tensor.part].elementwise:
+        if kind == "t" and tensor.group != FROZEN and not spec.optimizers[tensor.optimizer_index].elementwise:
             assert len(ranges) == 1
 
 
@@ -65,7 +67,7 @@ def test_each_element_is_in_exactly_one_chunk(spec, shards, piece_bytes):
 def test_no_shard_holds_more_than_the_least_by_more_than_a_chunk(spec, shards, piece_bytes):
     layout = lay_out(spec, shards, piece_bytes)
     several = len(spec.optimizers) > 1
-    for chunks in [*map(layout.of_part, range(len(spec.optimizers))), *([] if several else [layout.chunks])]:
+    for chunks in [*map(layout.of_optimizer, range(len(spec.optimizers))), *([] if several else [layout.chunks])]:
         loads = [sum(chunk.nbytes for chunk in chunks if chunk.shard == shard) for shard in range(shards)]
         assert max(loads) - min(loads) <= max((chunk.nbytes for chunk in chunks), default=0)
 

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from paceline.errors import FrameError, OptimizerError
-from paceline.model.describe import describe, enclosing_part
+from paceline.model.describe import describe, enclosing_optimizer
 from paceline.model.layout import lay_out
-from paceline.model.spec import ALL_PARTS, FROZEN, difference
+from paceline.model.spec import ALL_OPTIMIZERS, FROZEN, difference
 from tests.support.shards import Cluster, assert_close, random_gradients
 
 
@@ -39,7 +39,7 @@ def test_parameters_belong_to_one_optimizer_and_buffers_to_all():
     both.append(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)))  # in no optimizer
     both.register_buffer("round", torch.tensor(0))
     spec = describe(both, [first, second])
-    assert {t.name: (t.part, t.group) for t in spec.tensors if t.name[:1] in "01"} == {
+    assert {t.name: (t.optimizer_index, t.group) for t in spec.tensors if t.name[:1] in "01"} == {
         "0.0.weight": (0, 0),
         "0.0.bias": (0, FROZEN),
         "0.1.weight": (0, 0),
@@ -51,13 +51,15 @@ def test_parameters_belong_to_one_optimizer_and_buffers_to_all():
         "1.2.weight": (1, 0),
         "1.2.bias": (1, 0),
     }
-    assert all((t.part, t.group) == (0, FROZEN) for t in spec.tensors if t.name[0] == "2")
-    assert {b.part for b in spec.buffers} == {ALL_PARTS}
-    for part in range(2):
-        chunks = [chunk for chunk in lay_out(spec, 2, 100).of_part(part) if chunk.kind == "buffer"]
+    assert all((t.optimizer_index, t.group) == (0, FROZEN) for t in spec.tensors if t.name[0] == "2")
+    assert {b.optimizer_index for b in spec.buffers} == {ALL_OPTIMIZERS}
+    for optimizer_index in range(2):
+        chunks = [chunk for chunk in lay_out(spec, 2, 100).of_optimizer(optimizer_index) if chunk.kind == "buffer"]
         assert sorted(s.tensor for chunk in chunks for s in chunk.slices) == list(range(len(spec.buffers)))
-    assert {b.part for b in describe(both, [first, second], here=True).buffers} == {0}, "one copy, in shared memory"
-    assert [enclosing_part(both, module, spec) for module in (both[0][1], both[1][1], both[2])] == [0, 1, 0]
+    assert {b.optimizer_index for b in describe(both, [first, second], here=True).buffers} == {0}, (
+        "one copy, in shared memory"
+    )
+    assert [enclosing_optimizer(both, module, spec) for module in (both[0][1], both[1][1], both[2])] == [0, 1, 0]
     assert [o.cls for o in spec.optimizers] == ["torch.optim.adamw:AdamW", "torch.optim.sgd:SGD"]
 
 
@@ -66,7 +68,7 @@ def test_one_model_with_an_optimizer_for_its_embeddings_and_one_for_the_rest():
     rest = [*model[1].parameters(), *model[2].parameters()]
     groups = [{"params": rest[:1]}, {"params": rest[1:]}]
     spec = describe(model, [torch.optim.Adagrad(model[0].parameters()), torch.optim.SGD(groups, lr=0.1)])
-    assert [(t.part, t.group) for t in spec.tensors] == [(0, 0), (1, 0), (1, 1), (1, 1), (1, 1)]
+    assert [(t.optimizer_index, t.group) for t in spec.tensors] == [(0, 0), (1, 0), (1, 1), (1, 1), (1, 1)]
 
 
 def test_a_critic_may_be_switched_off_at_first():
@@ -120,36 +122,36 @@ KINDS = {
     steps=st.lists(st.tuples(st.integers(0, 1), st.floats(0.1, 9), st.booleans()), max_size=6),
 )
 def test_optimizers_that_take_turns_equal_one_process(kinds, shards, piece_bytes, steps):
-    """Each step is of one part, with a weight between its two workers. An update may wait, summed, for its norm while
-    the other part's is made."""
+    """Each step is of one optimizer, with a weight between its two workers. An update may wait, summed, for its norm
+    while the other optimizer's is made."""
     both, _, _ = pair()
     optimizers = [KINDS[kind](model.parameters()) for kind, model in zip(kinds, both, strict=True)]
     cluster = Cluster(both, *optimizers, shards=shards, piece_bytes=piece_bytes, workers=2)
     draws, held = torch.Generator().manual_seed(len(steps)), {}
-    for step, (part, weight, waits) in enumerate(steps):
-        if part in held:
-            cluster.apply(held.pop(part), part=part)
+    for step, (optimizer_index, weight, waits) in enumerate(steps):
+        if optimizer_index in held:
+            cluster.apply(held.pop(optimizer_index), optimizer_index=optimizer_index)
         gradients = [random_gradients(both, draws) for _ in range(2)]
         shares = [weight / (weight + 1), 1 / (weight + 1)]
-        keys = [cluster.push(worker, step, gradients[worker], part) for worker in range(2)]
-        squared = cluster.reduce([(key, share, 0.0) for key, share in zip(keys, shares, strict=True)], part)
+        keys = [cluster.push(worker, step, gradients[worker], optimizer_index) for worker in range(2)]
+        squared = cluster.reduce([(key, share, 0.0) for key, share in zip(keys, shares, strict=True)], optimizer_index)
         for name, parameter in both.named_parameters():
             parameter.grad = sum(share * g[name] for share, g in zip(shares, gradients, strict=True))
-        norm = nn.utils.clip_grad_norm_(both[part].parameters(), 2.0)
+        norm = nn.utils.clip_grad_norm_(both[optimizer_index].parameters(), 2.0)
         torch.testing.assert_close(squared**0.5, float(norm), rtol=1e-12, atol=0)
-        optimizers[part].step()
-        held[part] = min(1.0, 2.0 / (squared**0.5 + 1e-6))
+        optimizers[optimizer_index].step()
+        held[optimizer_index] = min(1.0, 2.0 / (squared**0.5 + 1e-6))
         if not waits:
-            cluster.apply(held.pop(part), part=part)
-    for part, scale in held.items():
-        cluster.apply(scale, part=part)
-    made = [sum(part == each for part, _, _ in steps) for each in range(2)]
+            cluster.apply(held.pop(optimizer_index), optimizer_index=optimizer_index)
+    for optimizer_index, scale in held.items():
+        cluster.apply(scale, optimizer_index=optimizer_index)
+    made = [sum(index == each for index, _, _ in steps) for each in range(2)]
     assert all(store.versions == made for store in cluster.stores)
     assert not any(len(store.staged) for store in cluster.stores)
     assert_close(cluster.pull(), both.state_dict(), 1e-12 if "whole" not in kinds else 1e-6)
 
 
-def test_an_update_touches_its_own_part_alone():
+def test_an_update_touches_its_own_optimizer_alone():
     """Chunk after chunk, as without clipping: parameters, buffers, optimizer state, and what is remembered."""
     both, first, second = pair()
     cluster = Cluster(both, first, second, shards=2, piece_bytes=100)
@@ -157,12 +159,16 @@ def test_an_update_touches_its_own_part_alone():
     for model in cluster.models[0]:
         model[1].running_mean.fill_(5.0)
         model[1].num_batches_tracked.fill_(3)
-    key = cluster.push(0, 0, random_gradients(both, torch.Generator().manual_seed(1)), part=1)
+    key = cluster.push(0, 0, random_gradients(both, torch.Generator().manual_seed(1)), optimizer_index=1)
     for store in cluster.stores:
-        given = [chunk for chunks in store.update([(key, 1.0, 0.0)], 1, ({"lr": 0.1},), part=1) for chunk in chunks]
-        assert sorted(chunk.index for chunk in given) == [p.index for p in store.chunks if p.part == 1]
+        given = [
+            chunk
+            for chunks in store.update([(key, 1.0, 0.0)], 1, ({"lr": 0.1},), optimizer_index=1)
+            for chunk in chunks
+        ]
+        assert sorted(chunk.index for chunk in given) == [p.index for p in store.chunks if p.optimizer_index == 1]
         assert store.versions == [0, 1]
-        states = {chunk.part: store.edits.state(chunk)[0] for chunk in store.chunks if chunk.kind == "param"}
+        states = {chunk.optimizer_index: store.edits.state(chunk)[0] for chunk in store.chunks if chunk.kind == "param"}
         assert not states.get(0)
     cluster.newest = 1
     after = cluster.pull()
@@ -171,18 +177,18 @@ def test_an_update_touches_its_own_part_alone():
     assert changed == buffers | {name for name, _ in both.named_parameters() if name[0] == "1"}
 
 
-def test_a_read_is_remembered_by_part():
+def test_a_read_is_remembered_by_optimizer():
     both, first, second = pair()
     cluster = Cluster(both, first, second)
     gradients = random_gradients(both, torch.Generator().manual_seed(1))
     for store in cluster.stores:
-        store.remember(0, part=1)
+        store.remember(0, optimizer_index=1)
     with pytest.raises(FrameError, match="worker 0"):
         cluster.update([(cluster.push(0, 0, gradients), 1.0, 0.5)])
     for store in cluster.stores:
         store.remember(0)
-    for part in range(2):
-        cluster.update([(cluster.push(0, 1, gradients, part), 1.0, 0.5)], part=part)
+    for optimizer_index in range(2):
+        cluster.update([(cluster.push(0, 1, gradients, optimizer_index), 1.0, 0.5)], optimizer_index=optimizer_index)
     assert cluster.versions == [1, 1]
 
 
@@ -191,4 +197,5 @@ def test_nonfinite_gradients_are_checked_per_optimizer():
     (replica,) = Cluster(both, first, second).replicas
     gradients = random_gradients(both, torch.Generator().manual_seed(1))
     gradients["1.0.weight"][0, 0] = float("nan")
-    assert (replica.first_nonfinite(gradients), replica.first_nonfinite(gradients, part=1)) == (None, "1.0.weight")
+    assert replica.first_nonfinite(gradients) is None
+    assert replica.first_nonfinite(gradients, optimizer_index=1) == "1.0.weight"

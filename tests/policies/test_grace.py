@@ -54,7 +54,7 @@ def test_a_blocked_worker_ends_the_grace_period(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("when", ["quorum:2", "quorum:2,0.005,inverse", "quorum:1,0,decay"])
 def test_fragments_with_workers_out_of_step(when: str, tmp_path: Path) -> None:
-    """Each part has its own late ones; an epoch has all examples, and ends."""
+    """Each fragment has its own late ones; an epoch has all examples, and ends."""
 
     def train(worker: Any) -> None:
         model = small_model()

@@ -12,11 +12,13 @@ from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.coordinator.state import RunState
 
 SGD = OptimizerSpec("torch.optim.sgd:SGD", ({},), elementwise=True)
-SPEC = ModelSpec((TensorSpec("a", (4,), "uint8", 0), TensorSpec("b", (4,), "uint8", 0, part=1)), (), (SGD, SGD))
+SPEC = ModelSpec(
+    (TensorSpec("a", (4,), "uint8", 0), TensorSpec("b", (4,), "uint8", 0, optimizer_index=1)), (), (SGD, SGD)
+)
 
 
 class Run:
-    """Workers of a model in two parts, and its one server."""
+    """Workers of a model with two optimizers, and its one server."""
 
     def __init__(self, policy: Policy, examples: int = 0, workers: int = 2) -> None:
         state = RunState(workers, 1, policy, "fixed", lease_s=10.0, start_s=60.0, on_loss="stop", piece_bytes=4)
@@ -32,34 +34,37 @@ class Run:
     def say(self, rank: int, message: m.Message) -> list[Action]:
         return self.coordinator.receive(("worker", rank), 0, message, 0.0)
 
-    def step(self, rank: int, part: int, step: int, *grants: int) -> list[Action]:
+    def step(self, rank: int, optimizer_index: int, step: int, *grants: int) -> list[Action]:
         """A worker's contribution, whole on the server."""
-        outs = self.say(rank, m.Announce(step, self.coordinator.run.versions[part], 1.0, grants, ({},), part=part))
-        return outs + self.coordinator.receive(("server", 0), 0, m.Staged((((rank, 0, part, step), 0),)), 0.0)
+        version = self.coordinator.run.versions[optimizer_index]
+        outs = self.say(rank, m.Announce(step, version, 1.0, grants, ({},), optimizer_index=optimizer_index))
+        return outs + self.coordinator.receive(
+            ("server", 0), 0, m.Staged((((rank, 0, optimizer_index, step), 0),)), 0.0
+        )
 
 
 def sent(outs: list[Action], kind: type[m.Message]) -> list[Any]:
     return [out.message for out in outs if isinstance(out, SendTo) and isinstance(out.message, kind)]
 
 
-def test_each_part_has_its_own_versions() -> None:
+def test_each_optimizer_has_its_own_versions() -> None:
     run = Run(BSP())
     assert [go.versions for go in sent(run.began, m.Release)] == [(0, 0)] * 2
     for step in (0, 1):
         assert not sent(run.step(0, 1, step), m.Release)
         outs = run.step(1, 1, step)
-        assert [(go.part, go.step, go.version) for go in sent(outs, m.Release)] == [(1, step, step + 1)] * 2
-        assert [(update.part, update.to) for update in sent(outs, m.Update)] == [(1, (0, 1))]
+        assert [(go.optimizer_index, go.step, go.version) for go in sent(outs, m.Release)] == [(1, step, step + 1)] * 2
+        assert [(update.optimizer_index, update.to) for update in sent(outs, m.Update)] == [(1, (0, 1))]
     run.step(0, 0, 0)
     outs = run.step(1, 0, 0)
-    assert [(go.part, go.version) for go in sent(outs, m.Release)] == [(0, 1)] * 2
+    assert [(go.optimizer_index, go.version) for go in sent(outs, m.Release)] == [(0, 1)] * 2
     (record,) = [out.fields for out in outs if isinstance(out, LogEvent)]
     assert record["part"] == 0
     (now,) = sent(run.say(0, m.FetchWeights()), m.WeightsSent)
-    assert now.versions == (1, 2), "one cut of all parts"
+    assert now.versions == (1, 2), "one cut of all optimizers"
 
 
-def test_the_grace_of_a_part_is_its_own() -> None:
+def test_the_grace_of_an_optimizer_is_its_own() -> None:
     run = Run(Quorum(1, grace_s=0.5))
     run.step(0, 0, 0)
     assert turns(run.step(1, 0, 0)) == [(0, 0), (1, 0)], "all are here"
@@ -70,7 +75,7 @@ def test_the_grace_of_a_part_is_its_own() -> None:
 
 
 def test_no_grace_where_nobody_is_left_to_come() -> None:
-    """Worker 2 has come to the other part, where it is alone, and waits for the others."""
+    """Worker 2 has come to the other optimizer, where it is alone, and waits for the others."""
     run = Run(Quorum(2, grace_s=0.5), workers=3)
     for rank in range(3):
         run.step(rank, 0, 0)
@@ -98,7 +103,7 @@ def test_an_edit_resends_all_optimizer_groups() -> None:
     assert go.versions == (0, 1)
 
 
-def test_workers_that_wait_for_each_other_in_different_parts_are_told() -> None:
+def test_workers_that_wait_for_each_other_in_different_optimizers_are_told() -> None:
     run = Run(BSP())
     run.step(0, 0, 0)
     (end,) = [out for out in run.step(1, 1, 0) if isinstance(out, EndRun)]
@@ -107,7 +112,7 @@ def test_workers_that_wait_for_each_other_in_different_parts_are_told() -> None:
 
 
 def turns(outs: list[Action]) -> list[tuple[int, int]]:
-    """Whose step was made, and of which part."""
+    """Whose step was made, and of which optimizer."""
     return [
         (row[0], out.fields["part"])
         for out in outs
@@ -131,7 +136,7 @@ def test_a_lagging_optimizer_group_updates_first() -> None:
 
 
 def test_an_in_flight_batch_is_finished_first() -> None:
-    """Worker 1 has left out the step of part 1."""
+    """Worker 1 has left out the step of optimizer 1."""
     run = Run(BSP())
     for rank in (0, 1):
         run.step(rank, 0, 0, rank)

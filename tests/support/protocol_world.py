@@ -170,11 +170,11 @@ class Worker(virtual.SimWorker):
             if batch is not None:
                 window.append(batch)
 
-    def _push(self, part: int, window: list[m.Batch]) -> Coroutine[m.Announce]:
+    def _push(self, optimizer_index: int, window: list[m.Batch]) -> Coroutine[m.Announce]:
         setting, rng = self.world.setting, self.world.rng
         if rng.random() < setting.stops:
             yield Send(m.Stop())
-        pushes = super()._push(part, window)
+        pushes = super()._push(optimizer_index, window)
         is_bad = rng.random() < setting.bad
         left = rng.randint(0, len(self._layout.chunks)) if is_bad else len(self._layout.chunks)
         while True:
@@ -520,7 +520,7 @@ class World:
             match action:
                 case virtual.SendToServer(server, message):
                     if isinstance(message, m.Announce):
-                        key = (worker.rank, worker.incarnation, message.part, message.step)
+                        key = (worker.rank, worker.incarnation, message.optimizer_index, message.step)
                         self.grants_of[key] = message.grants
                         if message.changed:
                             self.edited.add(key)
@@ -528,7 +528,7 @@ class World:
                             self.empty.add(key)
                     self._send(worker, server, message)
                     if isinstance(message, m.Announce) and self.rng.random() < 0.1:
-                        self._send(worker, server, m.AwaitingRelease(message.part, message.version))
+                        self._send(worker, server, m.AwaitingRelease(message.optimizer_index, message.version))
                 case virtual.Compute() if worker.is_computing:  # and no error has come up at once
                     self.computing.add(worker)
                 case virtual.Rejoin():
@@ -677,7 +677,7 @@ class World:
 
     def _take_terms(self, host: Host, terms: m.Terms) -> None:
         for key, _, _ in terms:
-            assert host.payloads.pop(key, set()) == host.shard.parts.keys(), "a contribution is whole"
+            assert host.payloads.pop(key, set()) == host.shard.chunk_optimizers.keys(), "a contribution is whole"
 
     def _send_values(self, index: int, ranks: tuple[int, ...], version: int) -> None:
         for rank in ranks:

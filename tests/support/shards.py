@@ -37,37 +37,40 @@ class Cluster:
         self.versions = [0] * len(optimizers)
         self.newest = 0
 
-    def push(self, worker: int, step: int, gradients: Mapping[str, Tensor] | None = None, part: int = 0) -> Key:
-        """Stage a worker's contribution to a part on every shard."""
-        key = (worker, 0, part, step)
-        for chunk in self.layout.of_part(part):
+    def push(
+        self, worker: int, step: int, gradients: Mapping[str, Tensor] | None = None, optimizer_index: int = 0
+    ) -> Key:
+        """Stage a worker's contribution to an optimizer on every shard."""
+        key = (worker, 0, optimizer_index, step)
+        for chunk in self.layout.of_optimizer(optimizer_index):
             present, values = self.replicas[worker].gradients(chunk, gradients)
             self.stores[chunk.shard].stage(key, chunk, present, bytearray(as_bytes(values)))
         return key
 
-    def reduce(self, terms: Sequence[Term], part: int = 0) -> float:
-        """Sum a part's contributions on every shard; returns the squared norm."""
-        return sum(store.reduce(terms, part=part) for store in self.stores)
+    def reduce(self, terms: Sequence[Term], optimizer_index: int = 0) -> float:
+        """Sum an optimizer's contributions on every shard; returns the squared norm."""
+        return sum(store.reduce(terms, optimizer_index=optimizer_index) for store in self.stores)
 
-    def apply(self, scale=1.0, lr_scale=1.0, clip=None, part: int = 0) -> None:
-        """Make the part's sum an update, on every shard."""
-        self.versions[part] += 1
-        self.newest = part
-        wire = msgspec.msgpack.decode(msgspec.msgpack.encode(hyperparameters(self.optimizers[part])))
+    def apply(self, scale=1.0, lr_scale=1.0, clip=None, optimizer_index: int = 0) -> None:
+        """Make the optimizer's sum an update, on every shard."""
+        self.versions[optimizer_index] += 1
+        self.newest = optimizer_index
+        wire = msgspec.msgpack.decode(msgspec.msgpack.encode(hyperparameters(self.optimizers[optimizer_index])))
+        version = self.versions[optimizer_index]
         for store in self.stores:
-            list(store.update((), self.versions[part], wire, lr_scale, scale, clip, part=part))
+            list(store.update((), version, wire, lr_scale, scale, clip, optimizer_index=optimizer_index))
 
-    def update(self, terms: Sequence[Term], lr_scale=1.0, clip=None, max_norm=None, part: int = 0) -> float:
+    def update(self, terms: Sequence[Term], lr_scale=1.0, clip=None, max_norm=None, optimizer_index: int = 0) -> float:
         """Reduce and apply on every shard; returns the squared norm."""
-        squared = self.reduce(terms, part)
+        squared = self.reduce(terms, optimizer_index)
         scale = 1.0 if max_norm is None else min(1.0, max_norm / (squared**0.5 + 1e-6))
-        self.apply(scale, lr_scale, clip, part)
+        self.apply(scale, lr_scale, clip, optimizer_index)
         return squared
 
     def pull(self, worker: int = 0) -> dict[str, Tensor]:
         """Load all chunks into a worker's model, of the buffers those updated last; returns its state dict."""
         for chunk in self.layout.chunks:
-            if chunk.kind != "buffer" or chunk.part == self.newest:
+            if chunk.kind != "buffer" or chunk.optimizer_index == self.newest:
                 self.replicas[worker].load(chunk, self.stores[chunk.shard].values(chunk))
         return self.models[worker].state_dict()
 

@@ -132,15 +132,15 @@ class Turns:
             elif word[0] == "b":
                 sum(self.models[name](torch.ones(1, 1)).sum() for name in word[1:]).backward()
             for name in word[1:] if word[0] in "szZ" else "":
-                part = list(self.models).index(name)
+                optimizer_index = list(self.models).index(name)
                 if word[0] == "s":
-                    weight = self.drawn.take_weight(part)
+                    weight = self.drawn.take_weight(optimizer_index)
                     made.append((name, weight, self.drawn.grants, list(self.drawn.pop_skipped_grants())))
                     self.drawn.clear()
                 else:
                     self.models[name].zero_grad()
                 if word[0] == "Z":
-                    self.drawn.forget(part)
+                    self.drawn.forget(optimizer_index)
         return made
 
 

@@ -326,7 +326,7 @@ def test_every_example_counts_once(tmp_path: Path, job: dict[str, Any]) -> None:
     assert used == Counter(dict.fromkeys(range(53), 3))
     assert {event["part"] for event in updates} == {0, 1}
     assert run.metrics["examples"] == max(
-        sum(row[2] for event in updates if event["part"] == part for row in event["parts"]) for part in (0, 1)
+        sum(row[2] for event in updates if event["part"] == index for row in event["parts"]) for index in (0, 1)
     )
     assert run.metrics["updates"] == len(updates)
     assert curve(run.folder).examples[-1] <= run.metrics["examples"]

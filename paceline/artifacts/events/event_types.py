@@ -93,11 +93,11 @@ class Again(_Tagged):
 
 
 class Step(Traffic):
-    """A finished step of the optimizer group `part`."""
+    """A finished step of one optimizer group."""
 
     step: int = 0
     epoch: int = 0
-    part: int = 0
+    optimizer_index: int = msgspec.field(default=0, name="part")
     weight: float = 0.0
     version: int = 0
     staleness: int = 0
@@ -162,10 +162,10 @@ class Contribution(Struct, array_like=True):
 
 
 class Update(_Tagged):
-    """An update of the optimizer group `part`."""
+    """An update of one optimizer group."""
 
     version: int = 0
-    part: int = 0
+    optimizer_index: int = msgspec.field(default=0, name="part")
     contributions: list[Contribution] = msgspec.field(default_factory=list, name="parts")
     rows: list[float] = msgspec.field(default_factory=list, name="examples")
 

@@ -89,7 +89,7 @@ class Meter:
         sent_s: float,
         traffic: tuple[int, int],
         cpu_s: float,
-        part: int = 0,
+        optimizer_index: int = 0,
         examples: float | None = None,
     ) -> None:
         """Log the finished step. `sent_s` is the `time.perf_counter` time of the last byte sent. `traffic` (bytes in
@@ -113,7 +113,7 @@ class Meter:
             others_s=round(others_s, 6),
             dispatch_s=round(self.dispatch_s, 6),
             cpu_s=round(cpu_s, 6),
-            **({"part": part} if part else {}),
+            **({"part": optimizer_index} if optimizer_index else {}),
             **({} if examples in (None, weight) else {"examples": examples}),
             **{key: round(value, 6) for key, value in self._spent.items()},
         )

@@ -20,8 +20,8 @@ class Throughput:
     """Counts examples from `start_s` on. Optimizer groups share examples, so only the group with the most counts.
 
     >>> throughput = Throughput()
-    >>> for at_s, part in (1, 0), (2, 1), (3, 0), (4, 1):
-    ...     throughput.add(at_s, part, 8)
+    >>> for at_s, optimizer_index in (1, 0), (2, 1), (3, 0), (4, 1):
+    ...     throughput.add(at_s, optimizer_index, 8)
     >>> throughput.examples, throughput.mean(), throughput.recent(now_s=5), throughput.recent(now_s=16)
     (16.0, 4.0, 4.0, 1.0)
     """
@@ -29,12 +29,13 @@ class Throughput:
     def __init__(self, start_s: float = 0.0) -> None:
         self.examples = self.seconds = 0.0
         self._start_s = start_s
-        self._by_part = defaultdict[int, float](float)
+        self._examples_by_optimizer = defaultdict[int, float](float)
         self._recent = deque([(0.0, 0.0)])
 
-    def add(self, at_s: float, part: int, examples: float) -> None:
-        self._by_part[part] += examples
-        self.seconds, self.examples = max(0.0, at_s - self._start_s), max(self.examples, self._by_part[part])
+    def add(self, at_s: float, optimizer_index: int, examples: float) -> None:
+        self._examples_by_optimizer[optimizer_index] += examples
+        self.seconds = max(0.0, at_s - self._start_s)
+        self.examples = max(self.examples, self._examples_by_optimizer[optimizer_index])
         self._recent.append((self.seconds, self.examples))
         while self._recent[1][0] < self.seconds - RECENT_S:
             self._recent.popleft()
@@ -84,7 +85,7 @@ class ProcessTotals:
                 for key in self.spent_s:
                     self.spent_s[key] += getattr(event, key)
                 used = 0.0 if event.discarded else event.examples
-                self.throughput.add(self.throughput.seconds + event.seconds, event.part, used)
+                self.throughput.add(self.throughput.seconds + event.seconds, event.optimizer_index, used)
             case ev.Log() if "loss" in event.values:
                 self.loss = event.values["loss"]
                 self.not_finite += self.loss is None
@@ -161,9 +162,9 @@ class RunTotals:
 
     def _add_update(self, update: ev.Update) -> None:
         self.updates += 1
-        self.versions[update.part] = update.version
-        used, examples = self._used[update.part], update.examples
-        self.applied.add(update.t, update.part, sum(examples))
+        self.versions[update.optimizer_index] = update.version
+        used, examples = self._used[update.optimizer_index], update.examples
+        self.applied.add(update.t, update.optimizer_index, sum(examples))
         for contribution, count in zip(update.contributions, examples, strict=True):
             used[contribution.worker] += count
             self.staleness[contribution.staleness] += 1

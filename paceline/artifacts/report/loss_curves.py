@@ -49,7 +49,7 @@ def curve(folder: Path, window: float = WINDOW) -> Curve:
     keep = 1 - 1 / window
     for name, event in heapq.merge(*logs, key=lambda each: each[1].t):  # At equal times, the server's update is first.
         if isinstance(event, ev.Update):
-            applied.add(event.t, event.part, sum(event.examples))
+            applied.add(event.t, event.optimizer_index, sum(event.examples))
         elif isinstance(event, ev.Step):  # A worker's counter resets when it restarts.
             sent += event.bytes_out - (counters[name] if event.bytes_out >= counters[name] else 0)
             counters[name] = event.bytes_out

@@ -51,8 +51,8 @@ class PointReader:
                 yield Point(f"step/{name}", event.step, event.t, _numbers(f"{{}}/{name}", event.values))
             case ev.Update():
                 if self._throughput:
-                    self._throughput.add(event.t, event.part, sum(event.examples))
-                if event.part == 0:  # Its versions are the axis.
+                    self._throughput.add(event.t, event.optimizer_index, sum(event.examples))
+                if event.optimizer_index == 0:  # Its versions are the axis.
                     self._window.append(event)
                     if not self._throughput or self._throughput.seconds >= WINDOW_S:
                         yield from self._close_window()

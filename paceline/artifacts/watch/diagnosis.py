@@ -103,7 +103,7 @@ def _jitter_s(own: Profile, workers: list[Profile]) -> float:
     work_s: defaultdict[tuple[int, int], defaultdict[int, float]] = defaultdict(lambda: defaultdict(float))
     for worker in workers:
         for e in worker.steps:
-            work_s[e.part, e.version][worker.rank] += e.compute_s + e.idle_s
+            work_s[e.optimizer_index, e.version][worker.rank] += e.compute_s + e.idle_s
     return sum(max(each.values()) - each[own.rank] for each in work_s.values() if own.rank in each) / len(own.steps)
 
 

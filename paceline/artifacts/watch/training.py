@@ -169,8 +169,8 @@ def _applied(samples: list[ev.Update], clock: Clock) -> tuple[int, Throughput, P
     """Return the number of updates, their throughput and its curve. Versions reveal the updates between samples."""
     versions, applied, curve = dict[int, int](), Throughput(), [(0.0, 0.0)]
     for e in samples:
-        count, versions[e.part] = max(1, e.version - versions.get(e.part, e.version)), e.version
-        applied.add(clock(e.t), e.part, count * sum(e.examples))
+        count, versions[e.optimizer_index] = max(1, e.version - versions.get(e.optimizer_index, e.version)), e.version
+        applied.add(clock(e.t), e.optimizer_index, count * sum(e.examples))
         curve.append((applied.seconds, applied.examples))
     return sum(versions.values()), applied, curve
 

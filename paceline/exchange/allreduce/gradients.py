@@ -40,18 +40,18 @@ class Bucket:
     dtype: torch.dtype
 
 
-def plan_buckets(spec: ModelSpec, part: int) -> list[Bucket]:
+def plan_buckets(spec: ModelSpec, optimizer_index: int) -> list[Bucket]:
     """Return buckets in reverse parameter order, as backward fills them. Half precision is summed in float32."""
-    return list(_split(spec, part))
+    return list(_split(spec, optimizer_index))
 
 
-def _split(spec: ModelSpec, part: int) -> Iterator[Bucket]:
+def _split(spec: ModelSpec, optimizer_index: int) -> Iterator[Bucket]:
     tensors: list[int] = []
     starts: list[int] = []
     numel, dtype, buffer = 0, torch.float32, FIRST_BUCKET_BYTES
     for index in reversed(range(len(spec.tensors))):
         tensor = spec.tensors[index]
-        if tensor.part != part or tensor.group == FROZEN:
+        if tensor.optimizer_index != optimizer_index or tensor.group == FROZEN:
             continue
         own = sum_dtype(dtype_of(tensor.dtype))
         if tensors and (own != dtype or (numel + tensor.numel) * own.itemsize > buffer):
@@ -73,10 +73,14 @@ class GradientReducer:
     """
 
     def __init__(
-        self, replica: Replica, part: int, expected_weight: Callable[[], float] | None, on_first: Callable[[], object]
+        self,
+        replica: Replica,
+        optimizer_index: int,
+        expected_weight: Callable[[], float] | None,
+        on_first: Callable[[], object],
     ) -> None:
         self.overlaps = expected_weight is not None
-        self.buckets = plan_buckets(replica.spec, part)
+        self.buckets = plan_buckets(replica.spec, optimizer_index)
         self._replica = replica
         self._expected_weight = expected_weight or (lambda: 0.0)
         self._on_first = on_first

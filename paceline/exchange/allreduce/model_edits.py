@@ -33,15 +33,15 @@ class EditTracker:
         self._seen: dict[int, Fingerprint] = {}
         self._has_adopted = False
 
-    def track_optimizer(self, part: int) -> None:
+    def track_optimizer(self, optimizer_index: int) -> None:
         """Start tracking an optimizer's state, which the script is about to access."""
-        self._seen.setdefault(part, _fingerprint(self._optimizers[part]))
+        self._seen.setdefault(optimizer_index, _fingerprint(self._optimizers[optimizer_index]))
 
     def mark_synced(self) -> None:
         """Record that all replicas agree. Any later change is an edit."""
         self._has_adopted = False
         self._replica.mark_clean()
-        self._seen = {part: _fingerprint(self._optimizers[part]) for part in self._seen}
+        self._seen = {index: _fingerprint(self._optimizers[index]) for index in self._seen}
 
     def mark_adopted(self) -> None:
         """Record that this member holds another's edit, which may not have reached all members."""
@@ -63,10 +63,10 @@ class EditTracker:
         for chunk, _, values in self._replica.edits(buffers=False):
             yield chunk.index.to_bytes(4, "little")
             yield from values
-        for part, seen in self._seen.items():
-            if _fingerprint(self._optimizers[part]) != seen:
-                entries, payload = pack_state(self._optimizers[part])
-                yield msgspec.msgpack.encode((part, entries))
+        for optimizer_index, seen in self._seen.items():
+            if _fingerprint(self._optimizers[optimizer_index]) != seen:
+                entries, payload = pack_state(self._optimizers[optimizer_index])
+                yield msgspec.msgpack.encode((optimizer_index, entries))
                 yield from payload
 
 

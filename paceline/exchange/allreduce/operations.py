@@ -36,9 +36,9 @@ class Progress:
     is_late: bool = False
     has_joined: bool = False
 
-    def started(self, part: int) -> m.AllReduceStarted:
+    def started(self, optimizer_index: int) -> m.AllReduceStarted:
         """Return the message that tells the coordinator that an optimizer's sum has begun."""
-        return m.AllReduceStarted(self.steps[part], part, self.generation)
+        return m.AllReduceStarted(self.steps[optimizer_index], optimizer_index, self.generation)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class TensorOperations(ABC):
         """Sum gradients, and reconcile edits, buffers and hyperparameters. Raises GroupBroken or NonFiniteError."""
 
     @abstractmethod
-    def apply(self, part: int, update: Update) -> float | None:
+    def apply(self, optimizer_index: int, update: Update) -> float | None:
         """Step an optimizer. Return the norm of the average gradient, if it was clipped by norm."""
 
     @abstractmethod
@@ -114,7 +114,7 @@ class TensorOperations(ABC):
         """Abort the group's operations. Called in the event loop's thread."""
         return
 
-    def discard(self, part: int) -> None:
+    def discard(self, optimizer_index: int) -> None:
         """Abandon the gradients that an optimizer has sent during the backward pass."""
         return
 
@@ -126,7 +126,7 @@ class TensorOperations(ABC):
         """Record that the script may be between two epochs."""
         return
 
-    def track_optimizer(self, part: int) -> None:
+    def track_optimizer(self, optimizer_index: int) -> None:
         """Look for edits in an optimizer's state from now on."""
         return
 

@@ -64,7 +64,7 @@ COMPARE_EVERY = 1000
 
 
 @dataclass(slots=True)
-class Part:
+class Reduction:
     """An optimizer with its communication buffers."""
 
     optimizer: Optimizer
@@ -100,7 +100,7 @@ class ReplicaOperations(TensorOperations):
         self._make_factory, self._sharded_step = make_factory, sharded_step
         self._is_open = False
         self._published_digest = 0.0
-        self._parts: list[Part] = []
+        self._reductions: list[Reduction] = []
 
     @property
     def replica(self) -> Replica:
@@ -134,9 +134,9 @@ class ReplicaOperations(TensorOperations):
         """Act on these tensors. With `expected_weight`, gradients are sent during the backward pass."""
         self.spec, self.optimizers, self._replica = replica.spec, optimizers, replica
         self._buffers, self._edits, self._repeats = BufferSync(replica), edits, repeats
-        for part, optimizer in enumerate(optimizers):
-            gradients = GradientReducer(replica, part, expected_weight, functools.partial(self._begin, part))
-            self._parts.append(Part(optimizer, gradients))
+        for index, optimizer in enumerate(optimizers):
+            gradients = GradientReducer(replica, index, expected_weight, functools.partial(self._begin, index))
+            self._reductions.append(Reduction(optimizer, gradients))
 
     def listen(self, device: torch.device) -> tuple[str, str, m.Gpu | None]:
         """Start to accept peers. Return the address, host and GPU that they need to know."""
@@ -144,7 +144,7 @@ class ReplicaOperations(TensorOperations):
         return self._factory.address, transport.host(), self._factory.gpu
 
     def describe(self, group: m.Group) -> str:
-        return self._factory.describe(group, Bytes(sum(part.gradients.nbytes for part in self._parts)))
+        return self._factory.describe(group, Bytes(sum(reduction.gradients.nbytes for reduction in self._reductions)))
 
     def connect(self, group: m.Group) -> None:
         if self.group is not None:
@@ -152,10 +152,10 @@ class ReplicaOperations(TensorOperations):
         self.group = joined = self._factory.group(group, self._client.rank)
         if self._client.is_group_stale:  # an abort may have arrived before this group existed
             raise GroupBroken("the membership has changed again")
-        for part in self._parts:
-            part.gradients.set_group(joined)
-            part.board = MetadataGather(joined, len(part.gradients) + len(self._buffers))
-        self._votes = joined.empty(len(self._parts), torch.float64)
+        for reduction in self._reductions:
+            reduction.gradients.set_group(joined)
+            reduction.board = MetadataGather(joined, len(reduction.gradients) + len(self._buffers))
+        self._votes = joined.empty(len(self._reductions), torch.float64)
         if group.new:
             with training_mode(self.optimizers if self.progress.has_joined else ()):
                 self._sync_new_members(joined, group)
@@ -182,15 +182,15 @@ class ReplicaOperations(TensorOperations):
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
-    def _begin(self, part: int) -> None:
-        self._client.send(self.progress.started(part))
+    def _begin(self, optimizer_index: int) -> None:
+        self._client.send(self.progress.started(optimizer_index))
 
     def reduce(self, contribution: Contribution) -> Update:
-        group, part = self.group, self._parts[contribution.part]
-        gradients, weight, override = part.gradients, contribution.weight, contribution.gradients
+        group, reduction = self.group, self._reductions[contribution.part]
+        gradients, weight, override = reduction.gradients, contribution.weight, contribution.gradients
         assert group is not None
-        assert part.board is not None
-        if len(self._parts) > 1:
+        assert reduction.board is not None
+        if len(self._reductions) > 1:
             self._check_same_optimizer(contribution.part, group)
         is_finite, steps = weight > 0, sum(self.progress.steps)
         while True:
@@ -213,7 +213,7 @@ class ReplicaOperations(TensorOperations):
                 is_late=self.progress.is_late,
                 changed=self._repeats.last_new_edit,
                 edits=edits,
-                settings=digest([encode_settings(part.optimizer)]),
+                settings=digest([encode_settings(reduction.optimizer)]),
                 counts=self._buffers.counters_digest(),
                 co_clipped=digest([joint_clipping.listing(contribution.co_clipped)])
                 if contribution.co_clipped
@@ -221,11 +221,11 @@ class ReplicaOperations(TensorOperations):
             )
             sent_s = time.perf_counter()
             moved = self._buffers.changed() if weight else [False] * len(self._buffers)
-            part.board.write(metadata, [*gradients.present(weight, override), *moved])
+            reduction.board.write(metadata, [*gradients.present(weight, override), *moved])
             self._meter.sent()
             group.finish()
             gradients.reset()
-            rows, marks = part.board.read()
+            rows, marks = reduction.board.read()
             if not any(row.again for row in rows):
                 break
         self._repeats.update(rows)
@@ -249,18 +249,18 @@ class ReplicaOperations(TensorOperations):
         norm = gradients.clip(*limits, others_squared) if self._sharded_step is None else None
         groups = None
         if differ(rows, "settings"):
-            groups = msgspec.msgpack.decode(broadcast_bytes(group, first, encode_settings(part.optimizer)))
+            groups = msgspec.msgpack.decode(broadcast_bytes(group, first, encode_settings(reduction.optimizer)))
         buffers = self._buffers.reduce(group, rows, moved_by)
         return Update(weight, is_finite, present, groups, buffers, sent_s, norm, limits)
 
-    def _check_same_optimizer(self, part: int, group: Group) -> None:
+    def _check_same_optimizer(self, optimizer_index: int, group: Group) -> None:
         """Raise GroupBroken if members step different optimizers. The coordinator then ends the run."""
-        self._begin(part)
+        self._begin(optimizer_index)
         self._votes.zero_()
-        self._votes[part] = 1
+        self._votes[optimizer_index] = 1
         group.begin(self._votes)
         group.finish()
-        if int(self._votes[part]) < group.size:
+        if int(self._votes[optimizer_index]) < group.size:
             raise GroupBroken("the members step different optimizers")
 
     def _is_non_finite(self, contribution: Contribution) -> bool:
@@ -270,26 +270,26 @@ class ReplicaOperations(TensorOperations):
         return bad is not None
 
     @torch.no_grad()
-    def apply(self, part: int, update: Update) -> float | None:
-        optimizer, norm = self.optimizers[part], update.norm
+    def apply(self, optimizer_index: int, update: Update) -> float | None:
+        optimizer, norm = self.optimizers[optimizer_index], update.norm
         if update.present is not None:
             seed = hash((self._job.seed, sum(self.progress.versions))) % 2**32 if self._job.max_workers > 1 else None
             with (
-                self._parts[part].gradients.as_gradients(update.present),
+                self._reductions[optimizer_index].gradients.as_gradients(update.present),
                 override_hyperparameters(optimizer, update.groups),
                 identical_step(optimizer, seed),
             ):
                 if self._sharded_step is None:
                     step_optimizer(optimizer)
                 else:
-                    norm = self._sharded_step(part, *update.limits)
+                    norm = self._sharded_step(optimizer_index, *update.limits)
         for buffer, values in update.buffers:
             buffer.copy_(values)
         self.mark_synced()
         return norm
 
-    def discard(self, part: int) -> None:
-        self._parts[part].gradients.reset()
+    def discard(self, optimizer_index: int) -> None:
+        self._reductions[optimizer_index].gradients.reset()
 
     # Edits ------------------------------------------------------------------------------------------------------------
 
@@ -301,8 +301,8 @@ class ReplicaOperations(TensorOperations):
     def mark_epoch_boundary(self) -> None:
         self._repeats.epoch_boundary = sum(self.progress.steps)
 
-    def track_optimizer(self, part: int) -> None:
-        self._edits.track_optimizer(part)
+    def track_optimizer(self, optimizer_index: int) -> None:
+        self._edits.track_optimizer(optimizer_index)
 
     def publish_edits(self) -> None:
         """The next all-reduce reconciles edits. If none follows, the coordinator must know whose model to save."""
@@ -328,15 +328,16 @@ class ReplicaOperations(TensorOperations):
             saving.add_values(chunk, memoryview(b"".join(replica.values(chunk))))
             if chunk.kind == "param":
                 saving.add_state(chunk, self._states(chunk))
-        for part, optimizer in enumerate(self.optimizers):
+        for optimizer_index, optimizer in enumerate(self.optimizers):
             if self.group.rank == 0 and not is_standard(optimizer):
                 trained = [replica.parameter(i) for i, t in enumerate(self.spec.tensors) if t.group != FROZEN]
-                saving.add_snapshot(part, snapshot(optimizer, stored=trained))
+                saving.add_snapshot(optimizer_index, snapshot(optimizer, stored=trained))
         return saving, self._edits.digest()
 
     def _states(self, chunk: Chunk) -> dict[int, State]:
         """Copy the optimizer state of each slice of a chunk, by position."""
-        optimizer, elementwise = self.optimizers[chunk.part], self.spec.optimizers[chunk.part].elementwise
+        optimizer = self.optimizers[chunk.optimizer_index]
+        elementwise = self.spec.optimizers[chunk.optimizer_index].elementwise
         found = {}
         for position, part in enumerate(chunk.slices):
             if state := optimizer.state.get(self._replica.parameter(part.tensor)):

@@ -82,12 +82,12 @@ class AllReduceExchange(Exchange):
         """Enter the group. The others rely on this worker even if Ctrl-C interrupted its wait for admission."""
         assert release.group is not None
         if self._announced is not None and self._client.rank not in release.group.new:
-            part, update = self._announced
+            optimizer_index, update = self._announced
             if (
-                release.versions[part] > self._progress.versions[part]
+                release.versions[optimizer_index] > self._progress.versions[optimizer_index]
             ):  # it was committed, but the link dropped before the reply
                 with training_mode(self._operations.optimizers):
-                    self._operations.apply(part, update)
+                    self._operations.apply(optimizer_index, update)
         self._progress.versions = list(release.versions)
         self._progress.is_late = any(self._progress.versions)
         self._regroup(release.group)
@@ -95,8 +95,8 @@ class AllReduceExchange(Exchange):
     def rejoin(self) -> JoinResult | None:
         if not self._progress.has_joined:
             return None
-        for part in range(len(self.steps)):
-            self.discard(part)
+        for optimizer_index in range(len(self.steps)):
+            self.discard(optimizer_index)
         return self._enter()
 
     def close(self) -> None:
@@ -126,7 +126,7 @@ class AllReduceExchange(Exchange):
         """Join the others' step with zeros. A request that precedes the first group was for an earlier incarnation."""
         if self._progress.generation >= 0:
             with training_mode(self._operations.optimizers):
-                self._step(Contribution(fill.part, 0.0, ()), fill.step)
+                self._step(Contribution(fill.optimizer_index, 0.0, ()), fill.step)
 
     def _step(self, contribution: Contribution, step: int) -> StepResult | None:
         """Retry the all-reduce until a whole group completes it, then apply the update.
@@ -134,7 +134,7 @@ class AllReduceExchange(Exchange):
         A negative `step` means that this worker has no batch. It then returns None if the group changes, because the
         coordinator will ask again.
         """
-        client, part = self._client, contribution.part
+        client, optimizer_index = self._client, contribution.part
         self._operations.replica.check_identity()
         answer = client.poll(m.Group)
         while not isinstance(answer, m.Release):
@@ -147,15 +147,15 @@ class AllReduceExchange(Exchange):
             except GroupBroken:
                 answer = self._wait_for_group()
                 continue
-            self._announced = part, update
+            self._announced = optimizer_index, update
             client.send(
                 m.Announce(
                     step=step,
-                    version=self._progress.versions[part],
+                    version=self._progress.versions[optimizer_index],
                     weight=update.weight,
                     grants=contribution.grants,
                     groups=(),
-                    part=part,
+                    optimizer_index=optimizer_index,
                     pushed=update.is_finite,
                     total=self._gradient_sum(contribution) if contribution.given else 0.0,
                     given=contribution.given,
@@ -171,8 +171,8 @@ class AllReduceExchange(Exchange):
         self._meter.released()
         client.sent_s = update.sent_s
         self._regrouper.failures = 0
-        norm = self._operations.apply(part, update)
-        self._progress.versions[part] = answer.version
+        norm = self._operations.apply(optimizer_index, update)
+        self._progress.versions[optimizer_index] = answer.version
         self._progress.is_late = self._progress.is_late and step < 0
         if answer.group is not None:
             self._regroup(answer.group)
@@ -189,13 +189,13 @@ class AllReduceExchange(Exchange):
             trained = (
                 self._operations.replica.parameter(i)
                 for i, t in enumerate(self.spec.tensors)
-                if t.part == contribution.part
+                if t.optimizer_index == contribution.part
             )
             return sum(float(p.grad.sum().real) for p in trained if p.grad is not None)
         return sum(float(gradient.sum().real) for gradient in found.values())
 
-    def discard(self, part: int) -> None:
-        self._operations.discard(part)
+    def discard(self, optimizer_index: int) -> None:
+        self._operations.discard(optimizer_index)
 
     # State ------------------------------------------------------------------------------------------------------------
 
@@ -207,9 +207,9 @@ class AllReduceExchange(Exchange):
         """The weights are always current, so only note that an epoch may have ended."""
         self._operations.mark_epoch_boundary()
 
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
-        self._operations.track_optimizer(part)
-        return self._operations.optimizers[part].state
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        self._operations.track_optimizer(optimizer_index)
+        return self._operations.optimizers[optimizer_index].state
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 

@@ -38,14 +38,15 @@ def restore_replica(
     for index, tensor in enumerate(spec.tensors):
         parameter = replica.parameter(index)
         if tensor.group != FROZEN and (state := saved.state(tensor.name, 0, tensor.numel)):
-            states[tensor.part][parameter] = shaped_state(state, parameter, spec.optimizers[tensor.part].elementwise)
-    for part, (optimizer, found) in enumerate(zip(optimizers, states, strict=True)):
+            is_elementwise = spec.optimizers[tensor.optimizer_index].elementwise
+            states[tensor.optimizer_index][parameter] = shaped_state(state, parameter, is_elementwise)
+    for optimizer_index, (optimizer, found) in enumerate(zip(optimizers, states, strict=True)):
         if is_standard(optimizer):
             optimizer.state = found
         else:  # a wrapper may share its state with the inner optimizer, or hold objects that no file has
             for key, state in found.items():
                 optimizer.state.setdefault(key, {}).update(state)
-            if (data := saved.snapshot(part)) is not None:
+            if (data := saved.snapshot(optimizer_index)) is not None:
                 restore(optimizer, data)
         align_state(optimizer)
 

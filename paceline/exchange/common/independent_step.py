@@ -19,10 +19,14 @@ def has_usable_gradient(job: Job, client: Client, replica: Replica, contribution
 
 def report_step(client: Client, contribution: Contribution, step: int, version: int, has_stepped: bool) -> StepResult:
     """Tell the coordinator that the step was applied, or that its batches were skipped."""
-    part, weight, grants = contribution.part, contribution.weight, contribution.grants
+    index, weight, grants = contribution.part, contribution.weight, contribution.grants
     if has_stepped:
         given, rows = contribution.given, contribution.examples
-        client.send(m.Announce(step, version, weight, grants, (), part=part, applied=True, given=given, examples=rows))
+        client.send(
+            m.Announce(
+                step, version, weight, grants, (), optimizer_index=index, applied=True, given=given, examples=rows
+            )
+        )
     elif grants:
         client.send(m.ReturnBatches(grants, skip=True))
     return StepResult(stop=client.poll(m.Release) is not None, discarded=not has_stepped)

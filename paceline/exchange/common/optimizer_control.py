@@ -67,7 +67,7 @@ def finite_norm(replica: Replica, contribution: Contribution) -> torch.Tensor | 
     gradients = [
         gradient
         for index, tensor in enumerate(replica.spec.tensors)
-        if tensor.part == contribution.part and tensor.group != FROZEN
+        if tensor.optimizer_index == contribution.part and tensor.group != FROZEN
         if (gradient := replica.gradient(index)) is not None
     ]
     if contribution.gradients is not None or any(gradient.layout is not torch.strided for gradient in gradients):
@@ -84,7 +84,7 @@ def clip_and_step(
     tensors = [
         (tensor.name, replica.parameter(index))
         for index, tensor in enumerate(replica.spec.tensors)
-        if tensor.part == contribution.part and tensor.group != FROZEN
+        if tensor.optimizer_index == contribution.part and tensor.group != FROZEN
     ]
     if contribution.gradients is not None:
         for name, parameter in tensors:

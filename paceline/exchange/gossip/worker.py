@@ -152,7 +152,7 @@ class GossipExchange(Exchange):
             self._begin()
         self._sent_s = time.perf_counter()
 
-    def collect(self, part: int, is_delayed: bool = False) -> StepResult:
+    def collect(self, optimizer_index: int, is_delayed: bool = False) -> StepResult:
         self._meter.sent()
         self._mix()
         self._meter.released()
@@ -213,8 +213,8 @@ class GossipExchange(Exchange):
         if (neighbours := self._members.neighbours) is not None:
             neighbours.refresh()
 
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
-        return self._optimizers[part].state
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        return self._optimizers[optimizer_index].state
 
     # Leaving ----------------------------------------------------------------------------------------------------------
 

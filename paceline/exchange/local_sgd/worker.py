@@ -47,14 +47,15 @@ EDITS_ARE_SCALED = (
 
 @dataclass(slots=True)
 class Fragment:
-    """Parameters that are exchanged together: fragment `index` of an optimizer's `count`, and the backend's `part`.
+    """Parameters that are exchanged together: fragment `index` of an optimizer's `count`.
 
+    `optimizer_index` refers to the script's optimizers, and `outer_index` to the outer ones, which the backend knows.
     `steps`, `weight` and `examples` accumulate between exchanges. A delayed result is merged at the worker's step
     `merge_at`.
     """
 
-    optimizer: int
-    part: int
+    optimizer_index: int
+    outer_index: int
     index: int
     count: int
     names: tuple[str, ...]
@@ -87,9 +88,9 @@ class LocalStepper:
     def take_over(self) -> None:
         """Continue from the weights and optimizer state that synchronous steps have left in the model."""
 
-    def optimizer_state(self, part: int) -> LocalOptimizerState:
+    def optimizer_state(self, optimizer_index: int) -> LocalOptimizerState:
         """Return the object that checkpoints an optimizer's state."""
-        return LocalOptimizerState(self.optimizers[part])
+        return LocalOptimizerState(self.optimizers[optimizer_index])
 
 
 class LocalSGD(Exchange):
@@ -154,17 +155,17 @@ class LocalSGD(Exchange):
     def _make_fragments(self, anchors: dict[str, nn.Parameter]) -> list[Optimizer]:
         """Split each optimizer's layers into fragments, and return an outer optimizer for each."""
         outers: list[Optimizer] = []
-        for part in range(len(self._optimizers)):
+        for optimizer_index in range(len(self._optimizers)):
             modules: dict[str, list[TensorSpec]] = {}
             for tensor in self.spec.tensors:
-                if tensor.part == part and tensor.group != FROZEN:
+                if tensor.optimizer_index == optimizer_index and tensor.group != FROZEN:
                     modules.setdefault(tensor.name.rpartition(".")[0], []).append(tensor)
             layers = list(modules.values())
             found = balanced([sum(t.numel for t in layer) for layer in layers], self._job.parts)
             for index, indices in enumerate(found):
                 names = tuple(tensor.name for layer in indices for tensor in layers[layer])
                 outer = make_outer_optimizer(self._job.outer or DEFAULT_OUTER, [anchors[name] for name in names])
-                self._fragments.append(Fragment(part, len(outers), index, len(found), names, outer))
+                self._fragments.append(Fragment(optimizer_index, len(outers), index, len(found), names, outer))
                 outers.append(outer)
         return outers
 
@@ -187,14 +188,14 @@ class LocalSGD(Exchange):
     # Steps ------------------------------------------------------------------------------------------------------------
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        part, replica = contribution.part, self._replica
+        optimizer_index, replica = contribution.part, self._replica
         if sum(self.steps) < STEPS_COMPARED:
             self._fingerprint = contribution.given
-        fragments = [fragment for fragment in self._fragments if fragment.optimizer == part]
+        fragments = [fragment for fragment in self._fragments if fragment.optimizer_index == optimizer_index]
         replica.check_identity()
         self._publish_edits()
         bad = self._stepper.step(contribution) if contribution.weight > 0 else None
-        check_finite(self._job, self._client.rank, self.steps[part], bad)
+        check_finite(self._job, self._client.rank, self.steps[optimizer_index], bad)
         if contribution.weight > 0 and bad is None:
             self._meter.computed()
             replica.mark_clean()
@@ -225,7 +226,7 @@ class LocalSGD(Exchange):
     def _steps_to(self, fragment: Fragment, step: int) -> int:
         """Return the number of steps from `step` to the fragment's next exchange."""
         return (
-            self._interval * fragment.index // fragment.count - step + self._flushed_steps[fragment.optimizer]
+            self._interval * fragment.index // fragment.count - step + self._flushed_steps[fragment.optimizer_index]
         ) % self._interval
 
     def _update_interval(self, contribution: Contribution) -> None:
@@ -236,10 +237,11 @@ class LocalSGD(Exchange):
                 "loop with `for epoch in worker.epochs(10)` over a loader returned by prepare(), call "
                 'worker.expect_steps(1000), or give step numbers, as in "1, 8 from 500"',
             )
-        part = contribution.part
-        if self.steps[part] == self._flushed_steps[part]:
-            self._flushed_run_steps[part] = contribution.at
-        made = self._flushed_run_steps[part] + self.steps[part] - self._flushed_steps[part]
+        optimizer_index = contribution.part
+        if self.steps[optimizer_index] == self._flushed_steps[optimizer_index]:
+            self._flushed_run_steps[optimizer_index] = contribution.at
+        since_flush = self.steps[optimizer_index] - self._flushed_steps[optimizer_index]
+        made = self._flushed_run_steps[optimizer_index] + since_flush
         self._interval = self._every.at(made, contribution.of)
         self._long_rounds = self._every.exchanges(made, contribution.of, LONG) if self._interval >= LONG else 0
 
@@ -257,15 +259,15 @@ class LocalSGD(Exchange):
         fragment.outer.param_groups[0].update(self._outer_settings())
         gradients = self._model.pseudo_gradients(fragment.names, is_delayed=delay > 0)
         grants, self._grants = self._grants, ()
-        given = self._fingerprint if self._inner.steps[fragment.part] < STEPS_COMPARED else ""
+        given = self._fingerprint if self._inner.steps[fragment.outer_index] < STEPS_COMPARED else ""
         examples, fragment.examples = fragment.examples, 0.0
         self._inner.submit(
-            Contribution(fragment.part, fragment.weight, grants, gradients, given=given, examples=examples)
+            Contribution(fragment.outer_index, fragment.weight, grants, gradients, given=given, examples=examples)
         )
         fragment.steps, fragment.weight, fragment.is_sent = 0, 0.0, True
         if not delay:
             return self._merge(fragment)
-        fragment.merge_at = self.steps[fragment.optimizer] + 1 + delay
+        fragment.merge_at = self.steps[fragment.optimizer_index] + 1 + delay
         return None
 
     def _outer_settings(self) -> dict[str, Any]:
@@ -281,9 +283,9 @@ class LocalSGD(Exchange):
         if not fragment.is_sent:
             return None
         with self._model.rebasing(exclude=fragment.names):
-            result = self._inner.collect(fragment.part, is_delayed=fragment.merge_at is not None)
+            result = self._inner.collect(fragment.outer_index, is_delayed=fragment.merge_at is not None)
             self._inner.wait()
-        self._inner.steps[fragment.part] += 1
+        self._inner.steps[fragment.outer_index] += 1
         fragment.is_sent = False
         return result
 
@@ -303,7 +305,9 @@ class LocalSGD(Exchange):
     def flush(self) -> bool:
         self._publish_edits()
         results = [self._merge(fragment) for fragment in self._fragments if fragment.merge_at is not None]
-        order = sorted(self._fragments, key=lambda f: self._steps_to(f, self.steps[f.optimizer]) or self._interval)
+        order = sorted(
+            self._fragments, key=lambda f: self._steps_to(f, self.steps[f.optimizer_index]) or self._interval
+        )
         results += [self._exchange(fragment) for fragment in order if fragment.steps]
         self._flushed_steps = list(self.steps)
         return any(result is not None and result.stop for result in results)
@@ -337,8 +341,8 @@ class LocalSGD(Exchange):
         self._inner.load_final(versions)
         self._reset_to_anchor()
 
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
-        return self._optimizers[part].state
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        return self._optimizers[optimizer_index].state
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -358,7 +362,7 @@ class LocalSGD(Exchange):
         return self._inner.snapshot()
 
     def stateful(self) -> dict[str, Any]:
-        moments = {f"moments {part}": self._stepper.optimizer_state(part) for part in range(len(self._optimizers))}
+        moments = {f"moments {index}": self._stepper.optimizer_state(index) for index in range(len(self._optimizers))}
         return self._inner.stateful() | moments | {"local steps": self}
 
     def state_dict(self) -> dict[str, Any]:

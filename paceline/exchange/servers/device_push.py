@@ -29,7 +29,7 @@ class DevicePusher(Pusher):
         self._watches = [SentGradients() for _ in replica.spec.optimizers]
         self._fetched: dict[int, tuple[tuple[int, ...] | None, HostCopy]] = {}
         self._copying: deque[Chunk] = deque()
-        self._resent_parts: set[int] = set()
+        self._resent_optimizers: set[int] = set()
         self._lock = threading.Lock()
         super().__init__(replica, *others)
 
@@ -47,46 +47,46 @@ class DevicePusher(Pusher):
             return
         for part, gradient in found:
             if part.start == 0 and gradient is not None:  # once per tensor, before `fetch` creates views
-                self._watches[chunk.part].record(part.tensor, gradient)
+                self._watches[chunk.optimizer_index].record(part.tensor, gradient)
         self._fetched[chunk.index] = self._staged.fetch(chunk)
         self._copying.append(chunk)
         while self._copying and self._fetched[self._copying[0].index][1].is_ready:
             self._client.send_to_shards([self._frame(self._copying.popleft(), None)])
 
-    def finish(self, part: int, gradients: Mapping[str, Tensor] | None) -> bool:
-        copying = [chunk for chunk in self._copying if chunk.part == part]
-        self._copying = deque(chunk for chunk in self._copying if chunk.part != part)
-        for chunk in self._parts[part]:
+    def finish(self, optimizer_index: int, gradients: Mapping[str, Tensor] | None) -> bool:
+        copying = [chunk for chunk in self._copying if chunk.optimizer_index == optimizer_index]
+        self._copying = deque(chunk for chunk in self._copying if chunk.optimizer_index != optimizer_index)
+        for chunk in self._optimizer_chunks[optimizer_index]:
             is_out = chunk.index in self._fetched or chunk.index in self._sent
             if gradients is None and is_out and not self._is_changed(chunk):
                 continue
             if is_out:
-                self._resent_parts.add(part)
+                self._resent_optimizers.add(optimizer_index)
             self._fetched[chunk.index] = self._staged.fetch(chunk, gradients)
-        if part not in self._resent_parts:
+        if optimizer_index not in self._resent_optimizers:
             for chunk in copying:  # while the device still computes the next ones
                 self._client.send_to_shards([self._frame(chunk, None)])
-        return super().finish(part, gradients)
+        return super().finish(optimizer_index, gradients)
 
     def _is_changed(self, chunk: Chunk) -> bool:
         gradients = [(part.tensor, self._staged.gradient(part.tensor)) for part in chunk.slices]
-        return self._watches[chunk.part].is_changed(gradients)
+        return self._watches[chunk.optimizer_index].is_changed(gradients)
 
     def _has_changed(self, chunk: Chunk, sent: SentChunk) -> bool:
         return chunk.index in self._fetched
 
-    def _was_resent(self, part: int) -> bool:
-        return part in self._resent_parts
+    def _was_resent(self, optimizer_index: int) -> bool:
+        return optimizer_index in self._resent_optimizers
 
     def _gather(self, chunk: Chunk, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:
         present, fetched = self._fetched.pop(chunk.index)
         values, buffer = fetched.wait(), self._buffers[chunk.index]
         return present, values if buffer is None else buffer[: values.numel()].copy_(values)
 
-    def reset(self, part: int) -> None:
-        super().reset(part)
-        self._watches[part].clear()
-        self._resent_parts.discard(part)
-        self._copying = deque(chunk for chunk in self._copying if chunk.part != part)
-        for chunk in self._parts[part]:
+    def reset(self, optimizer_index: int) -> None:
+        super().reset(optimizer_index)
+        self._watches[optimizer_index].clear()
+        self._resent_optimizers.discard(optimizer_index)
+        self._copying = deque(chunk for chunk in self._copying if chunk.optimizer_index != optimizer_index)
+        for chunk in self._optimizer_chunks[optimizer_index]:
             self._fetched.pop(chunk.index, None)

@@ -13,11 +13,13 @@ from paceline.policies.core import Key
 from paceline.protocol import messages as m
 
 
-def send_co_clipped(client: Client, part: int, step: int, gradients: Mapping[str, Tensor]) -> None:
+def send_co_clipped(client: Client, optimizer_index: int, step: int, gradients: Mapping[str, Tensor]) -> None:
     """Send flat gradients to server 0. They share a link with the step's announcement, so they arrive before it."""
     for name, gradient in gradients.items():
         for number, chunk in enumerate(gradient.split(m.CHUNK_BYTES // gradient.itemsize)):
-            client.send_to_server(0, m.CoClipped(part, step, name, number, dtype_name(chunk.dtype)), [as_bytes(chunk)])
+            client.send_to_server(
+                0, m.CoClipped(optimizer_index, step, name, number, dtype_name(chunk.dtype)), [as_bytes(chunk)]
+            )
 
 
 class CoClippedStore:
@@ -30,7 +32,7 @@ class CoClippedStore:
         """Keep a worker's chunk."""
         dtype = dtype_of(message.dtype)
         chunk = from_bytes(payload, dtype, [payload.nbytes // dtype.itemsize])
-        key = rank, incarnation, message.part, message.step
+        key = rank, incarnation, message.optimizer_index, message.step
         self._chunks.setdefault(key, {})[message.name, message.number, len(chunk)] = chunk
 
     def squared_norm(self, terms: Iterable[tuple[Key, float, float]]) -> float:

@@ -41,10 +41,10 @@ class RemoteOptimizerState:
     def _on_state(self, _: int, message: m.OptimizerState, payload: memoryview) -> None:
         self._arrived.append((message, payload))
 
-    def fetch(self, part: int) -> defaultdict[Tensor, Any]:
+    def fetch(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
         """Load the servers' current state into the script's optimizer, and return it."""
         self._client.retry(self._fetch)
-        return self._optimizers[part].state
+        return self._optimizers[optimizer_index].state
 
     def invalidate(self) -> None:
         """Drop the fetched state."""
@@ -68,9 +68,12 @@ class RemoteOptimizerState:
                 slices.setdefault(where.tensor, []).append((where.start, state))
         self._arrived.clear()
         for tensor, found in sorted(slices.items()):
-            parameter, part = self._replica.parameter(tensor), self._replica.spec.tensors[tensor].part
+            parameter = self._replica.parameter(tensor)
+            optimizer_index = self._replica.spec.tensors[tensor].optimizer_index
             state = concat_states([state for _, state in sorted(found, key=lambda one: one[0])])
-            self._optimizers[part].state[parameter] = shaped_state(state, parameter, self._elementwise[part])
+            self._optimizers[optimizer_index].state[parameter] = shaped_state(
+                state, parameter, self._elementwise[optimizer_index]
+            )
 
     def changes(self) -> list[tuple[Chunk, tuple[StateEntry, ...], list[memoryview]]]:
         """Return the packed state of the chunks that the script has edited, and drop the fetched state."""
@@ -87,9 +90,9 @@ class RemoteOptimizerState:
     def _slice_states(self, chunk: Chunk) -> dict[int, State]:
         states: dict[int, State] = {}
         for position, part in enumerate(chunk.slices):
-            state = self._optimizers[chunk.part].state.get(self._replica.parameter(part.tensor))
+            state = self._optimizers[chunk.optimizer_index].state.get(self._replica.parameter(part.tensor))
             if state:
-                states[position] = slice_state(state, part.start, part.stop, self._elementwise[chunk.part])
+                states[position] = slice_state(state, part.start, part.stop, self._elementwise[chunk.optimizer_index])
         return states
 
 

@@ -140,7 +140,7 @@ class Puller:
             while self._arrived.missing & chunks:
                 for values, source in self._receiver.wait():
                     chunk = self._layout.chunks[values.chunk]
-                    if source is not None and (chunk.kind != "buffer" or chunk.part == self._arrived.newest):
+                    if source is not None and (chunk.kind != "buffer" or chunk.optimizer_index == self._arrived.newest):
                         self._replica.load(chunk, source)
         if not self._arrived.missing:
             self._replica.finish_load()

@@ -71,7 +71,9 @@ class Pusher:
         self._phases: dict[int, Phase] = {}
         self._resent_steps: Counter[Phase] = Counter()
         self._chunks = [chunk for chunk in replica.layout.chunks if chunk.kind != "frozen"]
-        self._parts = [[chunk for chunk in self._chunks if chunk.part == part] for part in range(len(steps))]
+        self._optimizer_chunks = [
+            [chunk for chunk in self._chunks if chunk.optimizer_index == index] for index in range(len(steps))
+        ]
         self._codec = codec
         self._residuals: dict[int, Residuals] = {chunk.index: {} for chunk in self._chunks}
         self._shared = shared
@@ -99,22 +101,22 @@ class Pusher:
     def on_gradient(self, chunks: list[Chunk]) -> None:
         """Record a new gradient that belongs to these chunks, and send the complete ones."""
         for chunk in chunks:
-            phase = chunk.part, self._stepped
+            phase = chunk.optimizer_index, self._stepped
             if self.is_paused or self._resent_steps[phase] >= MAX_RESENT_STEPS:
                 continue
             count = self._ready[chunk.index] = self._ready.get(chunk.index, 0) + 1
             if count == len(chunk.slices) and chunk.index not in self._sent:
-                self._phases[chunk.part] = phase
+                self._phases[chunk.optimizer_index] = phase
                 self._send_early(chunk)
 
     def _send_early(self, chunk: Chunk) -> None:
         self._client.send_to_shards([self._frame(chunk, None, early=True)])
 
-    def finish(self, part: int, gradients: Mapping[str, Tensor] | None) -> bool:
+    def finish(self, optimizer_index: int, gradients: Mapping[str, Tensor] | None) -> bool:
         """Send unsent and changed chunks. `gradients` overrides `.grad`. Return False if a value may not be finite."""
         finite = True
         notices: list[ShardFrame] = []  # batched for shared memory, because each one wakes the server
-        for chunk in self._parts[part]:
+        for chunk in self._optimizer_chunks[optimizer_index]:
             sent = self._sent.get(chunk.index)
             if sent is None or gradients is not None or self._has_changed(chunk, sent):
                 frame = self._frame(chunk, gradients, 0 if sent is None else sent.attempt + 1)
@@ -125,36 +127,36 @@ class Pusher:
             finite = finite and math.isfinite(self._sent[chunk.index].total)
         if notices:
             self._client.send_to_shards(notices)
-        if (phase := self._phases.pop(part, None)) is not None:
-            self._resent_steps[phase] = self._resent_steps[phase] + 1 if self._was_resent(part) else 0
+        if (phase := self._phases.pop(optimizer_index, None)) is not None:
+            self._resent_steps[phase] = self._resent_steps[phase] + 1 if self._was_resent(optimizer_index) else 0
         return finite
 
-    def _was_resent(self, part: int) -> bool:
-        return bool(self.resend_counts(part))
+    def _was_resent(self, optimizer_index: int) -> bool:
+        return bool(self.resend_counts(optimizer_index))
 
-    def total(self, part: int) -> float:
+    def total(self, optimizer_index: int) -> float:
         """The sum of all elements of the step's gradient."""
-        return sum(self._sent[chunk.index].total for chunk in self._parts[part])
+        return sum(self._sent[chunk.index].total for chunk in self._optimizer_chunks[optimizer_index])
 
-    def resend_counts(self, part: int) -> dict[int, int]:
+    def resend_counts(self, optimizer_index: int) -> dict[int, int]:
         """Return the number of resent chunks in this step, by shard."""
         counts: dict[int, int] = {}
-        for chunk in self._parts[part]:
+        for chunk in self._optimizer_chunks[optimizer_index]:
             if (sent := self._sent.get(chunk.index)) is not None and sent.attempt:
                 counts[chunk.shard] = counts.get(chunk.shard, 0) + sent.attempt
         return counts
 
-    def commit_residuals(self, part: int) -> None:
+    def commit_residuals(self, optimizer_index: int) -> None:
         """Keep the codec's residuals, because the step was applied."""
-        for chunk in self._parts[part]:
+        for chunk in self._optimizer_chunks[optimizer_index]:
             if (sent := self._sent.get(chunk.index)) is not None:
                 self._residuals[chunk.index] = sent.residuals
 
-    def reset(self, part: int) -> None:
+    def reset(self, optimizer_index: int) -> None:
         """Prepare for an optimizer group's next step."""
-        self._stepped = part
+        self._stepped = optimizer_index
         self._ready.clear()
-        for chunk in self._parts[part]:
+        for chunk in self._optimizer_chunks[optimizer_index]:
             self._sent.pop(chunk.index, None)
 
     def disable_compression(self) -> None:
@@ -183,7 +185,7 @@ class Pusher:
             residuals = offloaded(residuals)
         watched = self._watch(chunk, values) if early and present is None else []
         self._sent[chunk.index] = SentChunk(total, residuals, attempt, watched)
-        push = m.Push(self._steps[chunk.part], chunk.index, present, attempt, shared, codec is not None)
+        push = m.Push(self._steps[chunk.optimizer_index], chunk.index, present, attempt, shared, codec is not None)
         return chunk.shard, chunk.index, push, () if shared else [as_bytes(blob) for blob in blobs]
 
     def _gather(self, chunk: Chunk, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:

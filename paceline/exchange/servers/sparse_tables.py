@@ -237,7 +237,7 @@ class RemoteTables:
         self._tables = []
         requests = RowRequests(client)
         for index, (module, spec) in enumerate(zip(embeddings, specs, strict=True)):
-            version = functools.partial(versions.__getitem__, spec.part)
+            version = functools.partial(versions.__getitem__, spec.optimizer_index)
             table = RemoteRows(spec, index, shards, client, requests, version, module.max_staleness)
             module.move(table, spec)
             self._tables.append(table)
@@ -247,11 +247,15 @@ class RemoteTables:
         """The current learning rate of each table."""
         return tuple(float(module.lr) for module in self._embeddings)
 
-    def frames(self, part: int, step: int, gradients: Sequence[Rows]) -> tuple[list[ShardFrame], str | None]:
+    def frames(self, optimizer_index: int, step: int, gradients: Sequence[Rows]) -> tuple[list[ShardFrame], str | None]:
         """Return the row gradient frames for all shards, and the name of the first non-finite table, if any."""
         frames: list[ShardFrame] = []
         bad = None
-        own = [(index, module) for index, module in enumerate(self._embeddings) if module.spec.part == part]
+        own = [
+            (index, module)
+            for index, module in enumerate(self._embeddings)
+            if module.spec.optimizer_index == optimizer_index
+        ]
         for (index, module), (ids, rows) in zip(own, gradients, strict=True):
             if bad is None and not torch.isfinite(rows.sum()) and not torch.isfinite(rows).all():
                 bad = f"table {module.spec.name}"

@@ -51,7 +51,7 @@ class DeltaEncoder:
     def copy(self, chunk: Chunk) -> Tensor | None:
         """Return a chunk's reference copy at the current version, if there is one."""
         copy = self._copies.get(chunk.index)
-        return copy.values if copy is not None and copy.version == self._versions[chunk.part] else None
+        return copy.values if copy is not None and copy.version == self._versions[chunk.optimizer_index] else None
 
     def apply_edits(self, edits: Sequence[Edit]) -> None:
         """Apply a script's edits to the reference copies, so that workers receive them uncompressed."""
@@ -63,17 +63,19 @@ class DeltaEncoder:
     def save(self, chunks: Sequence[Chunk], saving: ModelWriter) -> None:
         """Add the reference copies to a checkpoint."""
         for chunk in filter(self.covers, chunks):
-            saving.add_worker_copy(chunk, self._publish(chunk, self._versions[chunk.part]).values)
+            saving.add_worker_copy(chunk, self._publish(chunk, self._versions[chunk.optimizer_index]).values)
 
     def restore(self, chunks: Sequence[Chunk], tensors: Sequence[TensorSpec], saved: SavedModel) -> None:
         """Load the reference copies from a checkpoint, after the exact weights."""
         for chunk in filter(self.covers, chunks):
             parts = [saved.worker_copy(tensors[part.tensor].name, part.start, part.stop) for part in chunk.slices]
-            self._copies[chunk.index] = Reference(torch.cat(parts), self._versions[chunk.part], next(self._numbers))
+            self._copies[chunk.index] = Reference(
+                torch.cat(parts), self._versions[chunk.optimizer_index], next(self._numbers)
+            )
 
     def recognise(self, chunk: Chunk, digest: str, held: dict[int, int]) -> None:
         """Note in a worker's `held` that it has the reference copy of a chunk, if its `digest` shows that."""
-        copy = self._publish(chunk, self._versions[chunk.part])
+        copy = self._publish(chunk, self._versions[chunk.optimizer_index])
         if _digest(copy.values) == digest:
             held[chunk.index] = copy.number
 

@@ -45,7 +45,7 @@ from paceline.exchange.servers.weight_deltas import DeltaDecoder
 from paceline.exchange.servers.weight_receiver import WeightReceiver
 from paceline.job import Job
 from paceline.log import notice
-from paceline.model.describe import describe, enclosing_part, hyperparameters
+from paceline.model.describe import describe, enclosing_optimizer, hyperparameters
 from paceline.model.layout import lay_out
 from paceline.model.replica.cpu import Replica
 from paceline.model.replica.device import DeviceReplica, replica_of
@@ -99,7 +99,7 @@ class ServerExchange(SwitchableExchange):
             whole = tuple(msgspec.structs.replace(optimizer, elementwise=False) for optimizer in spec.optimizers)
             spec = msgspec.structs.replace(spec, optimizers=whole)
         tables = tuple(
-            msgspec.structs.replace(module.spec, name=name, part=enclosing_part(model, module, spec))
+            msgspec.structs.replace(module.spec, name=name, optimizer_index=enclosing_optimizer(model, module, spec))
             for name, module in embeddings.items()
         )
         block = BLOCK if job.autotune else max(parse(codec).block for codec in (job.codec, job.codec_down))
@@ -155,8 +155,8 @@ class ServerExchange(SwitchableExchange):
             self._segment.offer(self._client)
         if not self._is_ready:
             return None
-        for part in range(len(self.steps)):
-            self._pusher.reset(part)
+        for optimizer_index in range(len(self.steps)):
+            self._pusher.reset(optimizer_index)
         self._tables.drop_prefetches()
         self._state.invalidate()
         self._announce_codec({})
@@ -206,8 +206,8 @@ class ServerExchange(SwitchableExchange):
         for _ in servers:
             self._client.wait_for(m.UseCodec)
 
-    def has_arrived(self, part: int) -> bool:
-        return self._client.protocol.is_released and self._arrived.has_next(part)
+    def has_arrived(self, optimizer_index: int) -> bool:
+        return self._client.protocol.is_released and self._arrived.has_next(optimizer_index)
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
@@ -225,51 +225,51 @@ class ServerExchange(SwitchableExchange):
         self._meter.sent()
         self._replica.check_identity()  # overlaps with the servers' update
 
-    def collect(self, part: int, is_delayed: bool = False) -> StepResult:
+    def collect(self, optimizer_index: int, is_delayed: bool = False) -> StepResult:
         if is_delayed:
-            self._client.send(m.AwaitingRelease(part, self._arrived.versions[part]))
-        release = self._client.run(self._protocol.collect(part), self._execute)
+            self._client.send(m.AwaitingRelease(optimizer_index, self._arrived.versions[optimizer_index]))
+        release = self._client.run(self._protocol.collect(optimizer_index), self._execute)
         self._meter.released()
         if not release.discarded:
-            self._pusher.commit_residuals(part)
-        self._pusher.reset(part)
+            self._pusher.commit_residuals(optimizer_index)
+        self._pusher.reset(optimizer_index)
         self._puller.begin()
         return StepResult.from_message(release)
 
     def _push(self, contribution: Contribution) -> m.Announce:
         """Send the remaining gradients and the script's edits, and return the step's announcement."""
-        part, weight, gradients = contribution.part, contribution.weight, contribution.gradients
-        pusher, step, bad = self._pusher, self.steps[part], None
+        optimizer_index, weight, gradients = contribution.part, contribution.weight, contribution.gradients
+        pusher, step, bad = self._pusher, self.steps[optimizer_index], None
         if weight > 0:
-            if not pusher.finish(part, gradients):
-                bad = self._replica.first_nonfinite(gradients, part)
-            frames, bad_table = self._tables.frames(part, step, contribution.rows)
+            if not pusher.finish(optimizer_index, gradients):
+                bad = self._replica.first_nonfinite(gradients, optimizer_index)
+            frames, bad_table = self._tables.frames(optimizer_index, step, contribution.rows)
             self._client.send_to_shards(frames)
             bad = bad or bad_table
         check_finite(self._job, self._client.rank, step, bad)
         pushed = weight > 0 and bad is None
         if pushed:
-            send_co_clipped(self._client, part, step, contribution.co_clipped)
+            send_co_clipped(self._client, optimizer_index, step, contribution.co_clipped)
         return m.Announce(
             step=step,
-            version=self._arrived.versions[part],
+            version=self._arrived.versions[optimizer_index],
             weight=weight,
             grants=contribution.grants,
-            groups=hyperparameters(self._optimizers[part]),
-            part=part,
+            groups=hyperparameters(self._optimizers[optimizer_index]),
+            optimizer_index=optimizer_index,
             max_norm=contribution.max_norm,
             max_value=contribution.max_value,
             pushed=pushed,
-            redone=pusher.resend_counts(part) if pushed else {},
+            redone=pusher.resend_counts(optimizer_index) if pushed else {},
             table_lrs=self._tables.lrs,
             changed=self._edits.send(),
-            total=pusher.total(part) if pushed else 0.0,
+            total=pusher.total(optimizer_index) if pushed else 0.0,
             given=contribution.given,
             examples=contribution.examples,
         )
 
-    def discard(self, part: int) -> None:
-        self._pusher.reset(part)
+    def discard(self, optimizer_index: int) -> None:
+        self._pusher.reset(optimizer_index)
 
     def publish_edits(self) -> None:
         self._client.run(self._protocol.publish_edits(), self._execute)
@@ -288,8 +288,8 @@ class ServerExchange(SwitchableExchange):
         is_coded = self._job.codec != "none" or self._delta_codec != "none"
         return {"codec": self._pusher} if self._is_ready and is_coded else {}
 
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
-        return self._state.fetch(part)
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        return self._state.fetch(optimizer_index)
 
 
 class EditSender:

@@ -149,13 +149,13 @@ class SharedMemoryExchange(Exchange):
             copy.pull()
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        part, step = contribution.part, self.steps[contribution.part]
+        optimizer_index, step = contribution.part, self.steps[contribution.part]
         with self._pause.step():
             if has_stepped := has_usable_gradient(self._job, self._client, self._replica, contribution, step):
                 self.publish_edits()
-                clip_and_step(self._optimizers[part], self._replica, contribution)
+                clip_and_step(self._optimizers[optimizer_index], self._replica, contribution)
                 self.refresh()
-            return report_step(self._client, contribution, step, self._arrived.versions[part], has_stepped)
+            return report_step(self._client, contribution, step, self._arrived.versions[optimizer_index], has_stepped)
 
     @torch.no_grad()
     def publish_edits(self) -> None:
@@ -183,10 +183,10 @@ class SharedMemoryExchange(Exchange):
         return None, 0.0
 
     def stateful(self) -> dict[str, Any]:
-        return {f"moments {part}": LocalOptimizerState(optimizer) for part, optimizer in enumerate(self._optimizers)}
+        return {f"moments {index}": LocalOptimizerState(optimizer) for index, optimizer in enumerate(self._optimizers)}
 
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
-        return self._optimizers[part].state
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        return self._optimizers[optimizer_index].state
 
 
 class CheckpointPause:

@@ -142,11 +142,11 @@ class Replica:
             self._tracker.mark_clean(index)
         self._tracker.sample()
 
-    def first_nonfinite(self, instead: Mapping[str, Tensor] | None = None, part: int = 0) -> str | None:
-        """Return the name of the first parameter in `part` whose gradient is not finite in its dtype, or None."""
+    def first_nonfinite(self, instead: Mapping[str, Tensor] | None = None, optimizer_index: int = 0) -> str | None:
+        """Return the name of an optimizer's first parameter whose gradient is not finite in its dtype, or None."""
         pending: dict[str, Tensor] = {}  # Reading each verdict by itself would wait for the device every time.
         for index, tensor in enumerate(self.spec.tensors):
-            trained = tensor.part == part and tensor.group != FROZEN
+            trained = tensor.optimizer_index == optimizer_index and tensor.group != FROZEN
             gradient = self._gradient(index, instead) if trained else None
             if gradient is None or gradient.numel() == 0:
                 continue

@@ -74,7 +74,7 @@ class ModelWriter:
 
     def add_state(self, chunk: Chunk, states: Mapping[int, State], keep_alive: object = None) -> None:
         """Add the optimizer state of a chunk's slices, keyed by position."""
-        elementwise = self._spec.optimizers[chunk.part].elementwise
+        elementwise = self._spec.optimizers[chunk.optimizer_index].elementwise
         for position, state in states.items():
             slice_ = chunk.slices[position]
             tensor = self._tensor(chunk, slice_.tensor)
@@ -88,9 +88,9 @@ class ModelWriter:
                 is_whole = not once and slice_.numel == tensor.numel
                 self._add(span, tensor, tensor.shape if is_whole else tuple(value.shape), as_bytes(value), keep_alive)
 
-    def add_snapshot(self, part: int, data: bytes) -> None:
+    def add_snapshot(self, optimizer_index: int, data: bytes) -> None:
         """Add the snapshot of a custom optimizer."""
-        self._items.append(Item(f"snapshots/{part}", "uint8", (len(data),), memoryview(data)))
+        self._items.append(Item(f"snapshots/{optimizer_index}", "uint8", (len(data),), memoryview(data)))
 
     def add_rows(self, table: str, columns: Mapping[str, Tensor]) -> None:
         """Add a sparse table's `state_dict`."""
@@ -200,9 +200,9 @@ class SavedModel:
             raise SaveError(f"the checkpoint lacks {field or 'values'} of {name}", "resume from another one")
         return torch.cat(parts) if len(parts) != 1 else parts[0].clone()
 
-    def snapshot(self, part: int) -> memoryview | None:
+    def snapshot(self, optimizer_index: int) -> memoryview | None:
         """Return the snapshot of a custom optimizer, or None if the checkpoint has none."""
-        key = f"snapshots/{part}"
+        key = f"snapshots/{optimizer_index}"
         return next((as_bytes(file.get_tensor(key)) for file in self._files if key in file.keys()), None)  # noqa: SIM118
 
     def rows(self, table: str) -> Iterator[dict[str, Tensor]]:

@@ -67,12 +67,12 @@ class GradientReducer:
             return [Packed(found[0].positions, scratch[:numel])]
         return found
 
-    def rows(self, part: int, staged: Sequence[StagedTerm]) -> dict[int, Rows]:
-        """Return the merged row gradients of each table in `part`."""
+    def rows(self, optimizer_index: int, staged: Sequence[StagedTerm]) -> dict[int, Rows]:
+        """Return the merged row gradients of each table of one optimizer group."""
         return {
             index: _merge_rows(table, [(term.coefficient, *term.rows[index]) for term in staged if index in term.rows])
             for index, table in enumerate(self._tables)
-            if table.spec.part == part
+            if table.spec.optimizer_index == optimizer_index
         }
 
     def _compensate(self, chunk: Chunk, worker: int, gradient: Packed, lam: float) -> Packed:

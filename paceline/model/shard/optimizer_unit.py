@@ -51,7 +51,7 @@ class OptimizerUnit:
     def __init__(self, spec: ModelSpec, chunks: Sequence[Chunk], memory: ShardMemory) -> None:
         self.chunks = tuple(chunks)
         self._tensors = spec.tensors
-        self._spec = spec.optimizers[self.chunks[0].part]
+        self._spec = spec.optimizers[self.chunks[0].optimizer_index]
         self._memory = memory
         self._blocks = {chunk.index: memory.blocks[chunk.index] for chunk in chunks}
         self._views = self._make_views()

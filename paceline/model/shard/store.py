@@ -17,7 +17,7 @@ from paceline.model.shard.optimizer_unit import OptimizerUnit
 from paceline.model.shard.pending_edits import PendingEdits
 from paceline.model.shard.staged_gradients import Decode, Key, StagedGradients, StagedTerm, Term, decode_raw
 from paceline.model.sparse.table_shard import TableShard
-from paceline.model.spec import ALL_PARTS, ModelSpec
+from paceline.model.spec import ALL_OPTIMIZERS, ModelSpec
 from paceline.model.tensor_bytes import Bytes, dtype_of, from_bytes, same_bytes
 from paceline.model.weighted_sums import Packed
 
@@ -64,8 +64,8 @@ class ShardStore:
 
     def _make_units(self, spec: ModelSpec) -> list[OptimizerUnit]:
         groups: list[list[Chunk]] = []
-        for part, optimizer in enumerate(spec.optimizers):
-            params = self._chunks_of("param", part)
+        for optimizer_index, optimizer in enumerate(spec.optimizers):
+            params = self._chunks_of("param", optimizer_index)
             groups += [[chunk] for chunk in params] if optimizer.elementwise else [params] if params else []
         return [OptimizerUnit(spec, chunks, self.memory) for chunks in groups]
 
@@ -80,7 +80,7 @@ class ShardStore:
 
     def is_initial(self, chunk: Chunk) -> bool:
         """Return whether a chunk still has the values that were uploaded or archived at the start."""
-        if chunk.kind == "param" and self.versions[chunk.part]:
+        if chunk.kind == "param" and self.versions[chunk.optimizer_index]:
             return False
         return self._initial_revisions.get(chunk.index) == self.memory.revisions[chunk.index]
 
@@ -103,9 +103,9 @@ class ShardStore:
         """Return a copy-on-write snapshot of a chunk's bytes."""
         return self.memory.snapshot(chunk.index)
 
-    def remember(self, worker: int, part: int = 0) -> None:
+    def remember(self, worker: int, optimizer_index: int = 0) -> None:
         """Retain the weights from which `worker` computes its next gradient, for delay compensation."""
-        self.memory.remember(worker, [chunk.index for chunk in self._chunks_of("param", part)])
+        self.memory.remember(worker, [chunk.index for chunk in self._chunks_of("param", optimizer_index)])
 
     def forget(self, worker: int) -> None:
         """Release the weights that were retained for `worker`."""
@@ -114,12 +114,12 @@ class ShardStore:
     # On disk ----------------------------------------------------------------------------------------------------------
 
     def save(self, newest: int = 0) -> ModelWriter:
-        """Snapshot the shard, to be written while training continues. Shared buffers come from part `newest`."""
+        """Snapshot the shard, to be written while training continues. Shared buffers come from group `newest`."""
         writer = ModelWriter(self._spec)
         for chunk in self.chunks:
             if chunk.index in self.archived and self.is_initial(chunk):
                 continue
-            if chunk.part == newest or not self._is_shared(chunk):
+            if chunk.optimizer_index == newest or not self._is_shared(chunk):
                 values = self.memory.snapshot(chunk.index)
                 writer.add_values(chunk, values if self._updates else memoryview(bytes(values)))
         for unit in self.units:
@@ -151,8 +151,8 @@ class ShardStore:
                 table.load_state_dict(rows)
 
     def _is_shared(self, chunk: Chunk) -> bool:
-        """Whether each part has a copy of these buffers."""
-        return chunk.kind == "buffer" and self._spec.buffers[chunk.slices[0].tensor].part == ALL_PARTS
+        """Whether each optimizer group has a copy of these buffers."""
+        return chunk.kind == "buffer" and self._spec.buffers[chunk.slices[0].tensor].optimizer_index == ALL_OPTIMIZERS
 
     # Contributions ----------------------------------------------------------------------------------------------------
 
@@ -186,14 +186,15 @@ class ShardStore:
 
     # Updates ----------------------------------------------------------------------------------------------------------
 
-    def reduce(self, terms: Sequence[Term], part: int = 0) -> float:
+    def reduce(self, terms: Sequence[Term], optimizer_index: int = 0) -> float:
         """Reduce the gradient ahead of `update`, and return its squared L2 norm on this shard. Raises FrameError."""
-        total = self._pending[part] = PendingUpdate(self.staged.take(terms))
+        total = self._pending[optimizer_index] = PendingUpdate(self.staged.take(terms))
         if total.terms:
             total.chunks = {
-                chunk.index: self._reducer.chunk(chunk, total.terms) for chunk in self._chunks_of("param", part)
+                chunk.index: self._reducer.chunk(chunk, total.terms)
+                for chunk in self._chunks_of("param", optimizer_index)
             }
-        total.rows = self._reducer.rows(part, total.terms)
+        total.rows = self._reducer.rows(optimizer_index, total.terms)
         return total.squared_norm()
 
     def update(
@@ -205,9 +206,9 @@ class ShardStore:
         grad_scale: float = 1.0,
         clip_value: float | None = None,
         table_lrs: Sequence[float] = (),
-        part: int = 0,
+        optimizer_index: int = 0,
     ) -> Iterator[tuple[Chunk, ...]]:
-        """Step `part` to `version`, yielding chunks as they are updated. The caller must exhaust the iterator.
+        """Step one optimizer to `version`, yielding each updated chunk. The caller must exhaust the iterator.
 
         The gradient is the weighted sum of `terms` in order, times `grad_scale`, clamped to ±`clip_value`. The terms
         are consumed. `groups` has the hyperparameters, whose learning rates are multiplied by `lr_scale`.
@@ -217,15 +218,15 @@ class ShardStore:
 
         Raises FrameError if a term's data is missing, and OptimizerError if the step fails.
         """
-        total = self._pending.pop(part, None) or PendingUpdate(self.staged.take(terms))
-        for chunk in self._chunks_of("buffer", part):
+        total = self._pending.pop(optimizer_index, None) or PendingUpdate(self.staged.take(terms))
+        for chunk in self._chunks_of("buffer", optimizer_index):
             self._average_buffers(chunk, total.terms)
-        self._update_tables(part, total, version, table_lrs, lr_scale, grad_scale, clip_value)
-        yield tuple(self._chunks_of("buffer", part))
-        for unit in [unit for unit in self.units if unit.chunks[0].part == part]:
+        self._update_tables(optimizer_index, total, version, table_lrs, lr_scale, grad_scale, clip_value)
+        yield tuple(self._chunks_of("buffer", optimizer_index))
+        for unit in [unit for unit in self.units if unit.chunks[0].optimizer_index == optimizer_index]:
             self._step(unit, self._gradients(unit, total), groups, lr_scale, grad_scale, clip_value)
             yield unit.chunks
-        self.versions[part] = version
+        self.versions[optimizer_index] = version
 
     def _gradients(self, unit: OptimizerUnit, total: PendingUpdate) -> Mapping[int, Sequence[Packed]]:
         """Return the reduced gradients of a unit, by chunk index."""
@@ -256,7 +257,7 @@ class ShardStore:
     @torch.no_grad()
     def _update_tables(
         self,
-        part: int,
+        optimizer_index: int,
         total: PendingUpdate,
         version: int,
         lrs: Sequence[float],
@@ -264,7 +265,7 @@ class ShardStore:
         scale: float,
         clip_value: float | None,
     ) -> None:
-        merged = self._reducer.rows(part, total.terms) if total.rows is None else total.rows
+        merged = self._reducer.rows(optimizer_index, total.terms) if total.rows is None else total.rows
         for index, (ids, gradients) in merged.items():
             table = self.tables[index]
             gradients = weighted_sums.scale_and_clip(gradients, gradients.dtype, scale, clip_value)
@@ -288,5 +289,5 @@ class ShardStore:
         else:
             flat.copy_(values(max(terms, key=lambda term: term.key[-1])))
 
-    def _chunks_of(self, kind: Kind, part: int) -> list[Chunk]:
-        return [chunk for chunk in self.chunks if chunk.kind == kind and chunk.part == part]
+    def _chunks_of(self, kind: Kind, optimizer_index: int) -> list[Chunk]:
+        return [chunk for chunk in self.chunks if chunk.kind == kind and chunk.optimizer_index == optimizer_index]

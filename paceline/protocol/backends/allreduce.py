@@ -31,7 +31,7 @@ class AllReduceBackend(CoordinatorBackend):
     editor: int | None = None
 
     def allreduce_started(self, rank: int, started: m.AllReduceStarted) -> list[Action]:
-        return send_each(self.peers.begin(rank, started.part, started.generation))
+        return send_each(self.peers.begin(rank, started.optimizer_index, started.generation))
 
     def group_broken(self, generation: int) -> list[Action]:
         return broadcast(self.peers.members, self._regroup({})) if generation == self.peers.generation else []
@@ -134,8 +134,8 @@ class AllReduceBackend(CoordinatorBackend):
         out: list[Action] = []
         if self.reduced and self.group is None and (self.editor is not None or self.peers.has_unsynced):
             self.group = self._regroup({})
-        for rank, _, part, step in self.reduced:
-            release = self.releases.get(rank) or m.Release(step, version, part=part)
+        for rank, _, optimizer_index, step in self.reduced:
+            release = self.releases.get(rank) or m.Release(step, version, optimizer_index=optimizer_index)
             out.append(SendTo(("worker", rank), msgspec.structs.replace(release, group=self.group)))
         self.reduced, self.releases, self.group = [], {}, None
         return out

@@ -18,16 +18,16 @@ from paceline.protocol import messages as m
 class GroupState:
     """The members and the sum in progress. `synced` members hold the current weights, and `idle` ones have no batch.
 
-    Member `first` began a sum for `part`, which is None between sums. `filling` maps idle members to the negative step
-    numbers under which they contribute zeros. `absent` maps workers that were synced when their link dropped to the
-    time until which they may return. Their replicas are current until the others change the model.
+    Member `first` began a sum for `optimizer_index`, which is None between sums. `filling` maps idle members to the
+    negative step numbers under which they contribute zeros. `absent` maps workers that were synced when their link
+    dropped to the time until which they may return. Their replicas are current until the others change the model.
     """
 
     generation: int = -1
     members: dict[int, m.GroupMember] = field(default_factory=dict)
     synced: set[int] = field(default_factory=set)
     idle: set[int] = field(default_factory=set)
-    part: int | None = None
+    optimizer_index: int | None = None
     first: int = -1
     filling: dict[int, int] = field(default_factory=dict)
     announced: dict[int, tuple[Key, m.Announce]] = field(default_factory=dict)
@@ -42,7 +42,7 @@ class GroupState:
     @property
     def is_idle(self) -> bool:
         """Whether no sum is in progress and no member has a batch."""
-        return self.part is None and self.members.keys() <= self.idle
+        return self.optimizer_index is None and self.members.keys() <= self.idle
 
     @property
     def has_unsynced(self) -> bool:
@@ -83,25 +83,25 @@ class GroupState:
             self.idle.add(rank)
         return self._fill()
 
-    def begin(self, rank: int, part: int, generation: int) -> dict[int, m.ContributeZeros]:
-        """Record the start of a sum, and return the requests for zeros. Raises OptimizerError if the parts differ."""
+    def begin(self, rank: int, optimizer_index: int, generation: int) -> dict[int, m.ContributeZeros]:
+        """Record the start of a sum, and return the requests for zeros. Raises OptimizerError if optimizers differ."""
         if generation != self.generation or rank not in self.members:
             return {}
         self.synced.add(rank)
-        if self.part is None:
-            self.part, self.first = part, rank
-        if part != self.part:
-            raise optimizer_order_error({self.first: self.part, rank: part})
+        if self.optimizer_index is None:
+            self.optimizer_index, self.first = optimizer_index, rank
+        if optimizer_index != self.optimizer_index:
+            raise optimizer_order_error({self.first: self.optimizer_index, rank: optimizer_index})
         return self._fill()
 
     def announce(self, key: Key, announce: m.Announce) -> list[tuple[Key, m.Announce]]:
         """Record that a member has the sum. Once all have it, return their announcements in rank order."""
-        rank, _, part, step = key
+        rank, _, optimizer_index, step = key
         if announce.generation != self.generation or rank not in self.members:
             return []
         if step < 0 and self.filling.get(rank) != step:
             return []  # a duplicate
-        self.begin(rank, part, announce.generation)
+        self.begin(rank, optimizer_index, announce.generation)
         self.announced[rank] = key, announce
         if len(self.announced) < len(self.members):
             return []
@@ -112,18 +112,18 @@ class GroupState:
 
     def _fill(self) -> dict[int, m.ContributeZeros]:
         """Ask idle members to join the sum in progress."""
-        if self.part is None:
+        if self.optimizer_index is None:
             return {}
         fills = {}
         for rank in self.members:
             if rank in self.idle and rank not in self.filling and rank not in self.announced:
                 self.fills += 1
                 self.filling[rank] = -1 - self.fills
-                fills[rank] = m.ContributeZeros(self.filling[rank], self.part)
+                fills[rank] = m.ContributeZeros(self.filling[rank], self.optimizer_index)
         return fills
 
     def _end(self) -> None:
-        self.part, self.first = None, -1
+        self.optimizer_index, self.first = None, -1
         self.filling.clear()
         self.announced.clear()
 
@@ -138,7 +138,7 @@ def model_lost_error() -> WorkerLost:
 
 def optimizer_order_error(stepped: Mapping[int, int]) -> OptimizerError:
     """Describe a deadlock. `stepped` maps each worker to the optimizer that it stepped."""
-    who = ", ".join(f"worker {rank} stepped optimizer {part}" for rank, part in sorted(stepped.items()))
+    who = ", ".join(f"worker {rank} stepped optimizer {index}" for rank, index in sorted(stepped.items()))
     return OptimizerError(
         f"{who}: they would wait for each other forever",
         "step the optimizers in the same order on every worker",

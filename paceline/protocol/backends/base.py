@@ -59,7 +59,9 @@ class CoordinatorBackend:
 
     # Updates
 
-    def update(self, part: int, updated: Updated, releases: Mapping[int, m.Release], together: int) -> list[Action]:
+    def update(
+        self, optimizer_index: int, updated: Updated, releases: Mapping[int, m.Release], together: int
+    ) -> list[Action]:
         """Apply an update and release workers. Barring `flush_staged`, the next one needs `together` contributions."""
         return self.release(releases)
 

@@ -38,8 +38,8 @@ class GossipBackend(AllReduceBackend):
     def announce(self, key: Key, announce: m.Announce) -> list[Completed]:  # type: ignore[override]
         if key[0] in self.peers.synced:
             self.peers.absent.clear()
-        version = self.updates[announce.part]
-        self.updates[announce.part] += 1
+        version = self.updates[announce.optimizer_index]
+        self.updates[announce.optimizer_index] += 1
         return [Completed(key, msgspec.structs.replace(announce, version=version))]
 
     def release(self, releases: dict[int, m.Release]) -> list[Action]:  # type: ignore[override]

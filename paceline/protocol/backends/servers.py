@@ -43,7 +43,7 @@ class CommandQueue:
         clip = self.waiting[0] if self.norms is not None else None
         if self.norms is None or not isinstance(clip, ClippedUpdate):
             return [], {}
-        if (message.version, message.part) != (clip.update.version, clip.update.part):
+        if (message.version, message.optimizer_index) != (clip.update.version, clip.update.optimizer_index):
             return [], {}
         self.norms[shard] = message.squared_norm
         if len(self.norms) < self.servers:
@@ -66,7 +66,8 @@ class CommandQueue:
             command = self.waiting[0]
             if isinstance(command, ClippedUpdate):
                 self.norms = {}
-                commands.append(m.ComputeNorm(command.update.version, command.update.terms, command.update.part))
+                update = command.update
+                commands.append(m.ComputeNorm(update.version, update.terms, update.optimizer_index))
             else:
                 commands.append(command)
                 self.waiting.popleft()
@@ -77,11 +78,11 @@ class CommandQueue:
 class ServerBackend(CoordinatorBackend):
     """Parameter servers: a contribution is complete once it is announced and every shard has staged its chunks.
 
-    `shards_per_part` ignores frozen chunks. See `m.Update` for `remember` and `together`.
+    `shards_per_optimizer` ignores frozen chunks. See `m.Update` for `remember` and `together`.
     """
 
     servers: int
-    shards_per_part: Sequence[int]
+    shards_per_optimizer: Sequence[int]
     remember: bool = False
     together: int = 1
     announced: dict[Key, m.Announce] = field(default_factory=dict)
@@ -108,7 +109,7 @@ class ServerBackend(CoordinatorBackend):
                 held = self.staged_on[key] = {}
             if redone >= held.get(shard, 0):
                 held[shard] = redone
-            if len(held) == self.shards_per_part[key[2]]:
+            if len(held) == self.shards_per_optimizer[key[2]]:
                 completed += self._pop_if_complete(key)
         return completed
 
@@ -119,7 +120,7 @@ class ServerBackend(CoordinatorBackend):
             return []
         if announce.pushed:
             redone = {shard: count for shard, count in held.items() if count}
-            if len(held) < self.shards_per_part[key[2]] or redone != announce.redone:
+            if len(held) < self.shards_per_optimizer[key[2]] or redone != announce.redone:
                 return []
         self.staged_on.pop(key, None)
         del self.announced[key]
@@ -131,7 +132,9 @@ class ServerBackend(CoordinatorBackend):
         self.together = 1
         return self.command(m.FlushStaged())
 
-    def update(self, part: int, updated: Updated, releases: Mapping[int, m.Release], together: int) -> list[Action]:
+    def update(
+        self, optimizer_index: int, updated: Updated, releases: Mapping[int, m.Release], together: int
+    ) -> list[Action]:
         """Apply an update with the hyperparameters of the contribution that has the highest step."""
         furthest = updated.announced[max(updated.announced, key=lambda key: (key[3], -key[0]))]
         current = {rank: release for rank, release in releases.items() if not release.everything}
@@ -143,7 +146,7 @@ class ServerBackend(CoordinatorBackend):
             lr_scale=updated.update.lr_scale,
             max_value=furthest.max_value,
             table_lrs=furthest.table_lrs,
-            part=part,
+            optimizer_index=optimizer_index,
             to=tuple(current),
             remember=self.remember,
             together=together,
@@ -169,7 +172,9 @@ class ServerBackend(CoordinatorBackend):
         for everything in (False, True):
             if ranks := tuple(rank for rank, release in releases.items() if release.everything == everything):
                 release = releases[ranks[0]]
-                versions = dict(enumerate(release.versions)) if everything else {release.part: release.version}
+                versions = (
+                    dict(enumerate(release.versions)) if everything else {release.optimizer_index: release.version}
+                )
                 out += self.command(m.SendWeights(ranks, versions, everything, self.remember))
         return out
 
@@ -201,11 +206,13 @@ class SharedMemoryBackend(ServerBackend):
         self.updates = Counter(dict(enumerate(versions)))
 
     def announce(self, key: Key, announce: m.Announce) -> list[RoundEvent]:
-        version = self.updates[announce.part]
-        self.updates[announce.part] += 1
+        version = self.updates[announce.optimizer_index]
+        self.updates[announce.optimizer_index] += 1
         return [Completed(key, msgspec.structs.replace(announce, version=version))]
 
-    def update(self, part: int, updated: Updated, releases: Mapping[int, m.Release], together: int) -> list[Action]:
+    def update(
+        self, optimizer_index: int, updated: Updated, releases: Mapping[int, m.Release], together: int
+    ) -> list[Action]:
         return self.release(releases)
 
     def release(self, releases: Mapping[int, m.Release]) -> list[Action]:

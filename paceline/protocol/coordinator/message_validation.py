@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from paceline.errors import FrameError
-from paceline.model.spec import ALL_PARTS
+from paceline.model.spec import ALL_OPTIMIZERS
 from paceline.protocol import messages as m
 from paceline.protocol.manifest import FILE_NAME
 
@@ -29,17 +29,17 @@ def _problem(message: m.Message, versions: Sequence[int]) -> str:
             return _register_problem(message)
         case m.RequestBatch(epoch) | m.LeaveEpoch(epoch) | m.EpochOrder(epoch) if epoch < 0:
             return f"epoch {epoch}"
-        case m.Announce(part=part) | m.AllReduceStarted(part=part) | m.AwaitingRelease(part) if (
-            not 0 <= part < len(versions)
+        case m.Announce() | m.AllReduceStarted() | m.AwaitingRelease() if (
+            not 0 <= message.optimizer_index < len(versions)
         ):
-            return f"part {part} of {len(versions)}"
+            return f"optimizer {message.optimizer_index} of {len(versions)}"
         case m.Announce() if not 0 <= message.weight < math.inf:
             return f"weight {message.weight}"
         case m.Announce() if not 0 <= (message.examples or 0) < math.inf:
             return f"{message.examples} examples"
         case m.CheckpointSaved(parts=parts) if not all(FILE_NAME.fullmatch(part.file) for part in parts):
             return "files outside the checkpoint folder"
-        case m.Announce() | m.AwaitingRelease() if message.version > versions[message.part]:
+        case m.Announce() | m.AwaitingRelease() if message.version > versions[message.optimizer_index]:
             return f"version {message.version}, which does not exist yet"
     return ""
 
@@ -48,12 +48,12 @@ def _register_problem(register: m.Register) -> str:
     spec, data = register.spec, register.data
     if data.batch < 1 or data.examples < 0:
         return f"batches of {data.batch} of {data.examples} examples"
-    parts = range(len(spec.optimizers))
-    places = [(tensor.name, tensor.part) for tensor in spec.tensors]
-    places += [(table.name, table.part) for table in spec.tables]
-    places += [(buffer.name, buffer.part) for buffer in spec.buffers if buffer.part != ALL_PARTS]
+    indices = range(len(spec.optimizers))
+    places = [(tensor.name, tensor.optimizer_index) for tensor in spec.tensors]
+    places += [(table.name, table.optimizer_index) for table in spec.tables]
+    places += [(each.name, each.optimizer_index) for each in spec.buffers if each.optimizer_index != ALL_OPTIMIZERS]
     shapes = [(tensor.name, tensor.shape) for tensor in spec.tensors]
     shapes += [(buffer.name, buffer.shape) for buffer in spec.buffers]
-    wrong = [f"{name} in part {part} of {len(parts)}" for name, part in places if part not in parts]
+    wrong = [f"{name} in optimizer {index} of {len(indices)}" for name, index in places if index not in indices]
     wrong += [f"{name} of shape {shape}" for name, shape in shapes if min(shape, default=0) < 0]
     return wrong[0] if wrong else ""

@@ -30,11 +30,11 @@ class DeadlockBreaker:
         while waiting := _deadlocked(updates.rounds):
             if in_grace := [rounds for rounds in updates.rounds if rounds.state.in_grace]:  # no straggler can arrive
                 for rounds in in_grace:
-                    out += updates.feed_policy(rounds.part, core.Due(rounds.version))
+                    out += updates.feed_policy(rounds.optimizer_index, core.Due(rounds.version))
                 continue
-            rounds = _choose_group(updates.rounds, updates.part_order, waiting)
-            others = sorted(worker for worker, part in waiting.items() if part != rounds.part)
-            out += updates.feed_policy(rounds.part, *map(core.Paused, others), *map(core.Resumed, others))
+            rounds = _choose_group(updates.rounds, updates.optimizer_order, waiting)
+            others = sorted(worker for worker, index in waiting.items() if index != rounds.optimizer_index)
+            out += updates.feed_policy(rounds.optimizer_index, *map(core.Paused, others), *map(core.Resumed, others))
             # This is normal with an asynchronous policy, or when all workers flush for a final checkpoint.
             if rounds.policy.in_step and updates.checkpoints.last is None and not self.has_warned:
                 self.has_warned = True
@@ -44,7 +44,7 @@ class DeadlockBreaker:
 
 def _deadlocked(groups: Sequence[Rounds]) -> dict[int, int]:
     """Return the optimizer group in which each worker waits, or nothing if there is no deadlock."""
-    waiting = {worker: group.part for group in groups for worker in group.state.waiting}
+    waiting = {worker: group.optimizer_index for group in groups for worker in group.state.waiting}
     return waiting if len(set(waiting.values())) > 1 and groups[0].state.active <= waiting.keys() else {}
 
 
@@ -53,13 +53,13 @@ def _choose_group(groups: Sequence[Rounds], order: Sequence[int], waiting: Mappi
     a batch to one that starts a new batch. Break ties by the `order` of first updates."""
     if not order:
         raise optimizer_order_error(waiting)
-    candidates = [groups[part] for part in [*order, *range(len(groups))] if part in waiting.values()]
+    candidates = [groups[index] for index in [*order, *range(len(groups))] if index in waiting.values()]
     return min(candidates, key=lambda group: (not _is_behind(group, waiting), _starts_batch(group)))
 
 
 def _is_behind(group: Rounds, waiting: Mapping[int, int]) -> bool:
     """Return whether a worker waits in a step that a worker in another group has already taken."""
-    furthest = max(group.last_step[worker] for worker, part in waiting.items() if part != group.part)
+    furthest = max(group.last_step[worker] for worker, index in waiting.items() if index != group.optimizer_index)
     return any(group.last_step[worker] <= furthest for worker in group.state.waiting)
 
 

@@ -87,7 +87,7 @@ class ProgressBoard:
         for key, announce in announced.items():
             if (report := self.reports.get(key[0])) is not None and key in report.announced:
                 report.announced.remove(key)
-                report.applied[announce.part] += len(announce.grants) or 1
+                report.applied[announce.optimizer_index] += len(announce.grants) or 1
 
     def on_fetch(self, rank: int, epoch: int, is_open: bool = True) -> list[Action]:
         self.training.discard(rank)

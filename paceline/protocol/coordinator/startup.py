@@ -172,7 +172,7 @@ class Startup:
     def _create_training(self, first: m.Register, complete: Complete, layout: Layout | None) -> Training:
         run = self.run
         policy = ASP() if complete == "mixed" else run.policy  # gossip workers wait for their neighbours directly
-        rounds = [Rounds(part, policy) for part in range(len(first.spec.optimizers))]
+        rounds = [Rounds(index, policy) for index in range(len(first.spec.optimizers))]
         batch_sizes = [register.data.batch for register in run.registered.values()]
         epochs = create_epochs(first.data, batch_sizes, run.assignment == "fixed", policy.is_even(len(batch_sizes)))
         backend = _create_backend(complete, layout, len(rounds), policy.needs_read)
@@ -203,14 +203,19 @@ class Startup:
         return out + run.training.end_turn()
 
 
-def _create_backend(complete: Complete, layout: Layout | None, parts: int, remember: bool) -> CoordinatorBackend:
+def _create_backend(
+    complete: Complete, layout: Layout | None, optimizer_count: int, remember: bool
+) -> CoordinatorBackend:
     if layout is None:
         return GossipBackend() if complete == "mixed" else AllReduceBackend()
-    shards_per_part = [
-        layout.shards if part in layout.table_parts else len({chunk.shard for chunk in layout.of_part(part)})
-        for part in range(parts)
+    shards_per_optimizer = [
+        layout.shards
+        if index in layout.table_optimizers
+        else len({chunk.shard for chunk in layout.of_optimizer(index)})
+        for index in range(optimizer_count)
     ]
-    return (SharedMemoryBackend if complete == "applied" else ServerBackend)(layout.shards, shards_per_part, remember)
+    backend = SharedMemoryBackend if complete == "applied" else ServerBackend
+    return backend(layout.shards, shards_per_optimizer, remember)
 
 
 def check_same_model_and_data(registered: Mapping[int, m.Register], rank: int, message: m.Register) -> None:
@@ -258,5 +263,5 @@ def check_resumed(manifest: Manifest, register: m.Register) -> None:
 def _structure(spec: ModelSpec) -> ModelSpec:
     """Strip the hyperparameters, and the buffers' optimizer groups, which depend on the backend."""
     optimizers = (msgspec.structs.replace(rule, groups=({},) * len(rule.groups)) for rule in spec.optimizers)
-    buffers = (msgspec.structs.replace(buffer, part=0) for buffer in spec.buffers)
+    buffers = (msgspec.structs.replace(buffer, optimizer_index=0) for buffer in spec.buffers)
     return msgspec.structs.replace(spec, optimizers=tuple(optimizers), buffers=tuple(buffers))

@@ -48,8 +48,8 @@ class Training:
         self._blocked: list[tuple[int, int, m.Announce]] = []  # announcements that wait for a checkpoint
         self._resumed: Manifest | None = None
 
-    def end_turn(self, part: int = 0) -> list[Action]:
-        """Finish handling an input that concerned the optimizer group `part`."""
+    def end_turn(self, optimizer_index: int = 0) -> list[Action]:
+        """Finish handling an input that concerned one optimizer group."""
         out = self._unblock_updates() if self._blocked and not self.checkpoints.blocks_updates else []
         out += self._deadlocks.resolve() if len(self.updates.rounds) > 1 else []
         if (
@@ -59,7 +59,7 @@ class Training:
             and self.backend.has_model_for(self._joining)
         ):
             out += self._admit_joining()
-        return out + self.backend.end_turn(self.updates.rounds[part].version) + self._advance_checkpoint()
+        return out + self.backend.end_turn(self.updates.rounds[optimizer_index].version) + self._advance_checkpoint()
 
     # Workers ----------------------------------------------------------------------------------------------------------
 
@@ -150,17 +150,17 @@ class Training:
             case m.Stop() if not updates.stopping:
                 updates.stopping = True
                 return [LogEvent("stop", {"worker": rank}), *updates.dispatch(batches.Stop())]
-            case m.AllReduceStarted(step, part) if updates.rounds[part].is_new((rank, 0, part, step)):
+            case m.AllReduceStarted(step, index) if updates.rounds[index].is_new((rank, 0, index, step)):
                 return self.backend.allreduce_started(rank, message)
             case m.GroupBroken(generation):
                 return self.backend.group_broken(generation)
             case m.Announce() if self.checkpoints.blocks_updates:
                 self._blocked.append((rank, incarnation, message))
             case m.Announce():
-                return self._on_announce((rank, incarnation, message.part, message.step), message)
-            case m.AwaitingRelease(part, version):
-                rounds = updates.rounds[part]
-                return updates.apply(rounds, rounds.await_release(rank, version)) + self.end_turn(part)
+                return self._on_announce((rank, incarnation, message.optimizer_index, message.step), message)
+            case m.AwaitingRelease(optimizer_index, version):
+                rounds = updates.rounds[optimizer_index]
+                return updates.apply(rounds, rounds.await_release(rank, version)) + self.end_turn(optimizer_index)
             case m.Timing() if updates.tuner is not None:
                 return updates.tuner.report(rank, message, updates.workers, sum(updates.versions))
             case m.FetchWeights():
@@ -189,7 +189,8 @@ class Training:
     def grace_expired(self, timer: m.GraceExpired) -> list[Action]:
         if self.checkpoints.blocks_updates:
             return [SetTimer(GRACE_RETRY_S, timer)]
-        return self.updates.feed_policy(timer.part, core.Due(timer.version)) + self.end_turn(timer.part)
+        out = self.updates.feed_policy(timer.optimizer_index, core.Due(timer.version))
+        return out + self.end_turn(timer.optimizer_index)
 
     def staged(self, shard: int, contributions: Sequence[tuple[Key, int]]) -> list[Action]:
         """Handle a shard's `Staged` report."""
@@ -204,13 +205,13 @@ class Training:
 
     def _on_announce(self, key: Key, announce: m.Announce) -> list[Action]:
         updates, out = self.updates, list[Action]()
-        if announce.step >= 0 and not updates.rounds[announce.part].is_new(key):
+        if announce.step >= 0 and not updates.rounds[announce.optimizer_index].is_new(key):
             return []
         if not self.epochs.dispatcher.examples and self._duplicates.observe(key[0], announce, len(updates.workers)):
             out.append(notice(DUPLICATE_DATA_WARNING))
         self.progress.on_announce(key)
-        out += updates.feed_policy(announce.part, *self.backend.announce(key, announce))
-        return out + self.end_turn(announce.part)
+        out += updates.feed_policy(announce.optimizer_index, *self.backend.announce(key, announce))
+        return out + self.end_turn(announce.optimizer_index)
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -270,7 +271,7 @@ class Training:
             position, tuner = batches.position(self.epochs.dispatcher), updates.tuner
             _, order = self.epochs.orders.get(position.epoch, (0, None))
             plan = tuner.plan if tuner and tuner.plan and tuner.plan.is_local else None
-            save = self.checkpoints.start_saving(updates.versions, position, order, updates.last_part, plan)
+            save = self.checkpoints.start_saving(updates.versions, position, order, updates.last_optimizer, plan)
             assert self.checkpoints.saving is not None
             self.checkpoints.saving = replace(self.checkpoints.saving, progress=self.progress.furthest())
             out.append(LogEvent("cut", {"cut": save.cut, "versions": updates.versions}))

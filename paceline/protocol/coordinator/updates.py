@@ -37,16 +37,16 @@ class UpdateLoop:
     edits: EditTracker = field(default_factory=EditTracker)
     progress: ProgressBoard = field(default_factory=ProgressBoard)
     stopping: bool = False
-    part_order: list[int] = field(default_factory=list)  # optimizer groups, in the order of their first update
-    last_part: int = 0
+    optimizer_order: list[int] = field(default_factory=list)  # optimizer groups, in the order of their first update
+    last_optimizer: int = 0
 
     @property
     def versions(self) -> tuple[int, ...]:
         return tuple(rounds.version for rounds in self.rounds)
 
-    def feed_policy(self, part: int, *events: Completed | core.Event) -> list[Action]:
+    def feed_policy(self, optimizer_index: int, *events: Completed | core.Event) -> list[Action]:
         """Pass events to one optimizer group's policy, and carry out its decisions."""
-        rounds, out = self.rounds[part], list[Action]()
+        rounds, out = self.rounds[optimizer_index], list[Action]()
         for event in events:
             match event:
                 case Completed(key, announce):
@@ -82,7 +82,7 @@ class UpdateLoop:
                 case Released(released):
                     out += self.backend.release(self._finalise(released))
                 case core.Wake(after_s, version):
-                    out.append(SetTimer(after_s, m.GraceExpired(rounds.part, version)))
+                    out.append(SetTimer(after_s, m.GraceExpired(rounds.optimizer_index, version)))
         return out + [action for settle in settled for action in self.dispatch(settle)]
 
     def dispatch(self, event: batches.Event) -> list[Action]:
@@ -121,7 +121,7 @@ class UpdateLoop:
         return out + ([notice(LATE_EDIT_WARNING)] if self.edits.saw_late_edit and not has_warned else [])
 
     def _feed_all(self, event: core.Event) -> list[Action]:
-        return [action for rounds in self.rounds for action in self.feed_policy(rounds.part, event)]
+        return [action for rounds in self.rounds for action in self.feed_policy(rounds.optimizer_index, event)]
 
     def _on_update(self, rounds: Rounds, updated: Updated) -> list[Action]:
         update, announced, dispatcher = updated.update, updated.announced, self.epochs.dispatcher
@@ -132,8 +132,8 @@ class UpdateLoop:
             terms = [announced[term.contribution.key] for term in update.terms]
             fields["examples"] = [each.weight if each.examples is None else each.examples for each in terms]
         if len(self.rounds) > 1:
-            fields["part"] = rounds.part
-            self.part_order += [] if rounds.part in self.part_order else [rounds.part]
+            fields["part"] = rounds.optimizer_index
+            self.optimizer_order += [] if rounds.optimizer_index in self.optimizer_order else [rounds.optimizer_index]
         out: list[Action] = [LogEvent("update", fields)]
         accepted = self.edits.accepted
         for key, announce in sorted(announced.items(), key=lambda item: -item[1].step):  # the highest step's edit wins
@@ -145,8 +145,8 @@ class UpdateLoop:
             out += self.tuner.revise(self.workers, sum(self.versions))
         # With several optimizers, shards must report every contribution, or a deadlock would go unnoticed.
         together = rounds.contributions_needed if len(self.rounds) == 1 else 1
-        out += self.backend.update(rounds.part, updated, self._finalise(updated.released), together)
-        self.last_part = rounds.part
+        out += self.backend.update(rounds.optimizer_index, updated, self._finalise(updated.released), together)
+        self.last_optimizer = rounds.optimizer_index
         self.progress.on_update(announced)
         if self.checkpoints.on_update(sum(self.versions)):
             out += broadcast(self.workers, m.CheckpointDue(self.checkpoints.number))

@@ -20,7 +20,7 @@ class DuplicateDataDetector:
     """Compares the input fingerprints and gradient sums of all workers' first steps."""
 
     fingerprints: dict[tuple[int, int], dict[int, tuple[str, float]]] = field(default_factory=dict)
-    """By (part, step) and rank, for steps that some worker has yet to take."""
+    """By (optimizer index, step) and rank, for steps that some worker has yet to take."""
     workers: int = 0
     """The peak worker count. A fast worker may leave before another takes its first step."""
     equal_steps: int = 0
@@ -31,7 +31,7 @@ class DuplicateDataDetector:
         self.workers = max(self.workers, workers)
         if self.is_decided or self.workers < 2 or announce.step >= STEPS_COMPARED:
             return False
-        at = announce.part, announce.step
+        at = announce.optimizer_index, announce.step
         step = self.fingerprints.setdefault(at, {})
         step[worker] = announce.given, announce.total
         if len(step) < self.workers:

@@ -107,7 +107,7 @@ class AllReduceStarted(Message, frozen=True, tag="Begun"):
     """The worker has started to reduce this step's gradient, so idle members must contribute zeros."""
 
     step: int
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
     generation: int = 0
     round: int = 0
     """The gossip round within this generation."""
@@ -143,7 +143,7 @@ class Announce(Message, frozen=True, tag="Announce"):
     """The sum of the gradient's elements, used to detect duplicate data."""
     given: str = ""
     """A fingerprint of the model's inputs in the first steps, used to detect duplicate data."""
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
     generation: int = 0
     """The generation of the all-reduce group that summed the gradient."""
     examples: float | None = None
@@ -184,7 +184,7 @@ class Halted(Message, frozen=True, tag="Halted"):
 class AwaitingRelease(Message, frozen=True, tag="Awaited"):
     """The worker has finished its overlapped compute, and now blocks on its contribution from `version`."""
 
-    part: int
+    optimizer_index: int = field(name="part")
     version: int
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import field
+
 from paceline.protocol.messages.base import Message
 
 RELAYED = "relayed"
@@ -32,7 +34,7 @@ class Relayed(Message, frozen=True, tag="Relayed"):
 class CoClipped(Message, frozen=True, tag="CoClipped"):
     """Chunk `number` of a gradient that counts only towards the clipping norm of a step (payload: its bytes)."""
 
-    part: int
+    optimizer_index: int = field(name="part")
     step: int
     name: str
     number: int

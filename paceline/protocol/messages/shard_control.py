@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from paceline.model.spec import ModelSpec
 from paceline.policies.core import Key
@@ -52,7 +52,7 @@ class ComputeNorm(Message, frozen=True, tag="Reduce"):
 
     version: int
     terms: Terms
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
 
 
 class PartialNorm(Message, frozen=True, tag="Reduced"):
@@ -60,7 +60,7 @@ class PartialNorm(Message, frozen=True, tag="Reduced"):
 
     version: int
     squared_norm: float
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
 
 
 class Update(Message, frozen=True, tag="Update"):
@@ -73,7 +73,7 @@ class Update(Message, frozen=True, tag="Update"):
     grad_scale: float = 1.0
     max_value: float | None = None
     table_lrs: tuple[float, ...] = ()
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
     to: tuple[int, ...] = ()
     remember: bool = False
     """Keep a copy of the weights sent to each worker, for delay compensation."""
@@ -160,7 +160,7 @@ class CheckpointSaved(Message, frozen=True, tag="CutSaved"):
 class GraceExpired(Message, frozen=True, tag="Due"):
     """The coordinator's timer: the update after `version` must stop waiting for stragglers."""
 
-    part: int
+    optimizer_index: int = field(name="part")
     version: int
 
 

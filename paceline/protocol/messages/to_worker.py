@@ -57,11 +57,11 @@ class ContributeZeros(Message, frozen=True, tag="Fill"):
     it from the script's steps. In gossip, take part in all rounds up to `step`."""
 
     step: int
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
 
 
 class Release(Message, frozen=True, tag="Go"):
-    """The result of `step`: the worker may continue from `version` of `part`, unless `stop` is set.
+    """The result of `step`: the worker may continue from `version` of its optimizer group, unless `stop` is set.
 
     `staleness` and `discarded` describe the contribution's outcome, and `group` replaces the all-reduce group. The
     first release has step -1, and gives the batches per epoch (`rounds`) and the workers per host (`hosts`).
@@ -76,7 +76,7 @@ class Release(Message, frozen=True, tag="Go"):
     everything: bool = False
     """The shards send all optimizer groups, at `versions`, and the frozen parameters."""
     stop: bool = False
-    part: int = 0
+    optimizer_index: int = field(default=0, name="part")
     versions: tuple[int, ...] = ()
     group: Group | None = None
     norm: float | None = None

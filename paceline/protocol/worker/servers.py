@@ -42,36 +42,36 @@ class ChunkArrivals:
     """
 
     layout: Layout
-    parts: int
+    optimizer_count: int
     versions: list[int] = field(init=False)
     missing: set[int] = field(default_factory=set)
     newest: int = 0
     _received: dict[tuple[int, int], dict[int, m.Weights]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.versions = [0] * self.parts
+        self.versions = [0] * self.optimizer_count
 
     def expect(self, versions: Iterable[tuple[int, int]], everything: bool) -> None:
-        """Mark the chunks of these (part, version) pairs as missing. `everything` includes frozen chunks."""
-        for part, version in versions:
-            self.versions[part] = version
+        """Mark the chunks of these (optimizer index, version) pairs as missing. `everything` adds frozen chunks."""
+        for optimizer_index, version in versions:
+            self.versions[optimizer_index] = version
             self.missing |= {
                 chunk.index
                 for chunk in self.layout.chunks
-                if chunk.part == part and (everything or chunk.kind != "frozen")
+                if chunk.optimizer_index == optimizer_index and (everything or chunk.kind != "frozen")
             }
-            for old in [key for key in list(self._received) if key[0] == part and key[1] < version]:
+            for old in [key for key in list(self._received) if key[0] == optimizer_index and key[1] < version]:
                 del self._received[old]
 
     def add(self, values: m.Weights) -> None:
         """Record a received chunk, which may not be expected yet."""
-        part = self.layout.chunks[values.chunk].part
-        self._received.setdefault((part, values.version), {})[values.chunk] = values
+        optimizer_index = self.layout.chunks[values.chunk].optimizer_index
+        self._received.setdefault((optimizer_index, values.version), {})[values.chunk] = values
 
-    def has_next(self, part: int) -> bool:
-        """Whether all chunks of a part's next version have arrived."""
-        here = self._received.get((part, self.versions[part] + 1), {})
-        return bool(here) and all(chunk.index in here for chunk in self.layout.of_part(part))
+    def has_next(self, optimizer_index: int) -> bool:
+        """Whether all chunks of an optimizer group's next version have arrived."""
+        here = self._received.get((optimizer_index, self.versions[optimizer_index] + 1), {})
+        return bool(here) and all(chunk.index in here for chunk in self.layout.of_optimizer(optimizer_index))
 
     def pop_ready(self) -> list[m.Weights]:
         """Return the missing chunks that have arrived. The caller must load them into the model."""
@@ -125,21 +125,22 @@ class ServerProtocol(WeightSync):
         self._entered = self._worker.incarnation, release
         return release
 
-    def contribute(self, part: int, push: Callable[[], Coroutine[m.Announce]]) -> Coroutine[m.Release]:
+    def contribute(self, optimizer_index: int, push: Callable[[], Coroutine[m.Announce]]) -> Coroutine[m.Release]:
         """Make a simulated step. `push` sends the gradient and any edits, and returns the announcement."""
         yield from self._receive()
         yield Send((yield from push()))
-        return (yield from self.collect(part))
+        return (yield from self.collect(optimizer_index))
 
-    def collect(self, part: int) -> Coroutine[m.Release]:
+    def collect(self, optimizer_index: int) -> Coroutine[m.Release]:
         """Wait for the step's release. The new weights are then in flight."""
         self._is_torn = True
         release: m.Release = yield Await((m.Release,), others=True)
         self._is_torn = False
         self._worker.stopped = self._worker.stopped or release.stop
-        self.arrived.newest = part
+        self.arrived.newest = optimizer_index
         self.arrived.expect(
-            enumerate(release.versions) if release.everything else [(part, release.version)], release.everything
+            enumerate(release.versions) if release.everything else [(optimizer_index, release.version)],
+            release.everything,
         )
         return release
 

@@ -87,20 +87,22 @@ class Recorder:
             self._gradients[-1]["dense"].setdefault(name, []).append(gradient.detach().to_dense().to("cpu", copy=True))
         return gradient
 
-    def _before_exchange(self, part: int, weight: float, skipped: bool) -> None:
-        call, window, optimizer = self._calls[-1], self._stepper.windows[part], self._optimizers[part]
-        call.optimizer, call.weight, call.settings = part, weight, self._probe.settings(part)
+    def _before_exchange(self, optimizer_index: int, weight: float, skipped: bool) -> None:
+        call = self._calls[-1]
+        window, optimizer = self._stepper.windows[optimizer_index], self._optimizers[optimizer_index]
+        call.optimizer, call.weight, call.settings = optimizer_index, weight, self._probe.settings(optimizer_index)
         call.clips = window.max_norm is not None or window.max_value is not None
         if skipped:
             call.obstacle = "a GradScaler skipped a step, which each worker decides alone; try a lower init_scale"
         if not self._has_backward and any(each.grad is not None for each in self._probe.parameters.values()):
             call.obstacle = "the gradients do not come from backward(), as with Keras or torch.autograd.grad"
-        is_plain = not (call.clips or hasattr(optimizer, "found_inf")) and self._stepper.is_due and not part
+        is_plain = not (call.clips or hasattr(optimizer, "found_inf")) and self._stepper.is_due and not optimizer_index
         if self._probe.tables and not is_plain:
             call.obstacle = "plain PyTorch cannot clip, scale, accumulate or alternate the gradients of sparse tables"
         if self._with_gradients:
             self._gradients[-1]["rows"] = {name: to_plain(t._gradients) for name, t in self._probe.tables.items()}
-        optimizer._optimizer_step_post_hooks.move_to_end(self._hooks[part].id)  # The script's hooks may edit weights.
+        # The script's hooks may edit weights.
+        optimizer._optimizer_step_post_hooks.move_to_end(self._hooks[optimizer_index].id)
         self._version = self._worker.version
         if self._stepper.is_due and 0 < self._suspend_at <= self._version + 1:
             self._suspend_at = 0

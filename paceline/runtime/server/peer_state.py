@@ -72,7 +72,7 @@ class Peer:
         """Send chunks as transfer `number`. Shared chunks go by reference, and stay pinned until they are copied."""
         link = self.lanes[0]
         for chunk in chunks:
-            version = versions[chunk.part]
+            version = versions[chunk.optimizer_index]
             lane, revision = self.lanes[chunk.index % len(self.lanes)], store.memory.revisions[chunk.index]
             is_held = self.revisions.pop(chunk.index, None) == revision
             if not slots.covers(chunk):  # frozen parameters and buffers, which are sent only after a change

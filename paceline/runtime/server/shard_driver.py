@@ -252,21 +252,23 @@ class ShardDriver:
     def _execute(self, order: shards.Command) -> None:
         store = self._store
         match order:
-            case m.ComputeNorm(version, terms, part):
+            case m.ComputeNorm(version, terms, optimizer_index):
                 self._start_cpu_clock()
-                squared = self._loop.run_blocking(store.reduce, terms, part)
+                squared = self._loop.run_blocking(store.reduce, terms, optimizer_index)
                 squared += self._loop.run_blocking(self._co_clipped.squared_norm, terms)
-                self._notify(m.PartialNorm(version, squared, part))
+                self._notify(m.PartialNorm(version, squared, optimizer_index))
             case m.Update():
                 self._start_cpu_clock()
                 self._co_clipped.drop(key for key, _, _ in order.terms)
                 self._start_update(order)
             case m.SendWeights(workers, versions, everything, remember):
-                chunks = [p for p in store.chunks if p.part in versions and (everything or p.kind != "frozen")]
+                chunks = [
+                    p for p in store.chunks if p.optimizer_index in versions and (everything or p.kind != "frozen")
+                ]
                 recipients = self._recipients(workers)
                 for worker in workers if remember else ():
-                    for part in versions:
-                        store.remember(worker, part)
+                    for optimizer_index in versions:
+                        store.remember(worker, optimizer_index)
                 for peer, _ in recipients if everything else ():
                     peer.held.clear()
                 self._send(recipients, versions, chunks)
@@ -320,20 +322,20 @@ class ShardDriver:
             order.grad_scale,
             order.max_value,
             order.table_lrs,
-            order.part,
+            order.optimizer_index,
         )
         first = self._loop.run_blocking(next, chunks)
         self._updating = ActiveUpdate(order, chunks, self._recipients(order.to))
-        self._send(self._updating.recipients, {order.part: order.version}, first)
+        self._send(self._updating.recipients, {order.optimizer_index: order.version}, first)
 
     def _continue_update(self, updating: ActiveUpdate) -> None:
         """Update the next chunks and send them at once."""
         order, chunks = updating.order, self._loop.run_blocking(next, updating.chunks, None)
         if chunks is not None:
-            self._send(updating.recipients, {order.part: order.version}, chunks)
+            self._send(updating.recipients, {order.optimizer_index: order.version}, chunks)
             return
         for worker in order.to if order.remember else ():
-            self._store.remember(worker, order.part)
+            self._store.remember(worker, order.optimizer_index)
         self._updating = None
         self._rows.answer()
 
@@ -376,7 +378,7 @@ class SparseReads:
             if link.closed:
                 continue
             table = self.store.tables[pull.table]
-            version = self.store.versions[table.spec.part]
+            version = self.store.versions[table.spec.optimizer_index]
             if pull.after > version:
                 waiting.append((link, pull, ids))
                 continue

@@ -85,7 +85,11 @@ def _pooled(chunk: Chunk) -> int:
 
 def state_bytes(spec: ModelSpec, chunks: Iterable[Chunk]) -> int:
     """Return the size of the optimizer state for these chunks."""
-    return sum(state_tensors(spec.optimizers[chunk.part]) * chunk.nbytes for chunk in chunks if chunk.kind == "param")
+    return sum(
+        state_tensors(spec.optimizers[chunk.optimizer_index]) * chunk.nbytes
+        for chunk in chunks
+        if chunk.kind == "param"
+    )
 
 
 def state_tensors(optimizer: OptimizerSpec) -> int:

@@ -73,8 +73,8 @@ class SplitAllReduce(ShardedOperations):
         )
         self.progress = local.progress
         local.attach(self.replica, self.optimizers, self._edits, self._repeats)
-        for part in range(len(self.optimizers)):
-            local.track_optimizer(part)
+        for optimizer_index in range(len(self.optimizers)):
+            local.track_optimizer(optimizer_index)
         self._thread = futures.ThreadPoolExecutor(1, "paceline-allreduce", _select_device, (self._mesh.device,))
         self._listen = commands.register("listen", self._on_listen)
         self._connect_all = commands.register("connect", self._on_connect)
@@ -118,11 +118,11 @@ class SplitAllReduce(ShardedOperations):
             return dataclasses.replace(self._update, weight=0.0, is_finite=False, present=None)
         return self._update
 
-    def apply(self, part: int, update: Update) -> float | None:
-        return self._apply_all(part, update.present is not None)[0]
+    def apply(self, optimizer_index: int, update: Update) -> float | None:
+        return self._apply_all(optimizer_index, update.present is not None)[0]
 
-    def discard(self, part: int) -> None:
-        self._local.discard(part)
+    def discard(self, optimizer_index: int) -> None:
+        self._local.discard(optimizer_index)
 
     def mark_epoch_boundary(self) -> None:
         self._local.mark_epoch_boundary()
@@ -156,18 +156,21 @@ class SplitAllReduce(ShardedOperations):
         self._whole.refresh_locally()
         self._edits.agree(self._mesh)
 
-    def _on_sum(self, part: int, weight: float, norm: float | None, value: float | None, shared: Any) -> bool | None:
+    def _on_sum(
+        self, optimizer_index: int, weight: float, norm: float | None, value: float | None, shared: Any
+    ) -> bool | None:
         """Return whether there is an average to apply, or None if a group has broken."""
         self.progress.steps[:], self.progress.versions, self.progress.is_late, self._repeats.last_new_edit = shared
-        contribution = Contribution(part, weight, (), max_norm=norm, max_value=value)
+        contribution = Contribution(optimizer_index, weight, (), max_norm=norm, max_value=value)
 
         def reduce() -> None:
             self._update = self._local.reduce(contribution)
 
         return self._update.present is not None if self._together(reduce) else None
 
-    def _on_apply(self, part: int, has_average: bool) -> float | None:
-        return self._local.apply(part, self._update if has_average else dataclasses.replace(self._update, present=None))
+    def _on_apply(self, optimizer_index: int, has_average: bool) -> float | None:
+        update = self._update if has_average else dataclasses.replace(self._update, present=None)
+        return self._local.apply(optimizer_index, update)
 
     def _together(self, operation: Callable[[], None]) -> bool:
         """Run an operation on this rank's group, and return whether it has succeeded on all ranks.

@@ -70,7 +70,9 @@ def add_tensors(
     """Add whole tensors, and the optimizer state that `state_of` returns for a parameter's index."""
     for index, tensor in enumerate(spec.tensors):
         if (value := values.get(tensor.name)) is not None:
-            chunk = Chunk(0, 0, "param", tensor.dtype, value.nbytes, (Slice(index, 0, tensor.numel, 0),), tensor.part)
+            chunk = Chunk(
+                0, 0, "param", tensor.dtype, value.nbytes, (Slice(index, 0, tensor.numel, 0),), tensor.optimizer_index
+            )
             writer.add_values(chunk, as_bytes(value))
             if tensor.group != FROZEN:
                 writer.add_state(chunk, {0: state_of(index)})
@@ -82,16 +84,16 @@ def add_tensors(
 
 def restore(whole: WholeModel, saved: SavedModel, unchanged: Collection[str]) -> None:
     """Load one tensor at a time. The model already has the archive's values of `unchanged`. Raises SaveError."""
-    trained = {t.name: (index, t.part) for index, t in enumerate(whole.spec.tensors) if t.group != FROZEN}
+    trained = {t.name: (index, t.optimizer_index) for index, t in enumerate(whole.spec.tensors) if t.group != FROZEN}
     for name, tensor in whole.specs.items():
         if not tensor.numel or (name in unchanged and not saved.overrides(name, 0, tensor.numel)):
             continue
         values = saved.values(name, 0, tensor.numel).view(tensor.shape)
         whole.write({name: values})
         if name in trained:
-            index, part = trained[name]
+            index, optimizer_index = trained[name]
             state = saved.state(name, 0, tensor.numel)
-            whole.write_state(index, shaped_state(state, values, whole.spec.optimizers[part].elementwise))
+            whole.write_state(index, shaped_state(state, values, whole.spec.optimizers[optimizer_index].elementwise))
 
 
 class WeightsFile:

@@ -16,48 +16,50 @@ class ShardStepper(LocalStepper):
     """Runs on the leader, whose `LocalSGD` has joined with the mirror.
 
     Attributes:
-        stale_parts: The optimizers whose latest steps the mirror lacks.
+        stale_optimizers: The optimizers whose latest steps the mirror lacks.
     """
 
     def __init__(self, mirror: Mirror) -> None:
         self._mirror = mirror
-        self.stale_parts: set[int] = set()
+        self.stale_optimizers: set[int] = set()
 
     def step(self, contribution: Contribution) -> None:
         """The ranks have checked their gradients already."""
         self._mirror.step_shards(contribution.part, contribution.max_norm, contribution.max_value)
-        self.stale_parts.add(contribution.part)
+        self.stale_optimizers.add(contribution.part)
 
     def catch_up(self) -> None:
         """Copy the local steps to the mirror, where they must not count as edits of the script."""
-        if self.stale_parts:
+        if self.stale_optimizers:
             self.model.find_edits()
             tensors = self.replica.spec.tensors
-            self._mirror.gather([t.name for t in tensors if t.part in self.stale_parts and t.group != FROZEN])
+            self._mirror.gather(
+                [t.name for t in tensors if t.optimizer_index in self.stale_optimizers and t.group != FROZEN]
+            )
             self.replica.mark_clean()
-            self.stale_parts.clear()
+            self.stale_optimizers.clear()
 
     def take_over(self) -> None:
         self._mirror.scatter()
-        for part in range(len(self.optimizers)):
-            self._mirror.scatter_state(part)
+        for optimizer_index in range(len(self.optimizers)):
+            self._mirror.scatter_state(optimizer_index)
 
-    def optimizer_state(self, part: int) -> LocalOptimizerState:
-        return ShardedMoments(self._mirror, part)
+    def optimizer_state(self, optimizer_index: int) -> LocalOptimizerState:
+        return ShardedMoments(self._mirror, optimizer_index)
 
 
 class ShardedMoments(LocalOptimizerState):
     """Checkpoints the ranks' optimizer state as that of an unsplit worker."""
 
-    def __init__(self, mirror: Mirror, part: int) -> None:
-        super().__init__(mirror.optimizers[part])
-        self._mirror, self._part = mirror, part
+    def __init__(self, mirror: Mirror, optimizer_index: int) -> None:
+        super().__init__(mirror.optimizers[optimizer_index])
+        self._mirror, self._optimizer_index = mirror, optimizer_index
 
     def state_dict(self) -> Any:
-        self._mirror.gather_state(self._part)
+        self._mirror.gather_state(self._optimizer_index)
         state, self._optimizer.state = super().state_dict(), defaultdict(dict)
         return state
 
     def load_state_dict(self, state: Any) -> None:
         super().load_state_dict(state)
-        self._mirror.scatter_state(self._part)
+        self._mirror.scatter_state(self._optimizer_index)

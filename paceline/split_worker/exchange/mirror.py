@@ -105,20 +105,20 @@ class Mirror:
 
     # Optimizer state --------------------------------------------------------------------------------------------------
 
-    def gather_state(self, part: int, release: bool = False) -> None:
+    def gather_state(self, optimizer_index: int, release: bool = False) -> None:
         """Copy an optimizer's state from the shards. With `release`, they drop theirs."""
         self._whole.refresh()
-        for index in self._shards.trained(part):
+        for index in self._shards.trained(optimizer_index):
             if state := self._whole.read_state(index):
-                self.optimizers[part].state[self.parameters[index]] = state
+                self.optimizers[optimizer_index].state[self.parameters[index]] = state
                 if release:
                     self._whole.write_state(index, {})
 
-    def scatter_state(self, part: int) -> None:
+    def scatter_state(self, optimizer_index: int) -> None:
         """Move an optimizer's state to the shards."""
         self._whole.refresh()
-        states, self.optimizers[part].state = self.optimizers[part].state, defaultdict(dict)
-        for index in self._shards.trained(part):
+        states, self.optimizers[optimizer_index].state = self.optimizers[optimizer_index].state, defaultdict(dict)
+        for index in self._shards.trained(optimizer_index):
             self._whole.write_state(index, states.pop(self.parameters[index], {}))
 
     # All ranks --------------------------------------------------------------------------------------------------------
@@ -145,6 +145,6 @@ class Mirror:
         pairs = zip(self._whole.spec.tensors, self._shards.parameters, strict=True)
         return [tensor.name for tensor, parameter in pairs if parameter.grad is not None]
 
-    def _on_step(self, part: int, max_norm: float | None, max_value: float | None) -> None:
-        self._shards.step(part, max_norm, max_value)
+    def _on_step(self, optimizer_index: int, max_norm: float | None, max_value: float | None) -> None:
+        self._shards.step(optimizer_index, max_norm, max_value)
         self._shards.replica.mark_clean()

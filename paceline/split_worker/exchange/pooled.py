@@ -111,14 +111,14 @@ class PooledOperations(SingleWorkerOperations):
         if self._pipeline.restore_cuts(tuple(stored[0][1])) and all(had_files for _, _, had_files in stored):
             self._pipeline.disable_balancing()
         whole.refresh_locally()
-        parts = {tensor.name: tensor.part for tensor in whole.spec.tensors if tensor.group != FROZEN}
+        owners = {tensor.name: tensor.optimizer_index for tensor in whole.spec.tensors if tensor.group != FROZEN}
         for source, (names, _, _) in enumerate(stored):
             for name in (name for name in names if name in whole.specs):
                 shard, message = whole.shard(name), None
                 if source == channel.rank:
                     values, state = saved.values(name, 0, shard.numel).view(shard.shape), None
-                    if name in parts:
-                        is_elementwise = whole.spec.optimizers[parts[name]].elementwise
+                    if name in owners:
+                        is_elementwise = whole.spec.optimizers[owners[name]].elementwise
                         state = shaped_state(saved.state(name, 0, shard.numel), values, is_elementwise)
                     message = values, state
                     for holder in set(shard.holders) - {source}:

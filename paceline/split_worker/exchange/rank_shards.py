@@ -44,7 +44,7 @@ class RankShards:
         for index, (shard, own) in enumerate(zip(split.shards, self.parameters, strict=True)):
             parent, attribute = parent_module(self._module, shard.name)
             parent.register_parameter(attribute, own)
-            state = split.optimizers[split.spec.tensors[index].part].state.get(shard.parameter, {})
+            state = split.optimizers[split.spec.tensors[index].optimizer_index].state.get(shard.parameter, {})
             self.set_state(index, {key: to_local(v) if isinstance(v, Tensor) else v for key, v in state.items()})
         for optimizer in split.optimizers:
             optimizer.state = defaultdict(dict)
@@ -114,18 +114,23 @@ class RankShards:
 
     # Optimizer state --------------------------------------------------------------------------------------------------
 
-    def trained(self, part: int) -> list[int]:
+    def trained(self, optimizer_index: int) -> list[int]:
         """Return the indices of the parameters that an optimizer trains."""
-        return [i for i, tensor in enumerate(self.split.spec.tensors) if tensor.part == part and tensor.group != FROZEN]
+        return [
+            i
+            for i, tensor in enumerate(self.split.spec.tensors)
+            if tensor.optimizer_index == optimizer_index and tensor.group != FROZEN
+        ]
 
     def state(self, index: int) -> State:
-        found: State = self.optimizers[self.split.spec.tensors[index].part].state.get(self.parameters[index], {})
+        optimizer = self.optimizers[self.split.spec.tensors[index].optimizer_index]
+        found: State = optimizer.state.get(self.parameters[index], {})
         return found
 
     def set_state(self, index: int, state: State) -> None:
         """Replace a parameter's optimizer state. Of tensors with the whole shape, keep this rank's elements."""
         shard, own = self.split.shards[index], self.parameters[index]
-        states = self.optimizers[self.split.spec.tensors[index].part].state
+        states = self.optimizers[self.split.spec.tensors[index].optimizer_index].state
         states.pop(own, None)
         if state and shard.region is not None:
             for key, value in state.items():
@@ -137,9 +142,9 @@ class RankShards:
     # Steps ------------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def with_gradients(self, part: int) -> Iterator[None]:
+    def with_gradients(self, optimizer_index: int) -> Iterator[None]:
         """Share the script's gradients for this block only, so that `zero_grad` frees them."""
-        for index in self.trained(part):
+        for index in self.trained(optimizer_index):
             gradient = self.split.shards[index].gradient
             self.parameters[index].grad = None if gradient is None else gradient.to_dense()
         try:
@@ -148,26 +153,27 @@ class RankShards:
             for parameter in self.parameters:
                 parameter.grad = None
 
-    def first_nonfinite(self, part: int) -> str | None:
+    def first_nonfinite(self, optimizer_index: int) -> str | None:
         """Return the name of a local gradient that is not finite, or None."""
-        sums = [g.sum(dtype=sum_dtype(g.dtype)) for g in self._gradients(part).values()]
-        return None if not sums or torch.stack(sums).sum().isfinite() else self.replica.first_nonfinite(None, part)
+        sums = [g.sum(dtype=sum_dtype(g.dtype)) for g in self._gradients(optimizer_index).values()]
+        is_finite = not sums or torch.stack(sums).sum().isfinite()
+        return None if is_finite else self.replica.first_nonfinite(None, optimizer_index)
 
     @torch.no_grad()
-    def step(self, part: int, max_norm: float | None, max_value: float | None) -> float | None:
+    def step(self, optimizer_index: int, max_norm: float | None, max_value: float | None) -> float | None:
         """Clip and step. All ranks call this. Return the norm of the whole gradient if `max_norm` is set."""
-        gradients, norm = self._gradients(part), None
+        gradients, norm = self._gradients(optimizer_index), None
         if max_norm:
             counted = [g for index, g in gradients.items() if self.split.shards[index].is_primary]
             norms = [torch.linalg.vector_norm(g, dtype=sum_dtype(g.dtype)) for g in counted]
             norm = total_norm(self.mesh.all_gather("gradient norm", torch.stack(norms).tolist() if norms else []), 2.0)
         clip_(gradients.values(), norm, max_norm, max_value or None)
-        step_optimizer(self.optimizers[part])
+        step_optimizer(self.optimizers[optimizer_index])
         self.mark_written(list(gradients))
         return norm
 
-    def _gradients(self, part: int) -> dict[int, Tensor]:
-        return {i: gradient for i in self.trained(part) if (gradient := self.parameters[i].grad) is not None}
+    def _gradients(self, optimizer_index: int) -> dict[int, Tensor]:
+        return {i: gradient for i in self.trained(optimizer_index) if (gradient := self.parameters[i].grad) is not None}
 
 
 def copy_optimizer(optimizer: Optimizer, replacements: Mapping[int, nn.Parameter]) -> Optimizer:

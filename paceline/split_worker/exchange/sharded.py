@@ -72,8 +72,8 @@ class SingleWorkerOperations(ShardedOperations):
         weight, limits = contribution.weight, (contribution.max_norm, contribution.max_value)
         return Update(weight, weight > 0, None, None, (), time.perf_counter(), limits=limits)
 
-    def apply(self, part: int, update: Update) -> float | None:
-        return self._step_all(part, *update.limits)[0] if update.weight else None
+    def apply(self, optimizer_index: int, update: Update) -> float | None:
+        return self._step_all(optimizer_index, *update.limits)[0] if update.weight else None
 
     def snapshot(self) -> tuple[ModelWriter, float]:
         return self._snapshot(0, 1), 0.0

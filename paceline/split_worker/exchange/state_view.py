@@ -19,28 +19,28 @@ from paceline.split_worker.exchange.whole_model import parse_header, state_heade
 
 
 class StateView:
-    """Gives every rank a file-backed copy of the state of the optimizers in `parts`. The leader's edits count.
+    """Gives every rank a file-backed copy of the state of the `open_optimizers`. The leader's edits count.
 
     All ranks construct it, and the leader calls its methods inside `lead`. States are keyed by parameter index.
     """
 
     def __init__(self, split: SplitModel, commands: Commands) -> None:
-        self.parts: set[int] = set()
+        self.open_optimizers: set[int] = set()
         self._split = split
         self._states: Mapping[int, State] = {}
         self._digests: dict[int, object] = {}
         self._open = commands.register("open state", self._on_open)
         self._close = commands.register("close state", self._on_close)
 
-    def open(self, part: int, states: Mapping[int, State]) -> None:
+    def open(self, optimizer_index: int, states: Mapping[int, State]) -> None:
         """Put these states into the script's optimizer on all ranks."""
         self._states = states
-        self._open(part, [(index, state_header(state)) for index, state in states.items() if state])
+        self._open(optimizer_index, [(index, state_header(state)) for index, state in states.items() if state])
         self._digests |= {index: _digest(self._current(index)) for index in states}
 
     def close(self) -> dict[int, State]:
         """Drop the copies, and return the edited states. Raises OptimizerError for a tensor that is not whole."""
-        if not self.parts:
+        if not self.open_optimizers:
             return {}
         try:
             return dict(self._edited())
@@ -49,13 +49,13 @@ class StateView:
             self._close()
 
     def _current(self, index: int) -> State:
-        optimizer = self._split.optimizers[self._split.spec.tensors[index].part]
+        optimizer = self._split.optimizers[self._split.spec.tensors[index].optimizer_index]
         return dict(optimizer.state.get(self._split.shards[index].parameter, {}))
 
     def _edited(self) -> Iterator[tuple[int, State]]:
         for index, before in self._digests.items():
             state, tensor = self._current(index), self._split.spec.tensors[index]
-            is_elementwise = self._split.spec.optimizers[tensor.part].elementwise
+            is_elementwise = self._split.spec.optimizers[tensor.optimizer_index].elementwise
             for key, value in state.items():
                 is_misshapen = is_elementwise and is_per_element(key, value) and value.shape != tensor.shape
                 if isinstance(value, DTensor) or is_misshapen:
@@ -66,7 +66,7 @@ class StateView:
             if _digest(state) != before:
                 yield index, state
 
-    def _on_open(self, part: int, headers: list[tuple[int, bytes]]) -> None:
+    def _on_open(self, optimizer_index: int, headers: list[tuple[int, bytes]]) -> None:
         states, self._states, mesh = self._states, {}, self._split.mesh
         for index, header in headers:
             state, tensors = parse_header(header)
@@ -74,13 +74,13 @@ class StateView:
                 state[key] = states[index][key].contiguous() if mesh.is_leader else scratch.empty(shape, dtype)
                 mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8))
                 scratch.evict(state[key])
-            self._split.optimizers[part].state[self._split.shards[index].parameter] = state
-        self.parts.add(part)
+            self._split.optimizers[optimizer_index].state[self._split.shards[index].parameter] = state
+        self.open_optimizers.add(optimizer_index)
 
     def _on_close(self) -> None:
-        for part in self.parts:
-            self._split.optimizers[part].state = defaultdict(dict)
-        self.parts.clear()
+        for optimizer_index in self.open_optimizers:
+            self._split.optimizers[optimizer_index].state = defaultdict(dict)
+        self.open_optimizers.clear()
 
 
 def _digest(state: State) -> State:

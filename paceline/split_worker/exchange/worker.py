@@ -133,7 +133,8 @@ class SplitExchange(Exchange):
             self._whole.refresh()
         for index, state in edited.items():
             if self._mirror is not None and self.optimizer_home == "servers":
-                self._inner.optimizer_state(self.spec.tensors[index].part)[self._mirror.parameters[index]] = state
+                states = self._inner.optimizer_state(self.spec.tensors[index].optimizer_index)
+                states[self._mirror.parameters[index]] = state
             else:
                 self._whole.write_state(index, state)
 
@@ -163,8 +164,8 @@ class SplitExchange(Exchange):
                 result = self._inner.join(model, optimizers, data, expected_weight)
             else:
                 mirror.build()
-                for part in range(len(optimizers) if self.optimizer_home == "servers" else 0):
-                    mirror.gather_state(part, release=True)
+                for optimizer_index in range(len(optimizers) if self.optimizer_home == "servers" else 0):
+                    mirror.gather_state(optimizer_index, release=True)
                 result = self._inner.join(mirror.model, mirror.optimizers, data, expected_weight)
                 mirror.scatter()
             self._follow_inner()
@@ -210,15 +211,16 @@ class SplitExchange(Exchange):
             result = self._commands.lead(lambda: self._contribute(counted), StepResult, "optimizer.step()")
         return result if bad is None else dataclasses.replace(result, discarded=True)
 
-    def inspect(self, part: int) -> Inspection:
+    def inspect(self, optimizer_index: int) -> Inspection:
         """Do this rank's check of the next step early, so that the result can travel with another message."""
         self._whole.refresh_locally()
-        with self._shards.with_gradients(part):
-            return self._inspect(part)
+        with self._shards.with_gradients(optimizer_index):
+            return self._inspect(optimizer_index)
 
-    def _inspect(self, part: int) -> Inspection:
+    def _inspect(self, optimizer_index: int) -> Inspection:
         self._shards.replica.check_identity()
-        return digest([encode_settings(self._shards.optimizers[part])]), self._shards.first_nonfinite(part)
+        settings = digest([encode_settings(self._shards.optimizers[optimizer_index])])
+        return settings, self._shards.first_nonfinite(optimizer_index)
 
     def _contribute(self, contribution: Contribution) -> StepResult:
         self._collect_edits()
@@ -229,7 +231,7 @@ class SplitExchange(Exchange):
             contribution = dataclasses.replace(contribution, gradients=gradients)
         result = self._inner.contribute(contribution)
         self._follow_inner()
-        if not self._stepper.stale_parts:
+        if not self._stepper.stale_optimizers:
             self._mirror.scatter(is_step=True)
         return result
 
@@ -241,9 +243,9 @@ class SplitExchange(Exchange):
     def flush(self) -> bool:
         return self.steps_locally and self._lead("flush", self._inner.flush, bool)
 
-    def discard(self, part: int) -> None:
+    def discard(self, optimizer_index: int) -> None:
         if self._is_leader:
-            self._inner.discard(part)
+            self._inner.discard(optimizer_index)
 
     # State ------------------------------------------------------------------------------------------------------------
 
@@ -251,19 +253,21 @@ class SplitExchange(Exchange):
     def version(self) -> int:
         return int(self._read_status()[0])
 
-    def optimizer_state(self, part: int) -> defaultdict[Tensor, Any]:
-        if part not in self._view.parts:
-            self._commands.lead(lambda: self._open_state(part), None, "optimizer.state")
-        return self._shards.split.optimizers[part].state
+    def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        if optimizer_index not in self._view.open_optimizers:
+            self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
+        return self._shards.split.optimizers[optimizer_index].state
 
-    def _open_state(self, part: int) -> None:
-        indices = self._shards.trained(part)
+    def _open_state(self, optimizer_index: int) -> None:
+        indices = self._shards.trained(optimizer_index)
         if self._mirror is not None and self.optimizer_home == "servers":
-            fetched = self._inner.optimizer_state(part)
-            self._view.open(part, {index: fetched.get(self._mirror.parameters[index], {}) for index in indices})
+            fetched = self._inner.optimizer_state(optimizer_index)
+            self._view.open(
+                optimizer_index, {index: fetched.get(self._mirror.parameters[index], {}) for index in indices}
+            )
         else:
             self._whole.refresh()
-            self._view.open(part, {index: self._whole.read_state(index) for index in indices})
+            self._view.open(optimizer_index, {index: self._whole.read_state(index) for index in indices})
 
     def publish_edits(self) -> None:
         self._lead("publish edits", self._inner.publish_edits)
@@ -343,6 +347,7 @@ def _shard_problem(split: SplitModel) -> str | None:
         if not is_standard(optimizer):
             return f"{type(optimizer).__name__} is a custom optimizer, which may need whole tensors"
     for tensor, shard in zip(split.spec.tensors, split.shards, strict=True):
-        if tensor.group != FROZEN and shard.is_split and not split.spec.optimizers[tensor.part].elementwise:
-            return f"{type(split.optimizers[tensor.part]).__name__} needs whole tensors, but {tensor.name} is sharded"
+        if tensor.group != FROZEN and shard.is_split and not split.spec.optimizers[tensor.optimizer_index].elementwise:
+            optimizer = split.optimizers[tensor.optimizer_index]
+            return f"{type(optimizer).__name__} needs whole tensors, but {tensor.name} is sharded"
     return None

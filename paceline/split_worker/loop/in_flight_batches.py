@@ -84,7 +84,7 @@ class PooledTracker(GradientTracker):
 class SplitInFlightBatches(InFlightBatches):
     """Its sizes and weights are those of the whole worker, and `rank_weight` has this rank's share."""
 
-    _parts: Sequence[PooledTracker]
+    _trackers: Sequence[PooledTracker]
 
     def __init__(self, client: SplitClient, log: EventLog) -> None:
         self._client, self._mesh, self._log = client, client.mesh, log
@@ -124,7 +124,7 @@ class SplitInFlightBatches(InFlightBatches):
             call.weight = self.rank_weight.current if call.weight is None else call.weight
         is_pipeline = self._mesh.parallel.pipeline > 1  # its parameters get a gradient from each micro-batch
         gradients = [
-            part.observe(max(1, len(self.model_calls.passes)) if is_pipeline else None) for part in self._parts
+            tracker.observe(max(1, len(self.model_calls.passes)) if is_pipeline else None) for tracker in self._trackers
         ]
         self.rank_weight.warn_if_ahead(self.model_calls.rows)
         self.rank_weight.check(max((status.passes for status in gradients), default=0))
@@ -137,8 +137,8 @@ class SplitInFlightBatches(InFlightBatches):
         for rank in self._readers:
             if (examples := ranks[rank].stated_examples) is not None:
                 super().add_examples(examples)
-        for index, part in enumerate(self._parts):
-            part.adopt([rank.gradients[index] for rank in ranks])
+        for index, tracker in enumerate(self._trackers):
+            tracker.adopt([rank.gradients[index] for rank in ranks])
         self._poll_gradients()
         if self._mesh.is_leader:
             write_means(self._log, [rank.logged for rank in ranks])

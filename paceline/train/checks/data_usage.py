@@ -57,8 +57,8 @@ class LoaderCheck:
         self._unstepped += 1
         self._steps_after.clear()
 
-    def on_step(self, is_iterating: bool, part: int = 0) -> None:
-        """Count a step of the optimizer `part`, made inside or outside a loop over the prepared loader."""
+    def on_step(self, is_iterating: bool, optimizer_index: int = 0) -> None:
+        """Count a step of an optimizer, made inside or outside a loop over the prepared loader."""
         drawn, self._unstepped = self._unstepped, 0
         if not self.is_active:
             return
@@ -66,8 +66,8 @@ class LoaderCheck:
             self._has_trained, self._held = True, max(self._held, drawn - 1)
         elif self._has_trained:
             self._held = max(self._held, drawn - 1)
-            self._steps_after[part] += 1
-            if self._steps_after[part] == STEPS_AFTER_LOADER + self._held:
+            self._steps_after[optimizer_index] += 1
+            if self._steps_after[optimizer_index] == STEPS_AFTER_LOADER + self._held:
                 notice(SECOND_LOADER)
         else:
             self._steps_outside += 1

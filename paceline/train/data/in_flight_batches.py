@@ -1,6 +1,6 @@
 """Track which batches a worker's next contribution was computed from, and their weight.
 
-A grant is the id under which the batch dispatcher assigned a batch. `part` is the index of an optimizer.
+A grant is the id under which the batch dispatcher assigned a batch.
 """
 
 from __future__ import annotations
@@ -190,11 +190,11 @@ class InFlightBatches:
         self._has_rows = True
         """Whether the last batch's size was counted, and not assumed."""
         self._uncounted_steps = self._uncounted_surplus = 0
-        self._parts: Sequence[GradientTracker] = ()
+        self._trackers: Sequence[GradientTracker] = ()
 
-    def watch(self, parts: Sequence[GradientTracker]) -> None:
+    def watch(self, trackers: Sequence[GradientTracker]) -> None:
         """Set the gradient tracker of each optimizer."""
-        self._parts = parts
+        self._trackers = trackers
 
     @property
     def stopped(self) -> bool:
@@ -307,24 +307,24 @@ class InFlightBatches:
         """Whether the script has given the current batch a weight that no step has used."""
         return self._batches[-1].stated_weight is not None
 
-    def forget(self, part: int = 0) -> None:
+    def forget(self, optimizer_index: int = 0) -> None:
         """Disregard an optimizer's gradients so far."""
-        self._parts[part].forget()
+        self._trackers[optimizer_index].forget()
         for batch in self._batches:
-            batch.reached.discard(part)
+            batch.reached.discard(optimizer_index)
 
-    def take_weight(self, part: int = 0) -> float:
+    def take_weight(self, optimizer_index: int = 0) -> float:
         """Record an optimizer step, add its batches to `grants`, and return their weight."""
-        self._parts[part].check_clipped()
+        self._trackers[optimizer_index].check_clipped()
         if self.is_evaluating:
             raise DataError(
                 "optimizer.step() used a batch that was drawn with gradients disabled, and is therefore not sharded",
                 "start the training loop outside torch.no_grad()",
             )
         self._poll_gradients()
-        used = [batch for batch in self._batches if part in batch.reached]
-        if not used and self._parts[part].exist:
-            used = [batch for batch in self._batches if part not in batch.stepped] or self._batches[-1:]
+        used = [batch for batch in self._batches if optimizer_index in batch.reached]
+        if not used and self._trackers[optimizer_index].exist:
+            used = [batch for batch in self._batches if optimizer_index not in batch.stepped] or self._batches[-1:]
         self._has_contributed = self._has_contributed or any(batch.pass_index == self._pass_index for batch in used)
         self.steps += bool(used)
         weight, is_stated = _weight(used), any(batch.stated_weight is not None for batch in used)
@@ -336,12 +336,12 @@ class InFlightBatches:
             if batch.grant is not None:
                 self.grants.append(batch.grant)
                 batch.grant = None
-        drawn = _examples([batch for batch in self._batches if batch.count and part not in batch.stepped])
+        drawn = _examples([batch for batch in self._batches if batch.count and optimizer_index not in batch.stepped])
         self.examples = weight if weight == drawn else _examples(used)  # a loop that merges batches states their rows
         if self._is_unsized and not self._is_weighted:
             notice(UNSIZED)
         self._check_uncounted(used)
-        self._step_past(part, used)
+        self._step_past(optimizer_index, used)
         return weight
 
     def _check_uncounted(self, used: Sequence[Batch]) -> None:
@@ -353,18 +353,18 @@ class InFlightBatches:
         if self._uncounted_steps >= UNCOUNTED_STEPS and self._uncounted_surplus >= 0 and not self._is_weighted:
             notice(UNCOUNTED)
 
-    def _step_past(self, part: int, used: Sequence[Batch]) -> None:
+    def _step_past(self, optimizer_index: int, used: Sequence[Batch]) -> None:
         """Mark unused batches as skipped, and drop those that every optimizer has stepped past."""
         *earlier, last = self._batches
         for batch in [*earlier, *used]:
-            batch.reached.discard(part)
-            batch.stepped.add(part)
+            batch.reached.discard(optimizer_index)
+            batch.stepped.add(optimizer_index)
         for batch in earlier:
             if batch.grant is not None and not batch.reached:
                 self.unused.append(batch.grant)
                 batch.grant = None
-        self._batches = [b for b in earlier if b.reached or len(b.stepped) < len(self._parts)] + [last]
-        self._parts[part].forget()
+        self._batches = [b for b in earlier if b.reached or len(b.stepped) < len(self._trackers)] + [last]
+        self._trackers[optimizer_index].forget()
 
     def _merge_old(self) -> None:
         """Merge neighbouring batches in the same state, which bounds memory if an optimizer rarely steps."""
@@ -382,27 +382,31 @@ class InFlightBatches:
                 before.stated_weight = (before.stated_weight or 0.0) + batch.stated_weight
         self._batches = joined
 
-    def expected_weight(self, part: int = 0) -> float:
+    def expected_weight(self, optimizer_index: int = 0) -> float:
         """During a backward pass, return the step's weight if no further batch follows."""
-        return _weight([batch for batch in self._batches if part in batch.reached or batch is self._batches[-1]])
+        return _weight(
+            [batch for batch in self._batches if optimizer_index in batch.reached or batch is self._batches[-1]]
+        )
 
     def mark_lost(self) -> None:
         """Record that this worker timed out, and that its batches were reassigned."""
         self.release_grants()
         self.clear()
         for batch in self._batches:
-            batch.lost = set(range(len(self._parts)))
+            batch.lost = set(range(len(self._trackers)))
 
-    def is_lost(self, part: int = 0) -> bool:
+    def is_lost(self, optimizer_index: int = 0) -> bool:
         """Return whether the optimizer's current step uses reassigned batches."""
         self._poll_gradients()
-        return any(part in b.lost for b in self._batches if part in b.reached or b is self._batches[-1])
+        return any(
+            optimizer_index in b.lost for b in self._batches if optimizer_index in b.reached or b is self._batches[-1]
+        )
 
-    def drop(self, part: int = 0) -> tuple[int, ...]:
+    def drop(self, optimizer_index: int = 0) -> tuple[int, ...]:
         """Discard the step, and return the grants that this worker still held."""
-        self.forget(part)
+        self.forget(optimizer_index)
         for batch in self._batches:
-            batch.lost = batch.lost - {part} if self._is_open else set()
+            batch.lost = batch.lost - {optimizer_index} if self._is_open else set()
         return self.release_grants()
 
     def clear(self) -> None:
@@ -412,28 +416,28 @@ class InFlightBatches:
     def _poll_gradients(self) -> None:
         """Attribute new gradients to batches, and detect gradients that were reset."""
         waiting = self._waiting()
-        for part, gradients in enumerate(self._parts):
+        for optimizer_index, gradients in enumerate(self._trackers):
             if gradients.were_reset():
                 for batch in self._batches:
-                    batch.reached.discard(part)
+                    batch.reached.discard(optimizer_index)
             if passes := gradients.new_passes():
-                self._attribute(part, passes, waiting)
-            if any(part in batch.reached for batch in self._batches):
+                self._attribute(optimizer_index, passes, waiting)
+            if any(optimizer_index in batch.reached for batch in self._batches):
                 gradients.remember()
                 if not gradients.exist:
-                    self.forget(part)
+                    self.forget(optimizer_index)
 
     def _waiting(self) -> list[Batch]:
         """Return the batches drawn since the last backward pass or step, newest first."""
         fresh = itertools.takewhile(lambda batch: not (batch.is_computed or batch.stepped), reversed(self._batches))
         return [batch for batch in fresh if batch.count]
 
-    def _attribute(self, part: int, passes: int, waiting: Sequence[Batch]) -> None:
+    def _attribute(self, optimizer_index: int, passes: int, waiting: Sequence[Batch]) -> None:
         """Assign backward passes to all waiting batches if there are enough of them, and otherwise to the newest."""
         last, drawn = self._batches[-1], sum(batch.count for batch in waiting)
         if drawn == 1 and last.count:
-            self._passes_per_batch[part] = passes
-        left = max(1, passes // self._passes_per_batch.get(part, 1))
+            self._passes_per_batch[optimizer_index] = passes
+        left = max(1, passes // self._passes_per_batch.get(optimizer_index, 1))
         reached = []
         if last.count or left >= drawn:  # otherwise the loader was only read, and the data come from elsewhere
             for batch in waiting:
@@ -449,7 +453,7 @@ class InFlightBatches:
                 None,
             )
         for batch in reached or [last]:
-            batch.reached.add(part)
+            batch.reached.add(optimizer_index)
             batch.is_computed = True
 
 

@@ -51,15 +51,15 @@ class Schedules:
 
     def record_definitions(self) -> None:
         """Note new schedulers before they advance."""
-        for part, optimizer in enumerate(self._optimizers):
-            if (schedulers := _outermost(optimizer)).keys() - self._starts[part].states.keys():
+        for optimizer_index, optimizer in enumerate(self._optimizers):
+            if (schedulers := _outermost(optimizer)).keys() - self._starts[optimizer_index].states.keys():
                 groups = [{key: group[key] for key in SCHEDULED if key in group} for group in optimizer.param_groups]
                 rates = [[group[key] for key in SCHEDULED[1:] if key in group] for group in groups]
                 # A cycle has its own rates, so it must not be rescaled by the optimizer's.
-                cycle = [rates, self._prepared_lrs[part]] if any(len(each) > 1 for each in rates) else []
+                cycle = [rates, self._prepared_lrs[optimizer_index]] if any(len(each) > 1 for each in rates) else []
                 definitions = {name: _digest([each, cycle]) for name, each in schedulers.items()}
                 states = {name: _copied(each.state_dict()) for name, each in schedulers.items()}
-                self._starts[part] = Start(definitions, states, _copied(groups))
+                self._starts[optimizer_index] = Start(definitions, states, _copied(groups))
 
     def state_dict(self) -> dict[str, Any]:
         definitions = [start.definitions for start in self._starts]

@@ -224,7 +224,9 @@ class WorkerState:
                 self._load(self._checkpoint)  # again, now that the device is known
             exchange.resume_from(self._checkpoint.model_files)
         self._optimizers = optimizers
-        self._settings = {f"optimizer {part}": Hyperparameters(optimizer) for part, optimizer in enumerate(optimizers)}
+        self._settings = {
+            f"optimizer {index}": Hyperparameters(optimizer) for index, optimizer in enumerate(optimizers)
+        }
         self.schedules = Schedules(optimizers, job.accumulate)
         self._settings |= {"steps": steps, "schedules": self.schedules, "frozen": FrozenLayers(model)}
         self.sends_reports = job.when_lost == "restart" or job.is_open
