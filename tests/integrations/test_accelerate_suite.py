@@ -22,7 +22,9 @@ PASSING = {
     "central_dl_preparation_check custom_sampler_check check_seedable_sampler check_seedable_sampler_with_data_seed "
     "check_seedable_sampler_in_batch_sampler_shard test_split_between_processes_dataset "
     "test_split_between_processes_list test_split_between_processes_tuple test_split_between_processes_nested_dict "
-    "test_split_between_processes_tensor test_split_between_processes_evenly test_trigger test_reinstantiated_state",
+    "test_split_between_processes_tensor test_split_between_processes_evenly test_trigger test_reinstantiated_state "
+    "training_check",
+    "test_sync": "test_dataloader_break",
     "test_distributed_data_loop": "test_data_loader test_skip_first_batches_preserves_metric_samples "
     "test_pickle_accelerator",
 }

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from pathlib import Path
 from typing import Any
 
 import lightning
 import pytest
 import torch
+from accelerate import DataLoaderConfiguration
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainingArguments
@@ -41,8 +43,9 @@ def with_trainer(worker: Any, resumes: bool) -> None:
     trainer.train(resume_from_checkpoint="out/checkpoint-6" if resumes else None)
 
 
-def with_accelerate(worker: Any, resumes: bool) -> None:
-    accelerator, model = Accelerator(worker, cpu=True), gpt()
+def with_accelerate(worker: Any, resumes: bool, is_stateful: bool = False) -> None:
+    config = DataLoaderConfiguration(use_stateful_dataloader=is_stateful)
+    accelerator, model = Accelerator(worker, cpu=True, dataloader_config=config), gpt()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, eps=1e-3)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, 12 * accelerator.num_processes)
     data = DataLoader(rows(EXAMPLES), share(worker), shuffle=True)
@@ -50,7 +53,8 @@ def with_accelerate(worker: Any, resumes: bool) -> None:
     if resumes:
         accelerator.load_state("out")
     for epoch in range(resumes, 3):
-        for index, batch in enumerate(accelerator.skip_first_batches(data, 2) if resumes and epoch == 1 else data):
+        skips = resumes and epoch == 1 and not is_stateful
+        for index, batch in enumerate(accelerator.skip_first_batches(data, 2) if skips else data):
             accelerator.backward(model(**batch).loss)
             optimizer.step()
             scheduler.step()
@@ -68,6 +72,7 @@ def with_lightning(worker: Any, resumes: bool) -> None:
 
 
 SCRIPTS = {"Trainer": with_trainer, "accelerate": with_accelerate, "Lightning": with_lightning}
+SCRIPTS["stateful accelerate"] = functools.partial(with_accelerate, is_stateful=True)
 
 
 def train(worker: Any) -> None:
@@ -89,6 +94,7 @@ def launch(folder: Path, library: str, resumes: bool = False, stops: Any = (), *
         ("Trainer", {"workers": 1, "fsdp": 2}, {}),
         ("Trainer", {}, {"workers": 1, "machines": 2}),
         ("accelerate", {}, {"workers": 1, "fsdp": 2}),
+        ("stateful accelerate", {}, {}),
         ("Lightning", {"workers": 1, "pipeline": 2}, {}),
         ("Lightning", {}, {"workers": 1, "tensor": 2}),
     ],

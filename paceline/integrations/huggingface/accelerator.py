@@ -12,6 +12,7 @@ from typing import Any
 
 import accelerate
 import torch
+from accelerate.state import GradientState
 from torch import Tensor
 
 from paceline.errors import DataError, ScriptError
@@ -36,7 +37,7 @@ from paceline.train.lockstep import (
 )
 
 LOADER_FILE = "loader.paceline"
-"""The file in the folder of `save_state` that holds the training loader's epoch and seed."""
+"""The file in the folder of `save_state` that holds the training loader's position and seed."""
 
 BYPASSED = (
     "training does not use the loader that prepare() returned, so every worker trains on the same batches. To skip "
@@ -94,9 +95,11 @@ class Accelerator(WorkerAccelerator):
         self._watched_optimizers: list[torch.optim.Optimizer] = []
         self._batches_in_step = 0
         self._has_run_backward = False
+        config = kwargs.get("dataloader_config") or accelerate.DataLoaderConfiguration()
         if split_batches is not None:  # accelerate accepts this keyword, but ignores it.
-            config = kwargs.get("dataloader_config") or accelerate.DataLoaderConfiguration()
-            kwargs["dataloader_config"] = dataclasses.replace(config, split_batches=split_batches)
+            config = dataclasses.replace(config, split_batches=split_batches)
+        self._resumes_within_epoch = config.use_stateful_dataloader  # torchdata's state would describe one shard.
+        kwargs["dataloader_config"] = dataclasses.replace(config, use_stateful_dataloader=False)
         process_state.configure_process(lockstep, kwargs.get("cpu", False))
         super().__init__(lockstep, divide_evaluation, **kwargs)
 
@@ -137,10 +140,11 @@ class Accelerator(WorkerAccelerator):
         return prepared
 
     def _divided(self, loader: Any) -> Any:
+        for_evaluation = PreparedEvaluationLoader(loader, self._lockstep, self._divide_evaluation)
         if self._training_loader is not None:
-            return super()._divided(loader)
+            return for_evaluation
         self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches, self._checkpoints)
-        sharded.for_evaluation = super()._divided(loader)
+        sharded.for_evaluation = for_evaluation
         self._watch_schedulers()
         if self._epochs:
             with contextlib.suppress(TypeError):  # The loader has no length.
@@ -231,12 +235,12 @@ class Accelerator(WorkerAccelerator):
                 self.worker.keep(f"accelerate {index}", each)
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
-        """Save as accelerate does, and also the training loader's epoch."""
+        """Save as accelerate does, and also the training loader's position."""
         self._lockstep.synchronize()
         with self._as_writer() if self.worker.process_rank else contextlib.nullcontext():
             folder = super().save_state(*args, **kwargs)
         if self._lockstep.is_writer and (loader := self._training_loader) is not None:
-            Path(folder, LOADER_FILE).write_text(json.dumps({"epoch": loader.unfinished_epoch, "seed": loader.seed}))
+            Path(folder, LOADER_FILE).write_text(json.dumps(loader.next_position()))
         return folder
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -254,6 +258,7 @@ class Accelerator(WorkerAccelerator):
                 saved = json.loads((folder / LOADER_FILE).read_text())
                 loader.seed = saved["seed"]
                 loader.seek(0, saved["epoch"], [])
+                loader.skipped = saved["batches"] if self._resumes_within_epoch else 0
 
 
 class TrainingLoader(ShardedLoader):
@@ -264,13 +269,15 @@ class TrainingLoader(ShardedLoader):
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
         super().__init__(loader, lockstep, split_batches)
         self._is_exhausted = self._is_in_pass = False
+        self._drawn = 0
         self._checkpoints, self._retries = checkpoints, RetryDetector()
         self.open_pass, checkpoints.loader = checkpoints.batches, self
 
-    @property
-    def unfinished_epoch(self) -> int:
-        """The epoch of the next batch."""
-        return self.epoch + (not self._is_in_pass or self._loader.end_of_dataloader)
+    def next_position(self) -> dict[str, Any]:
+        """Return the epoch of the next batch, and the number of batches before it."""
+        if self._is_in_pass and not self._loader.end_of_dataloader:
+            return {"epoch": self.epoch, "batches": self._drawn, "seed": self.seed}
+        return {"epoch": self.epoch + 1, "batches": 0, "seed": self.seed}
 
     def skip_epoch(self) -> None:
         super().skip_epoch()
@@ -298,18 +305,45 @@ class TrainingLoader(ShardedLoader):
                 return
             while self._checkpoints.skip_completed_epoch():
                 pass
-        self._is_exhausted, self._is_in_pass = False, True
+        self._is_exhausted, self._is_in_pass, self._drawn = False, True, self.skipped
         try:
-            for batch in super().__iter__():
+            for batch in _as_active(self, super().__iter__()):
                 if lockstep.worker.stopped:
                     break
                 lockstep.batch, lockstep.has_read_in_full = self.pending[-1], False
+                self._drawn += 1
                 yield batch
         finally:
             self._is_in_pass = False
             lockstep.end_batch()
         self._is_exhausted = True
         lockstep.end_epoch()
+
+
+class PreparedEvaluationLoader(EvaluationLoader):
+    """An evaluation loader that the script iterates itself."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return _as_active(self, super().__iter__())
+
+
+def _as_active(loader: LoaderWrapper, batches: Iterator[Any]) -> Iterator[Any]:
+    """Let `gradient_state` name the script's `loader` at each batch, instead of the copy that has read the batch."""
+    state = GradientState()
+
+    def replace(old: Any, new: Any) -> None:
+        state.dataloader_references = [new if each is old else each for each in state.dataloader_references]
+
+    for batch in batches:
+        if (copy := state.active_dataloader) is None or isinstance(copy, LoaderWrapper):  # The copy has ended.
+            yield batch
+            continue
+        vars(loader).update(end_of_dataloader=copy.end_of_dataloader, remainder=copy.remainder)
+        replace(copy, loader)
+        try:
+            yield batch
+        finally:
+            replace(loader, copy)
 
 
 class SkippingLoader(LoaderWrapper):

@@ -41,7 +41,7 @@ class LoaderBookmarks:
         self._wrapper, self._spacing = loader, spacing
         self._loader = loader = getattr(loader, "__dict__", {}).get(WRAPPED, loader)
         self._data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
-        self._owner = None if getattr(self._wrapper, "skip_batches", 0) else _owner_of_state(loader)
+        self._owner: Any = None if getattr(self._wrapper, "skip_batches", 0) else _owner_of_state(loader)
         self._generators: list[Any] = []
         self._bookmarks: deque[dict[str, Any]] = deque(maxlen=KEPT_BOOKMARKS)
         self._saved: dict[str, Any] | None = None
