@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from benchmarks.harness import Unavailable, interleave, row
-from paceline.artifacts.events.event_log import read
 from paceline.codecs import Form, Int8, TopK, kernels
 from paceline.codecs.core import Codec
 from paceline.codecs.error_feedback import FeedbackState, encode
@@ -19,6 +18,7 @@ from paceline.costs import codecs as costs
 from paceline.costs.units import Count, Share
 from paceline.model.allocator import keep_freed_memory
 from paceline.runtime.launch.threads import launch_threads
+from tests.support.raw_events import read
 
 ELEMENTS = 25_000_000
 ROWS, COLUMNS, STEPS = 1024, 4096, 10

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness import interleave, row
-from paceline.artifacts.events.event_log import read
 from paceline.comm.emulation import namespaces
+from tests.support.raw_events import read
 
 RATE, DELAYS = "100mbit", ("10ms", "40ms")
 EVERY, STEP_S, STEPS = 16, 0.01, 200

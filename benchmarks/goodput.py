@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness import row
-from paceline.artifacts.events.event_log import read
+from tests.support.raw_events import read
 
 COMPUTE_S, SLOWER, GRACE_S, EVERY = 0.05, 4, 0.3, 8
 SHARE = 1 + 1 + 1 / SLOWER

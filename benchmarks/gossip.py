@@ -13,12 +13,12 @@ from torch import nn
 
 import paceline
 from benchmarks.harness import Unavailable, interleave, row
-from paceline.artifacts.events.event_log import read
 from paceline.comm.collectives.gossip_graphs import degree, parse
 from paceline.comm.emulation import namespaces
 from paceline.costs.codecs import dense
 from paceline.costs.gossip import sent
 from paceline.costs.units import Count
+from tests.support.raw_events import read
 
 WORKERS = 4
 WIDTH, STEPS = 1400, 25

@@ -23,8 +23,9 @@ from torch import nn  # noqa: E402
 
 import paceline  # noqa: E402
 from benchmarks.harness import row  # noqa: E402
-from paceline.artifacts.events.event_log import Event, read  # noqa: E402
+from paceline.artifacts.events.event_log import Event  # noqa: E402
 from paceline.runtime.cluster.invitation import VARIABLE  # noqa: E402
+from tests.support.raw_events import read  # noqa: E402
 
 WIDTH, LAYERS = 1000, 25
 BATCH = 256

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks import killed
 from benchmarks.harness import row
-from paceline.artifacts.events.event_log import stream
+from tests.support.raw_events import stream
 
 TRIALS, LONG = 15, 50
 HANGS_S = 180.0

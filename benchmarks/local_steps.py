@@ -9,7 +9,7 @@ from typing import Any
 import paceline
 from benchmarks.harness import row
 from examples import bytes_lm
-from paceline.artifacts.events.event_log import read
+from tests.support.raw_events import read
 
 ARGS = {"megabytes": 0.5, "context": 64, "width": 128, "layers": 2, "heads": 4, "epochs": 1, "lr": 3e-3, "warmup": 50}
 EXAMPLES = 16

@@ -15,8 +15,8 @@ from typing import Any, Self
 
 import paceline
 from benchmarks import harness
-from paceline.artifacts.events.event_log import read
 from paceline.config import parallel
+from tests.support.raw_events import read
 
 LIMIT_S = 120.0
 

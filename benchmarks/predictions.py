@@ -15,6 +15,7 @@ from typing import Any
 
 from benchmarks import perceptron
 from benchmarks.perceptron import BATCH, MODELS, STEPS
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.cpu_steal import describe_steal
 from paceline.artifacts.report.prediction_error import Calibration, compare, measured
 from paceline.comm.emulation import namespaces
@@ -122,9 +123,9 @@ def _compare(profile: hardware.Profile, model: str, **settings: Any) -> tuple[Ca
     assert found is not None
     assert step is not None
     calibration = compare(*found, step)
-    end = next(event for event in events["launcher"] if event["kind"] == "end")
+    end = next(event for event in events["launcher"] if isinstance(event, ev.End))
     predicted, took = (f"{1e3 * each.step_s:.1f} ms" for each in (calibration.predicted, step))
-    how = f"predicted {predicted}, measured {took}; {describe_steal(end['stolen'])}; load {os.getloadavg()[0]:.1f}"
+    how = f"predicted {predicted}, measured {took}; {describe_steal(end.stolen)}; load {os.getloadavg()[0]:.1f}"
     return calibration, _row(_label(model, **settings), [calibration.errors["step_s"]], None, how)
 
 

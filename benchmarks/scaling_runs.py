@@ -18,9 +18,9 @@ from safetensors.torch import load_file
 
 import paceline
 from benchmarks.scaling_jobs import Recipe, held_out_loss
-from paceline.artifacts.events.event_log import stream
 from paceline.comm.emulation import namespaces
 from paceline.runtime.process import allocator
+from tests.support.raw_events import stream
 
 BITS_PER_S, LATENCY_S = 100e6, 0.02
 LIMIT_S, MEMORY_EVERY_S = 3600.0, 2.0

@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts.events.event_log import read
+from tests.support.raw_events import read
 
 COMPUTE_S = 0.05
 WORKERS = 4

@@ -23,11 +23,11 @@ from unittest import mock
 
 from benchmarks.faults import workload
 from paceline import cli
-from paceline.artifacts.events.event_log import stream
 from paceline.comm.emulation import namespaces
 from paceline.errors import AddressError, Suspended
 from paceline.runtime.cluster import invitation
 from paceline.runtime.process import fork_client, fork_server, setup
+from tests.support.raw_events import stream
 
 SCRIPT = f"{workload.__file__}:train"
 

@@ -18,8 +18,8 @@ from benchmarks.faults.cluster import Cluster
 from benchmarks.faults.workload import EPOCHS, EXAMPLES, RECOVERED
 from benchmarks.kills import examples
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.events.event_log import stream
 from paceline.artifacts.run import Run
+from tests.support.raw_events import stream
 
 LEASE_S = 3.0
 HANGS_S = 40.0

@@ -14,6 +14,8 @@ from torch import Tensor
 from paceline import atomic_files
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events import event_log
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import replay
 from paceline.errors import ModelError
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.huggingface import Pretrained
@@ -36,8 +38,8 @@ def export(run: Path, out: Path) -> str:
     final = run / "model.safetensors"
     if final.exists():
         weights, which = load_weights(final), "the final weights"
-        started = event_log.stream(run / "events" / "server-0.jsonl", "training_stage")
-        training_stage = max((event["index"] for event in started), default=0)
+        started = replay(run / "events" / "server-0.jsonl", ev.TrainingStage)
+        training_stage = max((event.index for event in started), default=0)
     else:
         checkpoint = checkpoint_folder.resumable(run)
         weights, which = _weights(checkpoint), f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
@@ -78,9 +80,9 @@ def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:
 def _find_pretrained(run: Path, training_stage: int) -> Pretrained | None:
     """Return the description of a stage's Hugging Face model, or None if it trained another model."""
     for path in event_log.paths(run).values():
-        for event in event_log.stream(path, "pretrained"):
-            if event.get("training_stage", 0) == training_stage:
-                return msgspec.convert(event["model"], Pretrained)
+        for event in replay(path, ev.Pretrained):
+            if event.training_stage == training_stage:
+                return msgspec.convert(event.model, Pretrained)
     return None
 
 

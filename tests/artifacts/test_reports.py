@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from paceline.artifacts.events.event_log import EventLog, read
+from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Now, TypedEvent
 from paceline.artifacts.events.reader import LogFollower
 from paceline.artifacts.live.progress import Progress
@@ -24,6 +24,7 @@ from paceline.artifacts.report.summary import summarise, write_metrics
 from paceline.artifacts.run import make_folder
 from paceline.job import job
 from paceline.runtime.compare.runner import Compared
+from tests.support.raw_events import read
 
 
 def log(folder: Path, name: str, *events: tuple[float, str, dict[str, Any]]) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.event_log import read
 from paceline.artifacts.events.reader import LogFollower, replay
 from paceline.artifacts.events.totals import Throughput
 from paceline.artifacts.report.loss_curves import curve
@@ -18,6 +17,7 @@ from paceline.artifacts.trackers.points import PointReader
 from paceline.artifacts.watch.monitor import Monitor
 from tests.artifacts.test_reports import log, step
 from tests.compat.record import RELEASES
+from tests.support.raw_events import read
 
 
 def test_unknown_kinds_and_fields_and_damaged_lines_do_not_stop_the_reader(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ def test_the_logs_of_each_release_decode_and_give_its_metrics(archive: Path, tmp
     for path in tmp_path.glob("runs/*/events/*.jsonl"):
         events = zip(read(path), ev.decode(path, path.read_bytes().splitlines()), strict=True)
         unread = {plain["kind"] for plain, typed in events if type(typed) is ev.TypedEvent}
-        assert unread <= {"spawn", "exit", "loader", "model"}
+        assert unread <= {"spawn", "exit"}
     stored = json.loads((tmp_path / "runs/finished/metrics.json").read_bytes())
     summary = summarise(tmp_path / "runs/finished")
     for key in ("status", "seconds", "updates", "examples", "examples_per_s"):

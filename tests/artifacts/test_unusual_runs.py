@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from paceline.artifacts.events.event_log import EventLog, read
+from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Start, Step
 from paceline.artifacts.events.reader import LogFollower
 from paceline.artifacts.live.progress import Progress, _rate
@@ -20,6 +20,7 @@ from paceline.artifacts.report.comparison_verdict import conclusion
 from paceline.artifacts.report.loss_curves import curve
 from paceline.artifacts.report.summary import summarise
 from tests.artifacts.test_reports import log, run, step
+from tests.support.raw_events import read
 
 
 def printed(show: Any, width: int) -> str:

@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 
 from paceline.artifacts.events.best_effort_file import best_effort
-from paceline.artifacts.events.event_log import EventLog, read
+from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.report import plots
 from paceline.artifacts.run import Run
 from paceline.errors import JobError
 from paceline.job import Job
+from tests.support.raw_events import read
 
 MOST_BYTES = 30_000
 SCRIPT = """

@@ -13,12 +13,12 @@ import pytest
 import torch
 import yaml
 
-from paceline.artifacts.events.event_log import read_all
 from paceline.comm.emulation import namespaces
 from tests.cluster.host import EXAMPLES, Host
 from tests.scripts import launched, preempted
 from tests.support.models import difference
 from tests.support.processes import descendants
+from tests.support.raw_events import read_all
 
 TORCHRUN = ("torchrun", "--master-addr", "127.0.0.1", "--master-port", "29500", "--nproc-per-node")
 

@@ -12,11 +12,11 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.events.event_log import read
 from paceline.config import combinations
 from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import mse, regression
+from tests.support.raw_events import read
 
 WHEN = ["bsp", "quorum:1", "quorum:1,0.01,inverse", "ssp:1", "asp", "asp:compensate"]
 VIA = ["servers", "allreduce", "gossip:ring", "shared"]

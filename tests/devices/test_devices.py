@@ -13,7 +13,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from paceline.config.backends import KINDS
 from paceline.errors import ModelError, NonFiniteError
 from paceline.model.replica.device_transfer import HostCopy
@@ -22,6 +21,7 @@ from tests.devices import fake_device
 from tests.devices.fake_device import books
 from tests.devices.on_devices import CPU, fit, lose_one, on_own_device
 from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model, values, wait_for
+from tests.support.raw_events import read
 from tests.train.test_resume import back_to, numbers
 
 launch = functools.partial(launch_threads, lease_s=1000.0)

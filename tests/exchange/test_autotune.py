@@ -7,7 +7,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.events.event_log import read_all
 from paceline.errors import JobError, TrainError
 from paceline.exchange import autotuned
 from paceline.exchange.servers import worker as servers
@@ -15,6 +14,7 @@ from paceline.protocol import messages as m
 from paceline.protocol.coordinator.autotune import Autotuner
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import difference, mse, regression, values
+from tests.support.raw_events import read_all
 
 
 def wide_model(dtype=torch.float64):

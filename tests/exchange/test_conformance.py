@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.artifacts.events.event_log import read
 from paceline.config.backends import KINDS
 from paceline.runtime.launch.threads import launch_threads
 from tests.exchange.test_parity import one_process, uneven_train
 from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model, values
+from tests.support.raw_events import read
 
 BATCH = 8
 

@@ -17,8 +17,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline.artifacts.events import event_log
 from tests.scripts import deployed_site
+from tests.support import raw_events
 from tests.support.deployment import WAIT_S, wait_for
 
 SITES = ("north", "east", "south")
@@ -64,7 +64,7 @@ class Hosts:
         return output
 
     def events(self, kind: str) -> list[dict]:
-        return list(event_log.stream(self.run / "events/server.jsonl", kind))
+        return list(raw_events.stream(self.run / "events/server.jsonl", kind))
 
     def assert_same_weights(self, simulated: Path) -> None:
         for host in self.processes:

@@ -18,13 +18,13 @@ import torch
 from msgspec.structs import replace
 
 from paceline import cli, federated
-from paceline.artifacts.events import event_log
 from paceline.comm.transport import FrameReader, connect, encode_head
 from paceline.errors import AuthError, JobError, ModelError, SaveError, ServerLost, TimedOut, TrainError
 from paceline.federated import messages as m
 from paceline.federated.deployment import keys, server_driver, wire
 from paceline.federated.deployment.connection import Connection, handshake
 from paceline.federated.run_folder import RunFolder
+from tests.support import raw_events
 from tests.support.deployment import WAIT_S, in_background, wait_for
 
 encode = msgspec.msgpack.encode
@@ -47,7 +47,7 @@ class Federation:
         return self._stack.enter_context(contextlib.closing(Connection(self.key(name))))
 
     def events(self, kind: str, *fields: str) -> list[tuple]:
-        events = event_log.stream(self.folder / "events/server.jsonl", kind)
+        events = raw_events.stream(self.folder / "events/server.jsonl", kind)
         return [tuple(event[field] for field in fields) for event in events]
 
 

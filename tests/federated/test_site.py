@@ -15,7 +15,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.events import event_log
 from paceline.errors import DataError, FrameError, JobError, ModelError, OptimizerError, SaveError, ScriptError
 from paceline.federated import messages as m
 from paceline.federated.boundary import LimitError, Limits, release
@@ -24,6 +23,7 @@ from paceline.federated.settings import Settings
 from paceline.federated.simulation import simulate
 from paceline.federated.site import FederatedWorker, Site
 from paceline.model.serialization.weights_file import load_weights
+from tests.support import raw_events
 
 ZERO = {"weight": torch.zeros(1, 1)}
 
@@ -240,7 +240,7 @@ def test_records_stay_at_the_site(tmp_path):
     assert isinstance(update, m.Update)
     assert b"Alice" not in m.pack(update)[0]
     assert failure == m.Failure(2, "ValueError")
-    events = event_log.read(tmp_path / "a/events.jsonl")
+    events = raw_events.read(tmp_path / "a/events.jsonl")
     assert [event["kind"] for event in events] == ["log", "sent", "log", "error", "sent"]
     assert "Alice" in events[3]["traceback"]
     assert (tmp_path / "a").stat().st_mode & 0o077 == 0

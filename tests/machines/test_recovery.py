@@ -9,7 +9,6 @@ import pytest
 from safetensors.torch import load_file
 
 import paceline
-from paceline.artifacts.events.event_log import stream
 from paceline.artifacts.export import export
 from paceline.errors import Interrupted, Suspended, WorkerLost
 from paceline.protocol import messages as m
@@ -17,6 +16,7 @@ from tests.machines import script
 from tests.machines.pool import TARGET, Pool, assert_weights, launch
 from tests.support.deployment import in_background, wait_for
 from tests.support.flaky_relay import FlakyRelay
+from tests.support.raw_events import stream
 
 RANDOM = {"dropout": 0.2, "frozen": True}
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.artifacts.events.event_log import read
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import HANGS_S, mse, regression, small_model
+from tests.support.raw_events import read
 
 
 def test_a_round_ends_without_the_slow_and_the_next_update_has_their_work(tmp_path: Path) -> None:

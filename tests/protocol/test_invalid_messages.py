@@ -15,7 +15,6 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from paceline.comm import transport
 from paceline.comm.transport import Link, encode_head
 from paceline.errors import FrameError
@@ -29,6 +28,7 @@ from tests.support.invalid_messages import nonsense
 from tests.support.models import HANGS_S, mse, small_model, wait_for
 from tests.support.policy_world import POLICIES
 from tests.support.protocol_world import Spy, World
+from tests.support.raw_events import read
 
 TO_COORDINATOR = (
     m.Register | m.WeightsDigest | m.EpochOrder | m.RequestBatch | m.ReturnBatches | m.LeaveEpoch | m.AllReduceStarted

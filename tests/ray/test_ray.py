@@ -21,12 +21,12 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.events.event_log import read_all, stream
 from paceline.errors import AddressError, TimedOut
 from paceline.federated.simulation import simulate
 from paceline.runtime.api.serve import Serving
 from tests.scripts import multi_rank, simulated_clients
 from tests.support.models import mse, regression, small_model, wait_for
+from tests.support.raw_events import read_all, stream
 
 FOLDER = tempfile.mkdtemp(prefix="ray-")  # of a short name: there will be sockets in it
 Path(FOLDER, "ray_bootstrap_config.yaml").write_text("{}")  # Without it in HOME, Ray queries cloud metadata services.

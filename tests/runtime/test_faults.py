@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from paceline.errors import JobError, PacelineError, ServerLost, TrainError, WorkerLost
 from paceline.runtime.launch import launcher as local_launcher
 from paceline.runtime.launch.threads import launch_threads
@@ -23,6 +22,7 @@ from paceline.runtime.process import supervisor
 from paceline.runtime.process.spec import ProcessSpec
 from tests.scripts import ends_early, trains
 from tests.support.models import HANGS_S, wait_for
+from tests.support.raw_events import read
 
 
 def pids(folder: Path) -> list[int]:

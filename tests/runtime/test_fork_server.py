@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from paceline.errors import ServerLost, WorkerLost
 from paceline.runtime.launch import launcher
 from paceline.runtime.process.fork_client import ForkServer, ensure_fork_server
 from tests.scripts import trains
+from tests.support.raw_events import read
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are forked on Linux alone")
 

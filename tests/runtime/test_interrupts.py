@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from paceline import cli
-from paceline.artifacts.events.event_log import read
 from paceline.artifacts.run import Run
 from tests.support.models import HANGS_S, wait_for
+from tests.support.raw_events import read
 
 LAUNCHER = """
 import signal, sys

@@ -15,7 +15,6 @@ import torch
 
 import paceline
 from paceline import cli
-from paceline.artifacts.events.event_log import read
 from paceline.config.cpu_count import cores
 from paceline.errors import AddressError, AuthError, Interrupted, NoPlace
 from paceline.runtime.api.serve import Serving
@@ -23,6 +22,7 @@ from paceline.runtime.cluster import credentials, invitation
 from paceline.runtime.process.interpreter import THREADS
 from tests.scripts import trains
 from tests.support.models import wait_for
+from tests.support.raw_events import read
 
 ROOT = Path(__file__).parents[2]
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from tests.scripts import liveness
 from tests.support.models import wait_for
+from tests.support.raw_events import read
 
 
 def settings(tmp_path: Path, **more: Any) -> dict[str, Any]:

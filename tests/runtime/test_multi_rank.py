@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 import paceline
-from paceline.artifacts.events.event_log import stream
 from paceline.errors import Suspended, TrainError, WorkerLost
 from tests.runtime.test_joining import end, python
 from tests.scripts import multi_rank
 from tests.support.models import wait_for
+from tests.support.raw_events import stream
 
 TRAIN = f"{multi_rank.__file__}:train"
 

@@ -15,12 +15,12 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.events.event_log import stream
 from paceline.errors import Suspended, WorkerLost
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.launch.joined_worker import acquire_slot
 from paceline.runtime.process.worker_session import run_worker
 from tests.support.models import wait_for
+from tests.support.raw_events import stream
 
 ROWS = ([0, 1, 2, 3, 4], [5, 6, 7, 8])
 EPOCHS = 3

@@ -15,13 +15,13 @@ import pytest
 import paceline
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.events.event_log import stream
 from paceline.errors import JobError, Suspended
 from paceline.runtime.cluster import requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from tests.scripts import preempted
 from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all
+from tests.support.raw_events import stream
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,6 @@ import pytest
 
 import paceline
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.events.event_log import stream
 from paceline.comm import transport
 from paceline.errors import AuthError, ServerLost, WorkerLost
 from paceline.exchange.client.connection import Client
@@ -33,6 +32,7 @@ from tests.runtime.test_joining import end, python, settings
 from tests.scripts import marks
 from tests.support.flaky_relay import FlakyRelay
 from tests.support.models import wait_for
+from tests.support.raw_events import stream
 
 WAIT_S = 60
 

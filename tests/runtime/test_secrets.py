@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.runtime.process.supervisor import Supervisor
 from tests.scripts import trains
+from tests.support.raw_events import read
 
 
 def look_around(worker: Any) -> None:

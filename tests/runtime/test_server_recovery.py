@@ -15,11 +15,11 @@ import torch
 import paceline
 from benchmarks import killed, kills
 from benchmarks.kills import SETTINGS, Trial
-from paceline.artifacts.events.event_log import read, stream
 from paceline.errors import ServerLost
 from paceline.runtime.launch.server_recovery import MAX_ATTEMPTS
 from tests.runtime.test_joining import end, python
 from tests.support.models import mse, regression, small_model
+from tests.support.raw_events import read, stream
 
 
 @functools.cache

@@ -13,7 +13,6 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts.events.event_log import read
 from paceline.artifacts.run import Run
 from paceline.errors import TrainError
 from paceline.runtime.launch import launcher
@@ -21,6 +20,7 @@ from paceline.runtime.launch.threads import launch_threads
 from paceline.runtime.process.worker_session import Session
 from tests.scripts import liveness
 from tests.support.models import HANGS_S, wait_for
+from tests.support.raw_events import read
 
 
 def settings(tmp_path: Path, ways: list[Any], **more: Any) -> dict[str, Any]:

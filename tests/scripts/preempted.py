@@ -12,7 +12,8 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts.events.event_log import stream
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import replay
 from tests.support.models import HANGS_S, mse, regression, small_model, wait_for
 
 PAUSED = "paused"
@@ -51,7 +52,7 @@ def paused_pid(folder: Path) -> int:
 
 def check_resumed(folder: Path, **settings: Any) -> None:
     """Assert that the run was resumed, and is bitwise identical to an uninterrupted run."""
-    assert list(stream(folder / "events" / "server-0.jsonl", "resume"))
+    assert list(replay(folder / "events" / "server-0.jsonl", ev.Resume))
     settings |= {"workers": 2, "threads": 1, "runs": str(folder.parent.parent / "uninterrupted")}
     expected = paceline.launch(train, args={"pauses": False}, progress=False, **settings).weights()
     torch.testing.assert_close(paceline.Run(folder).weights(), expected, rtol=0, atol=0)

@@ -17,13 +17,14 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.events.event_log import read_all
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.report.prediction_error import Calibration, StepProfile, measured
 from paceline.artifacts.report.summary import Summary
 from paceline.costs.hardware import Device, Exchange, Host, InRun, Link, Model, Profile, Serving, Work
 from paceline.costs.profile_file import dump, load
 from paceline.errors import JobError
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
+from paceline.plan.measure.short_run import read_events
 from paceline.plan.report.prediction_accuracy import ledger_table, read_ledger
 from paceline.runtime.launch.threads import launch_threads
 from paceline.simulate import simulate
@@ -118,8 +119,8 @@ def test_compute_time_without_a_formula_is_that_of_the_run(settings: dict[str, A
     host = free(cores=2)
     if "slow" not in settings:
         host = replace(host, models=(Model("m", "cpu", 1000, 4000, 1, 1.0, 2.0, 0.0),))
-    events = [{"kind": "model", "spec": msgspec.to_builtins(synthetic_spec(4000, 1))}]
-    events += [{"kind": "step", "step": step, "compute_s": 0.25} for step in range(8)]
+    events = [ev.Model(0.0, msgspec.to_builtins(synthetic_spec(4000, 1)))]
+    events += [ev.Step(0.0, step=step, compute_s=0.25) for step in range(8)]
     source, step = prediction_log.predict_from_events(jobs.job(workers=1, **settings), host, events)
     assert (source, step.compute_s, step.step_s) == ("run", pytest.approx(0.25), pytest.approx(0.25))
 
@@ -325,15 +326,14 @@ def test_bytes_are_near_those_of_a_real_run(
             optimizer.zero_grad()
 
     run = launch_threads(train, job)
-    events = read_all(run.folder)
+    events = read_events(run.folder)
     _, predicted = prediction_log.predict_from_events(job, profile(), events["worker-0"])
     found = measured(events, every)
     assert (predicted.bytes_in, predicted.bytes_out) == pytest.approx((found.bytes_in, found.bytes_out), abs=400)
 
 
 def test_the_exchanges_of_local_steps_count_in_the_measured_step() -> None:
-    times = {"kind": "step", "compute_s": 1.0, "send_s": 0.0, "idle_s": 0.0}
-    steps = [{**times, "step": step, "wait_s": 16.0 * (step % 8 == 7)} for step in range(64)]
+    steps = [ev.Step(0.0, step=step, compute_s=1.0, wait_s=16.0 * (step % 8 == 7)) for step in range(64)]
     assert measured({"worker-0": steps}, every=8).step_s == pytest.approx(3.0)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from paceline.artifacts.events.event_log import read_all
+from tests.support.raw_events import read_all
 
 torch.set_num_threads(1)
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.artifacts.events.event_log import read
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import mse, regression, small_model
+from tests.support.raw_events import read
 
 DATA = torch.arange(600.0).reshape(200, 3) / 600
 

@@ -29,11 +29,11 @@ from torch.utils.data import (
 )
 
 import paceline
-from paceline.artifacts.events.event_log import read, read_all
 from paceline.errors import DataError
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from tests.scripts import trains
+from tests.support.raw_events import read, read_all
 
 DATA = torch.arange(42.0)[:, None]
 

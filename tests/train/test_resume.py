@@ -17,7 +17,6 @@ from safetensors.torch import load_file
 
 import paceline
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.events.event_log import stream
 from paceline.artifacts.export import export
 from paceline.artifacts.run import Run
 from paceline.comm.emulation import namespaces
@@ -26,6 +25,7 @@ from tests.comm.test_namespaces import start
 from tests.scripts import resumed
 from tests.scripts.resumed import EPOCHS, Net, fit
 from tests.support.models import HANGS_S, wait_for
+from tests.support.raw_events import stream
 
 EXAMPLES = 48
 

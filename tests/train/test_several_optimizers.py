@@ -18,10 +18,10 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline.nn as pnn
-from paceline.artifacts.events.event_log import read
 from paceline.artifacts.report.loss_curves import curve
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import difference, values
+from tests.support.raw_events import read
 
 FLOAT = torch.float64
 

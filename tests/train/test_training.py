@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from paceline.artifacts.events.event_log import read
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model, values
+from tests.support.raw_events import read
 
 
 def updates(folder: Path) -> list[dict[str, Any]]:

@@ -1,13 +1,11 @@
-"""Write the JSON-lines event log of each process, and read it as plain dicts. `reader.py` reads typed events."""
+"""Write the JSON-lines event log of each process. `reader.py` reads it."""
 
 from __future__ import annotations
 
-import contextlib
-import re
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +17,6 @@ from paceline.errors import PacelineError
 Event = dict[str, Any]
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
-_decode = msgspec.json.Decoder(Event).decode
 
 
 class EventLog(BestEffortFile):
@@ -58,32 +55,9 @@ class EventLog(BestEffortFile):
             print(UNRECORDED + "\t".join(fields), file=sys.stderr, flush=True)
 
 
-def stream(path: Path, *kinds: str) -> Iterator[Event]:
-    """Yield a file's events, or only those of `kinds`. Missing files and partial lines are ignored. Timestamps are
-    shifted to exclude the downtime before each resume."""
-    wanted = re.compile(f'"kind": ?"(?:{"|".join(("resume", *kinds))})"'.encode()).search if kinds else None
-    paused_s = 0.0
-    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        for event in _parse(line for line in file if wanted is None or wanted(line)):
-            if event["kind"] == "resume":
-                paused_s += event["pause_s"]
-            event["t"] -= paused_s
-            if event["kind"] != "resume" or not kinds or "resume" in kinds:
-                yield event
-
-
-def read(path: Path) -> list[Event]:
-    return list(stream(path))
-
-
 def paths(folder: Path) -> dict[str, Path]:
     """The event files of a run, by the name of the process."""
     return {path.stem: path for path in sorted((folder / "events").glob("*.jsonl"))}
-
-
-def read_all(folder: Path) -> dict[str, list[Event]]:
-    """The events of every process of a run, by process name."""
-    return {name: read(path) for name, path in paths(folder).items()}
 
 
 def _has_partial_line(path: Path) -> bool:
@@ -101,14 +75,3 @@ def _printable(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_printable(item) for item in value]
     return value if isinstance(value, int | float | None) else str(value).encode("utf-8", "backslashreplace").decode()
-
-
-def _parse(lines: Iterable[bytes]) -> Iterator[Event]:
-    """Decode lines, and skip those that are not events."""
-    for line in lines:
-        try:
-            event = _decode(line)
-        except msgspec.DecodeError:
-            continue
-        if "t" in event and "kind" in event:
-            yield event

@@ -1,4 +1,4 @@
-"""The events that the reports, the live display, `paceline watch` and the trackers read.
+"""The events that paceline reads from its logs.
 
 A class's name in snake case is its `kind` in the log, and it declares only the fields that are read. Every field has a
 default, so that the logs of all releases decode. docs/reference/file-formats.md#events describes the format.
@@ -43,6 +43,7 @@ class Traffic(_Tagged):
 
 class Start(_Tagged):
     rounds: int = 0
+    threads: int = 1
 
 
 class Resume(_Tagged):
@@ -52,18 +53,23 @@ class Resume(_Tagged):
 
 
 class Error(_Tagged):
+    type: str = ""
     message: str = ""
+    fix: Any = ""  # A script's own exception may have an attribute of this name.
 
 
 class End(Traffic):
-    """The launcher writes the first three fields, and a server the others."""
+    """The launcher writes the first four fields, and a server the others. A worker also has `peak_bytes`."""
 
     status: str = "unknown"
     error: str | None = None
+    type: str = ""
     stolen: float = 0.0
     updates: int = 0
     apply_s: float = 0.0
     idle_s: float = 0.0
+    cpu_s: float = 0.0
+    peak_bytes: int = 0
 
 
 # The launcher
@@ -89,7 +95,31 @@ class Again(_Tagged):
     how: str = ""
 
 
+class Prediction(_Tagged):
+    """`account` is an encoded `StepProfile`, and `computing` the source of its compute time."""
+
+    computing: str = ""
+    account: dict[str, Any] = {}
+
+
 # Workers
+
+
+class Loader(_Tagged):
+    batch_size: int = 0
+
+
+class Model(_Tagged):
+    """`spec` is an encoded `ModelSpec`."""
+
+    spec: dict[str, Any] = {}
+
+
+class Pretrained(_Tagged):
+    """The description of a Hugging Face model, for `paceline export`."""
+
+    model: dict[str, Any] = {}
+    training_stage: int = 0
 
 
 class Step(Traffic):
@@ -106,7 +136,9 @@ class Step(Traffic):
     send_s: float = 0.0
     wait_s: float = 0.0
     idle_s: float = 0.0
+    others_s: float = 0.0
     dispatch_s: float = 0.0
+    cpu_s: float = 0.0
     rows: float | None = msgspec.field(default=None, name="examples")
 
     @property
@@ -231,6 +263,14 @@ class CutFailed(_Tagged):
 # A federation's server
 
 
+class Connected(_Tagged):
+    client: str = ""
+
+
+class Disconnected(_Tagged):
+    client: str = ""
+
+
 class ClientEvent(_Tagged):
     round: int = 0
     client: str = ""
@@ -284,13 +324,16 @@ class Finish(Outcome):
 
 
 _TRAINING = msgspec.json.Decoder(
-    (Start | Resume | Error | End | Job | Hosts | Again | Step | Log | Now | Pipeline)
+    (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
+    | (Loader | Model | Pretrained | Step | Log | Now | Pipeline)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
     | TrainingStage,
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(
-    Start | Resume | ClientUpdate | Dropout | Rejected | Revoked | Round | Evaluation | Finish, strict=False
+    (Start | Resume | Connected | Disconnected)
+    | (ClientUpdate | Dropout | Rejected | Revoked | Round | Evaluation | Finish),
+    strict=False,
 )
 _UNKNOWN = msgspec.json.Decoder(TypedEvent)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections import deque
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO, TypeVar
@@ -30,6 +31,11 @@ def replay(path: Path, *types: type[E]) -> Iterator[E]:
             if isinstance(event, types):
                 event.t -= paused_s
                 yield event
+
+
+def last(path: Path, *types: type[E]) -> E | None:
+    """Return a log's last event of these types, if it has one."""
+    return next(iter(deque(replay(path, *types), 1)), None)
 
 
 def pattern(*types: type[TypedEvent]) -> re.Pattern[bytes]:

@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from paceline.artifacts.events.event_log import Event, stream
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import replay
 from paceline.artifacts.report.downsampling import Downsampled
 from paceline.config.local_sgd import Every
 
@@ -73,41 +74,41 @@ def _mean_step(
     )
 
 
-def measured(events: Mapping[str, Iterable[Event]], every: int = 1) -> StepProfile | None:
+def measured(events: Mapping[str, Iterable[ev.TypedEvent]], every: int = 1) -> StepProfile | None:
     """Return a run's average step, or None if it made too few steps. With local steps, each `every` steps are averaged
     first, so that the ones with an exchange do not count as outliers."""
     steps: list[StepTimes] = []
-    workers: list[Event] = []
-    servers: list[Event] = []
+    workers: list[ev.End] = []
+    servers: list[ev.End] = []
     for name, rows in events.items():
         if name.startswith("worker-"):
-            mine, cycle = Downsampled[StepTimes](), list[Event]()
+            mine, cycle = Downsampled[StepTimes](), list[ev.Step]()
             for event in rows:
-                if event["kind"] == "step":
+                if isinstance(event, ev.Step):
                     cycle.append(event)
                     if len(cycle) == every:
                         mine.add(_times(int(name[7:]), cycle))
                         cycle = []
-                elif event["kind"] == "end":
+                elif isinstance(event, ev.End):
                     workers.append(event)
             steps += mine
         elif name.startswith("server-"):
-            servers += [event for event in rows if event["kind"] == "end"]
-    update_s = max((end["apply_s"] / end["updates"] for end in servers if end["updates"]), default=0.0)
-    peaks = (max((end.get("peak_bytes", 0) for end in ends), default=0) for ends in (workers, servers))
+            servers += [event for event in rows if isinstance(event, ev.End)]
+    update_s = max((end.apply_s / end.updates for end in servers if end.updates), default=0.0)
+    peaks = (max((end.peak_bytes for end in ends), default=0) for ends in (workers, servers))
     return _mean_step(steps, update_s / every, *peaks)
 
 
-def calibrate(launcher: list[Event], files: Mapping[str, Path]) -> Calibration | None:
+def calibrate(files: Mapping[str, Path]) -> Calibration | None:
     """Compare a run with its logged prediction. Return None if it has none, or made too few steps."""
-    logged = next((event for event in launcher if event["kind"] == "prediction"), None)
+    logged = next(replay(files["launcher"], ev.Prediction), None) if "launcher" in files else None
     if logged is None:
         return None
-    every = Every.parse(next((event.get("every", 1) for event in launcher if event["kind"] == "job"), 1)).most
-    found = measured({name: stream(path, "step", "end") for name, path in files.items()}, every)
+    every = Every.parse(next((job.every for job in replay(files["launcher"], ev.Job)), 1)).most
+    found = measured({name: replay(path, ev.Step, ev.End) for name, path in files.items()}, every)
     if found is None:
         return None
-    return compare(logged["computing"], msgspec.convert(logged["account"], StepProfile), found)
+    return compare(logged.computing, msgspec.convert(logged.account, StepProfile), found)
 
 
 def compare(computing: str, predicted: StepProfile, found: StepProfile) -> Calibration:
@@ -115,15 +116,15 @@ def compare(computing: str, predicted: StepProfile, found: StepProfile) -> Calib
     return Calibration(computing, predicted, found, {k: e for k, e in errors.items() if e is not None})
 
 
-def _times(worker: int, events: list[Event]) -> StepTimes:
+def _times(worker: int, events: list[ev.Step]) -> StepTimes:
     """Return the mean times of consecutive steps, with the first one's number and byte counts."""
 
     def mean_s(*keys: str) -> float:
-        return float(sum(event.get(key, 0) for event in events for key in keys) / len(events))
+        return float(sum(getattr(event, key) for event in events for key in keys) / len(events))
 
     times = mean_s("compute_s"), mean_s("others_s"), mean_s("compute_s", "send_s", "wait_s", "idle_s")
     first = events[0]
-    return StepTimes(worker, first["step"], *times, first.get("bytes_in", 0), first.get("bytes_out", 0))
+    return StepTimes(worker, first.step, *times, first.bytes_in, first.bytes_out)
 
 
 def _step_bytes(steps: list[StepTimes], key: str) -> int:

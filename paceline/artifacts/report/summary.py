@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import best_effort, to_json
-from paceline.artifacts.events.event_log import paths, read
+from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.events.reader import numbered, replay
 from paceline.artifacts.events.totals import ProcessTotals, RunTotals, per_second
 from paceline.artifacts.report.pipeline_timeline import Timeline, to_timeline
@@ -130,7 +130,7 @@ def summarise(folder: Path) -> Summary:
         has_local_steps=str((totals.plan or totals.job).every) != "1",
         stolen=end.stolen,
         network=totals.network,
-        calibration=calibrate(read(files["launcher"]) if "launcher" in files else [], files),
+        calibration=calibrate(files),
         pipelines=[found for rank, worker in workers.items() if (found := to_timeline(rank, worker.pipeline))],
     )
 

@@ -18,7 +18,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from paceline.artifacts import folder_lock
-from paceline.artifacts.events import event_log
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import replay
 from paceline.atomic_files import read_private, sync, write_private
 from paceline.comm.transport.tls import Identity, fingerprint
 from paceline.errors import JobError, nearest
@@ -121,8 +122,11 @@ def list_sites(folder: str | os.PathLike[str]) -> dict[str, str]:
     """
     folder = Path(folder).expanduser()
     sites, status = read_sites(folder), dict[str, str]()
-    for event in event_log.stream(folder / "events/server.jsonl", "connected", "disconnected", "resume"):
-        status |= {event["client"]: event["kind"]} if "client" in event else dict.fromkeys(status, "disconnected")
+    for event in replay(folder / "events/server.jsonl", ev.Connected, ev.Disconnected, ev.Resume):
+        if isinstance(event, ev.Connected | ev.Disconnected):
+            status[event.client] = ev.kind_of(type(event))
+        else:
+            status = dict.fromkeys(status, "disconnected")
     return {name: REVOKED if sites[name] == REVOKED else status.get(name, "invited") for name in sites}
 
 

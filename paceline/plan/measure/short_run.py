@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -14,7 +15,9 @@ import msgspec
 import torch
 from torch import nn
 
-from paceline.artifacts.events.event_log import Event, read_all
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.reader import replay
 from paceline.artifacts.report.prediction_error import WARM_UP, StepProfile, measured
 from paceline.costs.hardware import Device, Exchange, InRun, Link, Model, Profile, Serving, Work
 from paceline.job import Job
@@ -32,7 +35,7 @@ LEASE_S = 60.0
 
 STEPS = WARM_UP + 8
 
-Events = dict[str, list[Event]]
+Events = dict[str, list[ev.TypedEvent]]
 
 
 def short_run(train: Callable[[Any], None], **settings: Any) -> tuple[Job, Events]:
@@ -41,9 +44,14 @@ def short_run(train: Callable[[Any], None], **settings: Any) -> tuple[Job, Event
     def run() -> tuple[Job, Events]:
         with tempfile.TemporaryDirectory(prefix="paceline-") as runs:
             made = launch(train, runs=runs, name="run", threads=1, lease_s=LEASE_S, progress=False, **settings)
-            return made.job, read_all(made.folder)
+            return made.job, read_events(made.folder)
 
     return least_disturbed(run)
+
+
+def read_events(folder: Path) -> Events:
+    """Return the events from which a run is predicted and measured, by process name."""
+    return {name: list(replay(path, ev.Start, ev.Model, ev.Step, ev.End)) for name, path in paths(folder).items()}
 
 
 def train(worker: Any) -> None:
@@ -70,7 +78,7 @@ def exchanges(
     """
     _, events = short_run(train, workers=1, overlap="none", args={"script": "", "seconds": budget_s})
     step = _average_step(events)
-    push_s = median(event["send_s"] for event in _steps(events))
+    push_s = median(event.send_s for event in _steps(events))
     round_trip_s = 2 * next(link.latency_s for link in links if link.kind == "unix")
     send_s = step.update_s - serving.update["adam"].step_s
     steps_s = (push_s, step.others_s - round_trip_s, send_s, step.exchange_s - push_s)
@@ -88,23 +96,23 @@ def exchanges(
 def in_run(target: str, model: Model, profile: Profile, budget_s: float) -> InRun:
     """Return the corrections with which the formulas match a run of the model that `target` builds."""
     job, events = short_run(train, workers=1, overlap="none", args={"script": target, "seconds": budget_s})
-    spec = msgspec.convert(next(event for event in events["worker-0"] if event["kind"] == "model")["spec"], ModelSpec)
+    spec = msgspec.convert(next(event.spec for event in events["worker-0"] if isinstance(event, ev.Model)), ModelSpec)
     actual = _average_step(events)
     predicted = predict(job, profile, spec, estimate_compute_time(job, profile, replace(model, in_run=None), 1))
     exchange = (actual.step_s - actual.compute_s) / (predicted.step_s - predicted.compute_s)
 
     chunks = [chunk for chunk in lay_out(spec, 1, job.piece_bytes).chunks if chunk.kind != "frozen"]
     costs = server_costs(job, profile, spec.optimizers[0].cls, chunks, exchange)
-    worker_cpu_s = median(after["cpu_s"] - before["cpu_s"] for before, after in pairwise(_steps(events)))
-    end = next(event for event in events["server-0"] if event["kind"] == "end")
+    worker_cpu_s = median(after.cpu_s - before.cpu_s for before, after in pairwise(_steps(events)))
+    end = next(event for event in events["server-0"] if isinstance(event, ev.End))
     worker_s = worker_cpu_s - actual.compute_s - (costs.push_s + costs.take_s)
-    server_s = end["cpu_s"] / end["updates"] - (costs.stage_s + costs.update_s + costs.reply_s)
+    server_s = end.cpu_s / end.updates - (costs.stage_s + costs.update_s + costs.reply_s)
     found = (actual.compute_s / predicted.compute_s, exchange, max(0.0, worker_s), max(0.0, server_s))
     return InRun(*map(significant, found))
 
 
-def _steps(events: Events) -> list[Event]:
-    return [event for event in events["worker-0"] if event["kind"] == "step" and event["step"] >= WARM_UP]
+def _steps(events: Events) -> list[ev.Step]:
+    return [event for event in events["worker-0"] if isinstance(event, ev.Step) and event.step >= WARM_UP]
 
 
 def _average_step(events: Events) -> StepProfile:

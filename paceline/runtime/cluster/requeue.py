@@ -10,7 +10,6 @@ import hashlib
 import itertools
 import logging
 import time
-from collections import deque
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -18,7 +17,8 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder, folder_lock
-from paceline.artifacts.events.event_log import stream
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import last
 from paceline.artifacts.run import make_or_reopen
 from paceline.atomic_files import atomic_write
 from paceline.errors import JobError
@@ -135,8 +135,8 @@ def _read(folder: Path) -> Attempt:
 
 
 def _was_preempted(folder: Path) -> bool:
-    last = deque(stream(folder / "events" / "launcher.jsonl", "end"), 1)
-    return bool(last) and last[0]["status"] == "suspended"
+    end = last(folder / "events" / "launcher.jsonl", ev.End)
+    return end is not None and end.status == "suspended"
 
 
 def _move_aside(folder: Path) -> Path:

@@ -14,8 +14,10 @@ from rich.console import Console
 from rich.text import Text
 
 from paceline import job as jobs
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import best_effort
-from paceline.artifacts.events.event_log import paths, stream
+from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.reader import last
 from paceline.artifacts.report import comparison_plot
 from paceline.artifacts.report.comparison import Baseline, Comparison
 from paceline.artifacts.report.comparison import compare as compare_folders
@@ -188,13 +190,8 @@ def baseline_job(job: Job, reference: Path) -> tuple[Job, bool]:
     Batch sizes are read from `reference`, a run of `job`, because a script may compute them from the rank or the world
     size. A job with gradient accumulation keeps the size of its micro-batches, which memory usually limits.
     """
-    events = {
-        name: {event["kind"]: event for event in stream(path, "start", "loader", "model")}
-        for name, path in paths(reference).items()
-        if name.startswith("worker-")
-    }
-    first = events.get("worker-0", {})
-    sizes = [found["loader"]["batch_size"] for found in events.values() if "loader" in found]
+    logs = [path for name, path in paths(reference).items() if name.startswith("worker-")]
+    sizes = [loader.batch_size for path in logs if (loader := last(path, ev.Loader))]
     batch_size = sum(sizes) if len(sizes) >= job.workers and all(sizes) else 0
     accumulate = job.accumulate
     if accumulate > 1 and batch_size % job.workers == 0:
@@ -203,9 +200,11 @@ def baseline_job(job: Job, reference: Path) -> tuple[Job, bool]:
     settings = presets.PLAIN | {key: getattr(defaults, key) for key in BASELINE_RESET}
     if job.machines > 1:  # One machine runs the model whole.
         settings["parallel"] = {"blocks": job.parallel.blocks}
-    if not ("model" in first and first["model"]["spec"].get("tables")):  # sparse tables exist only on servers
+    first = reference / "events" / "worker-0.jsonl"
+    model, start = last(first, ev.Model), last(first, ev.Start)
+    if not (model and model.spec.get("tables")):  # sparse tables exist only on servers
         settings |= {"via": "allreduce", "overlap": "none"}  # The optimizer steps in place, and nothing is sent.
-    if (job.network or job.link_bits_per_s) and "start" in first:  # each worker stood for a whole machine
-        settings["threads"] = first["start"]["threads"]
+    if (job.network or job.link_bits_per_s) and start:  # each worker stood for a whole machine
+        settings["threads"] = start.threads
     alone = jobs.job(job, **settings, workers=1, batch_size=batch_size, accumulate=accumulate)
     return alone, bool(batch_size) or accumulate == job.accumulate * job.workers

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import UNRECORDED
-from paceline.artifacts.events.event_log import stream
+from paceline.artifacts.events.reader import replay
 from paceline.errors import PacelineError, ServerLost, Suspended, TrainError, by_name
 from paceline.job import Job
 from paceline.runtime.process import control_socket
@@ -33,9 +34,9 @@ def run_error(job: Job, folder: Path, ended: list[Process]) -> PacelineError | N
     names = [process.name for process in failed]
     names += [f"server-{process.spec.index}" for process in failed if colocated]
     events = [
-        (name != "server-0", event["t"], event)
+        (name != "server-0", event.t, event)
         for name in names
-        for event in stream(folder / "events" / f"{name}.jsonl", "error")
+        for event in replay(folder / "events" / f"{name}.jsonl", ev.Error)
     ]
     for process in sorted(failed, key=lambda process: process.name != "server-0"):
         if not events and process.last_line.startswith(UNRECORDED):
@@ -44,16 +45,16 @@ def run_error(job: Job, folder: Path, ended: list[Process]) -> PacelineError | N
     first = failed[0]
     was_killed_at_start = first.killed_by and control_socket.CONNECTED not in first.reported
     # After a worker's crash before training, the launcher stops the servers while other workers are still connecting.
-    if first.died and first.spec.role == "worker" and not any(stream(folder / "events" / "server-0.jsonl", "join")):
-        events = [each for each in events if each[2]["type"] not in LINK_ERRORS or not each[0]]
+    if first.died and first.spec.role == "worker" and not any(replay(folder / "events" / "server-0.jsonl", ev.Join)):
+        events = [each for each in events if each[2].type not in LINK_ERRORS or not each[0]]
     if not events or (was_killed_at_start and job.when_lost == "stop"):  # other errors follow from that
         return TrainError(f"{first.name}: {first.exit_reason}", f"see {folder / 'log' / first.name}.log")
     event = min(events, key=lambda item: item[:2])[2]
-    what = event["message"]
+    what = event.message
     for process in ended:
-        if process.died and event["type"] == "WorkerLost" and f"worker {process.spec.index} " in what:
+        if process.died and event.type == "WorkerLost" and f"worker {process.spec.index} " in what:
             what += f" ({process.exit_reason})"
-    return by_name(event["type"])(what, event["fix"])
+    return by_name(event.type)(what, event.fix)
 
 
 def add_recovery_hint(error: BaseException, folder: Path) -> None:

@@ -9,7 +9,6 @@ import socket
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,8 +18,10 @@ from rich.console import Console
 
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.cpu_steal import StealCounter
-from paceline.artifacts.events.event_log import EventLog, stream
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.reader import last
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report.summary import write_metrics
 from paceline.artifacts.report.summary_tables import print_text
@@ -352,8 +353,8 @@ class Launcher:
             self._poll()
 
     def _script_finished(self, process: Process) -> bool:
-        events = list(stream(self.folder / "events" / f"{process.name}.jsonl", "now"))
-        return bool(events) and events[-1]["doing"] == "finished"
+        now = last(self.folder / "events" / f"{process.name}.jsonl", ev.Now)
+        return now is not None and now.doing == "finished"
 
     def _on_exit(self, process: Process) -> None:
         self._log.write("exit", name=process.name, code=process.code)
@@ -378,5 +379,4 @@ class Launcher:
 
     def _has_begun(self) -> bool:
         """Return whether training has started since the last resume."""
-        last = deque(stream(self.folder / "events" / "server-0.jsonl", "join", "resume"), 1)
-        return bool(last) and last[0]["kind"] == "join"
+        return isinstance(last(self.folder / "events" / "server-0.jsonl", ev.Join, ev.Resume), ev.Join)

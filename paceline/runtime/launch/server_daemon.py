@@ -21,7 +21,8 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
-from paceline.artifacts.events.event_log import stream
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import last
 from paceline.comm import transport
 from paceline.errors import AddressError, PacelineError, ServerLost, by_name
 from paceline.job import Job
@@ -153,11 +154,11 @@ def _is_same_user(sock: socket.socket) -> bool:
 def wait_for_outcome(run: ServedRun) -> None:
     """Wait for a local run to end, and raise its error if it failed."""
     wait_for_exit(run.pid)
-    ends = list(stream(Path(run.folder) / "events" / "launcher.jsonl", "end"))
-    if not ends:
+    end = last(Path(run.folder) / "events" / "launcher.jsonl", ev.End)
+    if end is None:
         raise ServerLost(f"the server daemon {run.pid} was killed", f"see {run.folder}; start the run again")
-    if ends[-1]["error"] is not None:
-        raise by_name(ends[-1]["type"])(ends[-1]["error"])
+    if end.error is not None:
+        raise by_name(end.type)(end.error)
 
 
 def interrupt(run: ServedRun) -> None:

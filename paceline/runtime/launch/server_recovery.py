@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections import deque
 from pathlib import Path
 
 from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.events.event_log import paths, stream
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.reader import last, replay
 from paceline.artifacts.run import reopen
 from paceline.errors import JobError
 from paceline.job import Job
@@ -55,10 +56,10 @@ class ServerRecovery:
 def _updates(folder: Path) -> int:
     """Return the highest update count in the logs. A remote worker's log lags, and so does that of a killed server."""
     files = paths(folder)
-    last = [deque(stream(path, "step"), 1) for name, path in files.items() if name.startswith("worker-")]
-    updates = stream(files["server-0"], "update") if "server-0" in files else ()
-    versions = {event.get("part", 0): event["version"] for event in updates}
-    return max([sum(versions.values()), *(events[0]["version"] + 1 for events in last if events)])
+    steps = [last(path, ev.Step) for name, path in files.items() if name.startswith("worker-")]
+    updates = replay(files["server-0"], ev.Update) if "server-0" in files else ()
+    versions = {event.optimizer_index: event.version for event in updates}
+    return max([sum(versions.values()), *(step.version + 1 for step in steps if step)])
 
 
 def _clear_events(folder: Path) -> None:

@@ -11,8 +11,10 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import best_effort
-from paceline.artifacts.events.event_log import Event, EventLog, stream
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.reader import replay
 from paceline.artifacts.report.downsampling import Downsampled
 from paceline.artifacts.report.prediction_error import WARM_UP, StepProfile
 from paceline.artifacts.report.summary import Summary
@@ -36,11 +38,11 @@ def log_prediction(job: Job, folder: Path, log: EventLog) -> None:
     if not Path(PROFILE_FILE).is_file():
         return
     try:
-        hosts = stream(folder / "events" / "launcher.jsonl", "hosts")
-        if job.machines == 1 and any(event["network"].endswith("connections") for event in hosts):
+        hosts = replay(folder / "events" / "launcher.jsonl", ev.Hosts)
+        if job.machines == 1 and any(event.network.endswith("connections") for event in hosts):
             job = jobs.job(job, network="", link_bits_per_s=job.pace("worker", 0))  # There were no emulated hosts.
         path = folder / "events" / "worker-0.jsonl"
-        events = [*stream(path, "start", "model"), *Downsampled(stream(path, "step"))]
+        events = [*replay(path, ev.Start, ev.Model), *Downsampled(replay(path, ev.Step))]
         found = predict_from_events(job, profile_file.load(PROFILE_FILE), events)
     except PacelineError as error:
         log.write("no prediction", reason=str(error))
@@ -49,15 +51,15 @@ def log_prediction(job: Job, folder: Path, log: EventLog) -> None:
         log.write("prediction", computing=found[0], account=found[1])
 
 
-def predict_from_events(job: Job, profile: Profile, worker: list[Event]) -> tuple[str, StepProfile] | None:
+def predict_from_events(job: Job, profile: Profile, worker: list[ev.TypedEvent]) -> tuple[str, StepProfile] | None:
     """Predict a run from worker 0's events. Return the source of the compute time ("profile" or "run") and the
     prediction, or None if there were no steps."""
-    known = next((event for event in worker if event["kind"] == "model"), None)
-    steps = [event for event in worker if event["kind"] == "step" and event["step"] >= WARM_UP]
+    known = next((event for event in worker if isinstance(event, ev.Model)), None)
+    steps = [event for event in worker if isinstance(event, ev.Step) and event.step >= WARM_UP]
     if known is None or not steps:
         return None
-    spec = msgspec.convert(known["spec"], ModelSpec)
-    threads = next((event["threads"] for event in worker if event["kind"] == "start"), 1)
+    spec = msgspec.convert(known.spec, ModelSpec)
+    threads = next((event.threads for event in worker if isinstance(event, ev.Start)), 1)
     model = cpu_costs.find_model(profile, spec, threads)
     # The time of tensor parallelism and of distant machines depends on activation sizes, which no profile has.
     if model is None or job.parallel.tensor > 1 or job.machines > 1:
@@ -93,9 +95,9 @@ def _axes(job: Job) -> dict[str, Any]:
     }
 
 
-def _observed(job: Job, profile: Profile, steps: list[Event], threads: int) -> ComputeTime:
+def _observed(job: Job, profile: Profile, steps: list[ev.Step], threads: int) -> ComputeTime:
     """Return worker 0's median compute time, without the slowdowns that the prediction applies again."""
-    times = sorted(event["compute_s"] for event in steps)
+    times = sorted(event.compute_s for event in steps)
     low_s, median_s, high_s = (times[len(times) * tenths // 10] for tenths in (1, 5, 9))
     together = cpu_costs.serving_costs(profile).together
     speed = cpu_costs.relative_speed(job.workers * job.parallel.ranks * threads, profile.host.cores or 1, together)

@@ -7,7 +7,6 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import tensor
 
-from paceline.artifacts.events import event_log
 from paceline.errors import JobError, SaveError
 from paceline.federated import checkpoint
 from paceline.federated.messages import Initial
@@ -16,6 +15,7 @@ from paceline.federated.server import Server, State
 from paceline.federated.settings import Settings
 from tests.federated.server.driver import Driver
 from tests.federated.server.test_algorithms import mixed_layers, sites
+from tests.support import raw_events
 
 
 @pytest.mark.parametrize("algorithm", ["fedadam", "scaffold"])
@@ -29,7 +29,7 @@ def test_a_restart_within_a_round_gives_the_same_bits(tmp_path, algorithm):
     with RunFolder.reopen(folder.path, rounds=5) as folder:
         Driver("cba", None, server=folder.server()).run(clients)
     torch.testing.assert_close(load_file(folder.path / WEIGHTS), expected, rtol=0, atol=0)
-    assert [event["round"] for event in event_log.stream(folder.path / EVENTS, "round")] == [1, 2, 3, 4, 5]
+    assert [event["round"] for event in raw_events.stream(folder.path / EVENTS, "round")] == [1, 2, 3, 4, 5]
     with (
         pytest.raises(JobError, match="cannot resume with 'fedavg'"),
         RunFolder.reopen(folder.path, algorithm="fedavg"),
@@ -67,7 +67,7 @@ def test_initial_weights_come_from_a_file_and_tied_names_are_exported(tmp_path):
         run.update("a", 1.0)
         run.update("b", 1.0)
     assert load_file(folder.path / WEIGHTS) == {"w": tensor([6.0]), "tied": tensor([6.0])}
-    (rejected,) = event_log.stream(folder.path / EVENTS, "rejected")
+    (rejected,) = raw_events.stream(folder.path / EVENTS, "rejected")
     assert rejected["reason"] == "initial_weights has no tensor 'w' of shape [2]"
     with pytest.raises(JobError, match="cannot read"), RunFolder.create(settings.replace(initial_weights="absent")):
         pass
