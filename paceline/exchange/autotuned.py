@@ -137,29 +137,29 @@ class OverlappedLocalSGD(LocalSGD):
         backend.publish_edits()
         for optimizer, state in zip(optimizers, states, strict=True):
             optimizer.state = defaultdict(dict, {p: kept for p, kept in state.items() if OUTER not in kept})
-        outers = self._set_up(model, optimizers, backend.spec, widen=False)
+        outers = self.set_up(model, optimizers, backend.spec, widen=False)
         self.steps[:] = backend.steps
         self._intervals = [plan.every] * len(outers)
         backend.exchange_deltas(self._model.anchor, outers, plan.codec)
         self._stepper.take_over()
 
-    def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
+    def synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
         result = None
         for fragment in fragments:
             fragment.steps += 1
             is_due = fragment.steps >= self._intervals[fragment.outer_index]
             is_ready = not fragment.is_sent or self._backend.has_arrived(fragment.outer_index)
             if fragment.merge_at is not None and (is_due or is_ready):
-                result = self._merge(fragment)
+                result = self.merge(fragment)
             if is_due:
                 self._stepper.catch_up()
-                self._receive_all()  # now all workers know the same plan
+                self.receive_all()  # now all workers know the same plan
                 self._intervals[fragment.outer_index] = every = self._tuner.plan.every
                 if fragment.outer_index == 0:
                     self._tuner.report(contribution.of)
-                self._exchange(fragment, every)
+                self.send(fragment, every)
         return result
 
-    def _outer_settings(self) -> dict[str, Any]:
+    def outer_settings(self) -> dict[str, Any]:
         plan = self._tuner.plan
         return overlapped_settings((self.version - plan.since) // len(self._fragments), plan.every) | {OUTER: True}

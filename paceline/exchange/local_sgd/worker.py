@@ -94,7 +94,11 @@ class LocalStepper:
 
 
 class LocalSGD(Exchange):
-    """Steps locally with `stepper`, and sends pseudo-gradients through the `inner` exchange."""
+    """Steps locally with `stepper`, and sends pseudo-gradients through the `inner` exchange.
+
+    A subclass with another schedule overrides `synchronise` and `outer_settings`, and moves fragments with `send`,
+    `receive_all` and `merge`. If it takes over a backend that has already joined, it calls `set_up` instead of `join`.
+    """
 
     steps_locally = True
 
@@ -135,12 +139,12 @@ class LocalSGD(Exchange):
         refuse_embeddings(model, f"every = {self._job.every!r}", fix)
         for optimizer in optimizers:
             check_step(optimizer)
-        outers = self._set_up(model, optimizers, describe(model, optimizers, here=True))
+        outers = self.set_up(model, optimizers, describe(model, optimizers, here=True))
         result = self._inner.join(self._model.anchor, outers, data, lambda: 0.0)
         self._reset_to_anchor()
         return result
 
-    def _set_up(
+    def set_up(
         self, model: nn.Module, optimizers: Sequence[Optimizer], spec: ModelSpec, widen: bool = True
     ) -> list[Optimizer]:
         """Build the anchor and the fragments, and return the outer optimizers. `widen`: see `anchor_of`."""
@@ -207,20 +211,26 @@ class LocalSGD(Exchange):
         elif contribution.grants:
             self._client.send(m.ReturnBatches(contribution.grants, skip=True))
         result = StepResult(discarded=bad is not None)
-        return self._synchronise(contribution, fragments) or result
+        return self.synchronise(contribution, fragments) or result
 
-    def _synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
-        """After a step, merge and send those of the optimizer's fragments that are due."""
+    def synchronise(self, contribution: Contribution, fragments: Sequence[Fragment]) -> StepResult | None:
+        """After a step, merge and send those of the optimizer's fragments that are due.
+
+        An override must count the step in each fragment's `steps`, and merge a sent fragment before sending it again.
+
+        Returns:
+            The result of an exchange that has finished, if any.
+        """
         result, step = None, self.steps[contribution.part] + 1
         self._update_interval(contribution)
         for fragment in fragments:
             fragment.steps += 1
             is_next = self._steps_to(fragment, step) == 0
             if fragment.merge_at is not None and (is_next or step >= fragment.merge_at):
-                result = self._merge(fragment) or result
+                result = self.merge(fragment) or result
             if is_next:
                 delay = self._job.delay if self._job.delay < self._interval // fragment.count else 0
-                result = self._exchange(fragment, delay) or result
+                result = self.send(fragment, delay) or result
         return result
 
     def _steps_to(self, fragment: Fragment, step: int) -> int:
@@ -252,11 +262,11 @@ class LocalSGD(Exchange):
             if self._client.rank == 0:
                 notice(EDITS_ARE_SCALED)
 
-    def _exchange(self, fragment: Fragment, delay: int = 0) -> StepResult | None:
+    def send(self, fragment: Fragment, delay: int = 0) -> StepResult | None:
         """Send a fragment's pseudo-gradient. Without a `delay`, wait for the result and merge it."""
         self._stepper.catch_up()
-        self._receive_all()  # only one fragment may be in flight, even if the interval has just changed
-        fragment.outer.param_groups[0].update(self._outer_settings())
+        self.receive_all()  # only one fragment may be in flight, even if the interval has just changed
+        fragment.outer.param_groups[0].update(self.outer_settings())
         gradients = self._model.pseudo_gradients(fragment.names, is_delayed=delay > 0)
         grants, self._grants = self._grants, ()
         given = self._fingerprint if self._inner.steps[fragment.outer_index] < STEPS_COMPARED else ""
@@ -266,15 +276,16 @@ class LocalSGD(Exchange):
         )
         fragment.steps, fragment.weight, fragment.is_sent = 0, 0.0, True
         if not delay:
-            return self._merge(fragment)
+            return self.merge(fragment)
         fragment.merge_at = self.steps[fragment.optimizer_index] + 1 + delay
         return None
 
-    def _outer_settings(self) -> dict[str, Any]:
-        """The outer optimizer's hyperparameters for the next exchange, unless the job has fixed them."""
+    def outer_settings(self) -> dict[str, Any]:
+        """Return the outer optimizer's hyperparameters that change for the next exchange. `send` applies them."""
         return {} if self._job.outer else settings_after(self._long_rounds)
 
-    def _receive_all(self) -> None:
+    def receive_all(self) -> None:
+        """Wait until the anchor holds the new weights of all sent fragments."""
         for fragment in self._fragments:
             self._receive(fragment)
 
@@ -289,7 +300,8 @@ class LocalSGD(Exchange):
         fragment.is_sent = False
         return result
 
-    def _merge(self, fragment: Fragment) -> StepResult | None:
+    def merge(self, fragment: Fragment) -> StepResult | None:
+        """Wait for a sent fragment's new weights, and mix them into the local model."""
         self._stepper.catch_up()
         result = self._receive(fragment)
         self._model.merge(fragment.names, self._job.mix)
@@ -304,11 +316,11 @@ class LocalSGD(Exchange):
 
     def flush(self) -> bool:
         self._publish_edits()
-        results = [self._merge(fragment) for fragment in self._fragments if fragment.merge_at is not None]
+        results = [self.merge(fragment) for fragment in self._fragments if fragment.merge_at is not None]
         order = sorted(
             self._fragments, key=lambda f: self._steps_to(f, self.steps[f.optimizer_index]) or self._interval
         )
-        results += [self._exchange(fragment) for fragment in order if fragment.steps]
+        results += [self.send(fragment) for fragment in order if fragment.steps]
         self._flushed_steps = list(self.steps)
         return any(result is not None and result.stop for result in results)
 
@@ -331,7 +343,7 @@ class LocalSGD(Exchange):
         """Show the global weights within the block, then continue from the local ones."""
         self._publish_edits()
         self._model.publish_buffers()
-        self._receive_all()
+        self.receive_all()
         with self._model.rebasing():
             self._inner.refresh()
         with self._model.showing_anchor():
@@ -368,7 +380,7 @@ class LocalSGD(Exchange):
     def state_dict(self) -> dict[str, Any]:
         """Return each fragment's progress, and the weights that differ from the anchor."""
         self._publish_edits()
-        self._receive_all()
+        self.receive_all()
         return {
             "rounds": list(self._inner.steps),
             "met": [self._flushed_steps, self._flushed_run_steps],
