@@ -131,6 +131,7 @@ def trainer_script(
     output = trainer.train()
     trainer.save_model()
     trainer.evaluate()
+    assert trainer.is_world_process_zero() == (not worker or worker.rank == worker.process_rank == 0)
     names = ["loss", "eval_loss", "learning_rate", "epoch", "step"]
     logs = {name: [entry[name] for entry in trainer.state.log_history if name in entry] for name in names}
     if not (worker and worker.rank):
@@ -175,12 +176,15 @@ def accelerate_script(
     return model, {"eval_loss": losses}
 
 
-def accelerate_by_hand_script(worker: Any, out: Path, examples: int, sums: bool = False) -> tuple[Any, Any]:
+def accelerate_by_hand_script(
+    worker: Any, out: Path, examples: int, sums: bool = False, steps_of_all: int = 0
+) -> tuple[Any, Any]:
     """Manual accumulation whose first step has a single backward pass. A loss that `sums` is a fault."""
     accelerator = Accelerator(worker, cpu=True, split_batches=True) if worker else accelerate.Accelerator(cpu=True)
     model = gpt()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 6 * accelerator.num_processes)
+    length = steps_of_all // accelerator.num_processes or 6 * accelerator.num_processes
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, length)
     model, optimizer, data, scheduler = accelerator.prepare(model, optimizer, loader(6, examples, False), scheduler)
     for _ in range(2):
         for index, batch in enumerate(data):
@@ -243,6 +247,7 @@ def lightning_script(
     )
     trainer.fit(model, loader(share(worker), examples, stream), DataLoader(rows(5), 2))
     logs = {"step": trainer.global_step, "share": trainer.callback_metrics["share"].item()}
+    assert [name for name in trainer.callback_metrics if name.startswith("lr")] == ["lr-AdamW"]
     return model, logs | trainer.validate(model, DataLoader(rows(5), 2), ckpt_path="best")[0]
 
 

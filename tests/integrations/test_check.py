@@ -32,3 +32,10 @@ def test_only_the_global_batch_reveals_a_summed_loss(tmp_path: Path) -> None:
     findings = check(job(script=SCRIPT, args=args), steps=2).findings
     assert (findings["one process"].status, findings["global batch"].status) == ("agrees", "differs")
     assert "not a mean" in findings["global batch"].cause
+
+
+def test_a_schedule_that_is_divided_by_the_processes_is_no_fault(tmp_path: Path) -> None:
+    args = {"script": "accelerate_by_hand", "folder": str(tmp_path), "examples": 24, "steps_of_all": 12}
+    finding = check(job(script=SCRIPT, args=args), steps=3).findings["global batch"]
+    assert finding.status == "agrees"
+    assert "at the workers' learning rates" in finding.detail

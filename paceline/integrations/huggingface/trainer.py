@@ -17,6 +17,7 @@ from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
 from paceline.integrations.huggingface.trainer_files import TrainerFiles
 from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount
+from paceline.integrations.huggingface.trl_metrics import DeferredMetrics
 from paceline.integrations.workers import lockstep_for
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
@@ -60,6 +61,14 @@ class TrainerAccelerator(WorkerAccelerator):
     """Weights each loss. Every `training_step`, also a subclass's, calls `backward`."""
 
     weigh: Callable[[Tensor], float]
+    gathers_alone = False
+    """Set by `DeferredMetrics`, which combines the workers' results later."""
+
+    def gather(self, tensor: Any) -> Any:
+        return tensor if self.gathers_alone else super().gather(tensor)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        return input_data if self.gathers_alone else super().gather_for_metrics(input_data, use_gather_object)
 
     def backward(self, loss: Tensor, **kwargs: Any) -> None:
         super().backward(loss * self.weigh(loss), **kwargs)
@@ -102,6 +111,7 @@ class DistributedTrainer(TrainerFiles):
         with process_state.launcher_hidden():
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self))
+        self._deferred = DeferredMetrics(self, self._lockstep)
         if self.worker.job.parallel.pipeline > 1 and not self._lockstep.is_prepared:
             fused_head.call_head(self.model)
         if getattr(self.args, "sync_ref_model", False) and any(self.worker.job.saves):
@@ -175,6 +185,10 @@ class DistributedTrainer(TrainerFiles):
         else:
             self._lockstep.end_batch()
 
+    def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        with self._deferred.of_batch("train", inputs, self._lockstep.batch.examples):
+            return super().training_step(model, inputs, *args, **kwargs)
+
     def _weigh(self, loss: Tensor) -> float:
         tokens = self._window_tokens if ObservedCount.was_used else None
         factor, weight = self._lockstep.weigh(loss, self.current_gradient_accumulation_steps, tokens)
@@ -186,8 +200,6 @@ class DistributedTrainer(TrainerFiles):
     def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
         start = super()._init_training_state(*args, **kwargs)
         state, lockstep = self.state, self._lockstep
-        state.is_world_process_zero = lockstep.is_writer
-        state.is_local_process_zero &= not self.worker.process_rank
         if (saved := self._checkpoints.saved) is None:
             state.best_model_checkpoint = lockstep.broadcast("the best checkpoint", state.best_model_checkpoint)
             return start
@@ -229,18 +241,28 @@ class DistributedTrainer(TrainerFiles):
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(dataloader, EvaluationLoader):  # A subclass has built it without the accelerator.
             dataloader = EvaluationLoader(dataloader, self._lockstep, divides=False)
+        self._deferred.flush("train")  # An evaluation logs the number of trained tokens too.
         output = super().evaluation_loop(dataloader, *args, **kwargs)
+        self._deferred.flush("eval")
         self._lockstep.has_read_in_full = False
         if self.is_in_train:
             # Sampling and hardware can change a metric, and early stopping must decide alike on all workers.
             output.metrics.update(self._lockstep.broadcast("evaluation", _numbers(output.metrics)))
         return output
 
+    def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        if (batch := self._lockstep.evaluated) is None or batch.is_shared:
+            return super().prediction_step(model, inputs, *args, **kwargs)
+        with self._deferred.of_batch("eval", inputs, examples=int(not batch.is_filler)):
+            return super().prediction_step(model, inputs, *args, **kwargs)
+
     def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         if "loss" in logs and self.control.should_log:
             logs["loss"] = self._losses.recent_mean()
+            self._deferred.flush("train")
         elif "train_loss" in logs and "train_runtime" in logs:
             logs["train_loss"] = self._losses.overall_mean()
+            self._deferred.flush("train")
         super().log(logs, *args, **kwargs)
 
 

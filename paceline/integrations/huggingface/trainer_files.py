@@ -32,6 +32,12 @@ class TrainerFiles(Base):
     def _writes(self) -> bool:
         return bool(self.args.should_save) and not self._lockstep.worker.process_rank
 
+    def is_world_process_zero(self) -> bool:
+        return super().is_world_process_zero() and not self._lockstep.worker.process_rank
+
+    def is_local_process_zero(self) -> bool:
+        return super().is_local_process_zero() and not self._lockstep.worker.process_rank
+
     def _has_writer(self) -> bool:
         return any(self._lockstep.loop.from_all_ranks(self._writes))
 
@@ -63,14 +69,6 @@ class TrainerFiles(Base):
             super()._save_rng_state(output_dir)
             if len(self._random_states) > 1:
                 state_dicts.EncodedState(self._random_states, "random").write(Path(output_dir, RANDOM_STATES))
-
-    def save_metrics(self, *args: Any, **kwargs: Any) -> None:
-        with as_one_process(self._lockstep.is_writer):
-            super().save_metrics(*args, **kwargs)
-
-    def save_state(self) -> None:
-        with as_one_process(self._lockstep.is_writer):
-            super().save_state()
 
     def push_to_hub(self, *args: Any, **kwargs: Any) -> Any:
         with as_one_process(self._lockstep.is_writer):

@@ -113,7 +113,10 @@ class PacelineStrategy(Strategy):
             raise ScriptError(what, "remove it, and call worker.clip_grad_norm_() in on_before_optimizer_step()")
         if self.worker.job.batch_size:
             trainer.fit_loop.setup_data()  # prepare() checks that a loader has taken this batch size.
-        self.optimizers = self._lockstep.prepare([self.model], self.optimizers)
+        originals, self.optimizers = self.optimizers, self._lockstep.prepare([self.model], self.optimizers)
+        for prepared, original in zip(self.optimizers, originals, strict=True):
+            if not hasattr(prepared, "optimizer"):  # LearningRateMonitor looks there for the class and the scheduler.
+                vars(prepared)["optimizer"] = original
         if self.worker.stopped:  # as in a federation's evaluation
             trainer.fit_loop.max_epochs = 0
         self._lockstep.keep(*(config.scheduler for config in self.lr_scheduler_configs))

@@ -42,6 +42,8 @@ HALF_TOLERANCE = 0.1
 NOISE, HALF_NOISE = 1e-4, 1e-2
 """A gradient below this share of the mean magnitude may be pure rounding, which Adam scales up to a full step."""
 
+OTHER_SCHEDULE = ", at the workers' learning rates. The script's schedule depends on the number of processes"
+
 DRAWS = ("rand", "randn", "randint", "bernoulli", "multinomial", "normal", "uniform")
 
 
@@ -329,6 +331,7 @@ class LibraryReference(GlobalBatchReference):
 
     def __call__(self, train: TrainFunction, idle: BaseWorker) -> None:
         loader = self._trace.read("loader")  # There is none if the script's batch size is the global one.
+        self._took_rates = False
         self._is_resizable = loader is None or bool(loader["batch_size"])
         self._job = jobs.job(self._job, workers=1, batch_size=2 * loader["batch_size"] if loader else 0)
         super().__call__(train, idle)
@@ -342,6 +345,20 @@ class LibraryReference(GlobalBatchReference):
         """Loaders shuffle with generators of their own, and one process gets the same order from them."""
         super()._on_call(name, {}, result)
         self.uses_own_generator |= self.version >= 0 and name.removesuffix("like").rstrip("_") in DRAWS
+
+    def _step(self, optimizer: int, step: Callable[[], object]) -> None:
+        """Follow the workers' schedule. The script may have sized it by a loader whose batches were not doubled yet."""
+        for index, group in enumerate(self._probe.optimizers[optimizer].param_groups):
+            rate, first = (self._own.settings.get(f"param_groups[{index}][{key!r}]") for key in ("lr", "initial_lr"))
+            is_scheduled = first is not None and first == group.get("initial_lr")
+            if is_scheduled and self._own.settings == self._peer.settings and rate != group["lr"]:
+                group["lr"], self._took_rates = rate, True
+        super()._step(optimizer, step)
+
+    def _conclude(self) -> Finding:
+        finding = super()._conclude()
+        is_noted = self._took_rates and finding.status == "agrees"
+        return msgspec.structs.replace(finding, detail=finding.detail + OTHER_SCHEDULE * is_noted)
 
     def _advance(self, weights: dict[str, Tensor]) -> None:
         super()._advance(weights)

@@ -1,0 +1,95 @@
+"""Combine the metrics of TRL's trainers when they are logged, instead of in each micro-batch.
+
+`SFTTrainer` gathers four sums in each micro-batch, and `DPOTrainer` fifteen, which only feed their logs. Between
+distant machines those round trips take longer than the step, also during local steps. Each worker therefore computes
+the metrics of its own batch. Their mean, weighted by what TRL divides by, is the value that TRL would have gathered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from paceline.model.trees import IGNORE_INDEX
+from paceline.train.lockstep import Lockstep
+
+TOKENS = "num_tokens"
+
+LOSS_METHODS = {"compute_loss", "_compute_loss", "training_step", "prediction_step"}
+"""A script that overrides one of them may gather something that training needs."""
+
+
+def _sft_counts(batch: Mapping[str, Any]) -> dict[str, Any]:
+    labels = batch["shift_labels"] if "shift_labels" in batch else batch["labels"][..., 1:]
+    return dict.fromkeys(["entropy", "mean_token_accuracy"], (labels != IGNORE_INDEX).sum())
+
+
+def _dpo_counts(batch: Mapping[str, Any]) -> dict[str, Any]:
+    chosen, rejected = (mask[..., 1:].sum() for mask in batch["completion_mask"].chunk(2))
+    counts = dict.fromkeys(["logits/chosen", "mean_token_accuracy"], chosen)
+    return counts | {"logits/rejected": rejected, "entropy": chosen + rejected}
+
+
+COUNTS = {"trl.trainer.sft_trainer": _sft_counts, "trl.trainer.dpo_trainer": _dpo_counts}
+"""For the module of each trainer, the tokens behind its metrics. The other metrics are means over examples."""
+
+
+class DeferredMetrics:
+    """Holds this worker's metrics until `flush`. For any other trainer, it does nothing."""
+
+    def __init__(self, trainer: Any, lockstep: Lockstep) -> None:
+        self._trainer, self._lockstep = trainer, lockstep
+        self._counts = _counts_of(trainer) if lockstep.world > 1 else None
+        self._held: dict[str, list[dict[str, list[float]]]] = {"train": [], "eval": []}
+        """The value and the weight of each metric, for each batch. A filler has none."""
+
+    @contextlib.contextmanager
+    def of_batch(self, mode: str, batch: Mapping[str, Any], examples: int) -> Iterator[None]:
+        """Keep the metrics that TRL computes in this block to this worker. A filler has 0 `examples`."""
+        if self._counts is None:
+            yield
+            return
+        trainer, own, counts = self._trainer, defaultdict[str, list[float]](list), {}
+        with contextlib.suppress(KeyError):  # TRL reports a batch that lacks these keys.
+            counts = self._counts(batch)
+        kept = trainer._metrics[mode], trainer._total_train_tokens
+        trainer._metrics[mode], trainer._total_train_tokens, trainer.accelerator.gathers_alone = own, 0, True
+        try:
+            yield
+        finally:
+            (trainer._metrics[mode], trainer._total_train_tokens), trainer.accelerator.gathers_alone = kept, False
+        found = {name: [values[-1], float(counts.get(name, examples))] for name, values in own.items() if examples}
+        self._held[mode].append(found)
+
+    def flush(self, mode: str) -> None:
+        """Hand the metrics of all workers to TRL. All must call this together."""
+        if not self._held[mode]:
+            return
+        trainer, by_worker = self._trainer, self._lockstep.gather_state("TRL's metrics", self._held[mode]).values()
+        self._held[mode] = []
+        # In training, the workers' batches together are one process's. In an evaluation, each of them is.
+        groups = zip(*by_worker, strict=True) if mode == "train" else zip(itertools.chain(*by_worker))
+        for group in groups:
+            for name in dict.fromkeys(name for batch in group for name in batch):
+                values, weights = zip(*(batch[name] for batch in group if name in batch), strict=True)
+                if name == TOKENS:
+                    trainer._total_train_tokens += sum(values)
+                    trainer._metrics[mode][name] = [trainer._total_train_tokens]
+                else:
+                    total = sum(value * weight for value, weight in zip(values, weights, strict=True))
+                    trainer._metrics[mode][name].append(total / (sum(weights) or 1))
+
+
+def _counts_of(trainer: Any) -> Callable[[Mapping[str, Any]], dict[str, Any]] | None:
+    """Return a trainer's entry in `COUNTS`, unless code of the script takes part in its loss."""
+    if trainer.compute_loss_func is not None:
+        return None
+    for owner in (trainer, *type(trainer).__mro__):
+        if owner is not trainer and owner.__module__ in COUNTS:
+            return COUNTS[owner.__module__]
+        if LOSS_METHODS & vars(owner).keys() and (owner is trainer or not owner.__module__.startswith("paceline.")):
+            return None
+    return None
