@@ -93,7 +93,7 @@ def train(worker: Any) -> None:
         (trainer_stages, {"workers": 2, "save_every": 1}),
         (lightning_stages, {"workers": 2, "via": "allreduce", "save_every": 1}),
         (trainer_again, {"workers": 1, "pipeline": 2}),
-        (lightning_stages, {"workers": 1, "fsdp": 2}),
+        *[(lightning_stages, {"workers": 1, split: 2}) for split in ("fsdp", "pipeline", "tensor")],
     ],
 )
 def test_equal_to_one_process(script: Any, settings: dict[str, Any], tmp_path: Path) -> None:

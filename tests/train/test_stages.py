@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
-from paceline.errors import DataError, JobError, ModelError, OptimizerError, TrainError
+from paceline.errors import DataError, JobError, ModelError, OptimizerError, Suspended, TrainError
+from paceline.runtime.launch.failure_report import add_recovery_hint
 from paceline.runtime.launch.threads import launch_threads
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -169,6 +170,9 @@ def test_only_the_first_stage_resumes(via: str, tmp_path: Path) -> None:
     assert checkpoint_folder.resumable(folder).manifest.training_stage == 1
     with pytest.raises(JobError, match="saved in training stage 2"):
         launch_threads(train, job, resume=folder)
+    (folder / "model.safetensors").unlink()
+    add_recovery_hint(error := Suspended("SIGTERM", "continue with --resume"), folder)
+    assert error.fix.startswith("a later training stage cannot resume")
 
 
 def test_objects_of_an_ended_stage_do_not_train(tmp_path: Path) -> None:

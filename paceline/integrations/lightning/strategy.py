@@ -5,11 +5,13 @@ from __future__ import annotations
 import inspect
 import math
 import signal
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.accelerators import CPUAccelerator
+from lightning.pytorch.callbacks import BaseFinetuning
 from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
@@ -90,6 +92,9 @@ class PacelineStrategy(Strategy):
         trainer._accelerator_connector.use_distributed_sampler = False
         if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
             trainer.callbacks[:0] = [LockstepCallback(self._lockstep), self._evaluation]
+        for callback in trainer.callbacks if self.worker.job.parallel.ranks > 1 else ():
+            if getattr(callback, "unfreeze_and_add_param_group", None) is BaseFinetuning.unfreeze_and_add_param_group:
+                callback.unfreeze_and_add_param_group = _unfreeze_by_identity
         if trainer.state.fn == "fit":
             self._progress = LightningProgress(trainer)
             self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
@@ -272,6 +277,18 @@ class LockstepCallback(Callback):
     def _synchronize(self, trainer: Any) -> None:
         self._lockstep.synchronize()
         trainer.should_stop |= self._lockstep.worker.stopped
+
+
+def _unfreeze_by_identity(modules: Any, optimizer: Any, *args: Any, **kwargs: Any) -> None:
+    """Thaw as Lightning does. It finds the new parameters by their values, of which a rank holds only a part."""
+    known = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+
+    def add(group: dict[str, Any]) -> None:
+        if new := [parameter for parameter in group["params"] if parameter not in known]:
+            optimizer.add_param_group(group | {"params": new})
+
+    empty: Any = SimpleNamespace(param_groups=[optimizer.param_groups[0] | {"params": []}], add_param_group=add)
+    BaseFinetuning.unfreeze_and_add_param_group(modules, empty, *args, **kwargs)
 
 
 def _mark_gradients_changed(optimizer: torch.optim.Optimizer, *_: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from paceline.artifacts import checkpoint_folder
@@ -61,6 +62,10 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
     """Add the location of the saved weights, or the command to resume, to an error."""
     if (folder / "model.safetensors").exists():
         hint = f"the weights so far are in {folder / 'model.safetensors'}"
+    elif _is_past_first_stage(folder):
+        hint = f"a later training stage cannot resume; write its saved weights with `paceline export {folder} OUT`"
+        if isinstance(error, Suspended):
+            error.fix = ""
     elif isinstance(error, Suspended):
         error.fix = f"continue with --resume {folder}"
         return
@@ -72,3 +77,10 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
         error.fix = f"{error.fix}; {hint}" if error.fix else hint
     else:
         error.args = (hint,)
+
+
+def _is_past_first_stage(folder: Path) -> bool:
+    with contextlib.suppress(PacelineError):  # A damaged checkpoint is reported when it is used.
+        for number in checkpoint_folder.committed(folder)[:1]:
+            return checkpoint_folder.load(checkpoint_folder.folder_of(folder, number)).manifest.training_stage > 0
+    return False
