@@ -195,3 +195,15 @@ def test_objects_of_an_ended_stage_do_not_train(tmp_path: Path) -> None:
 def test_gossip_has_one_stage(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="only one training stage"):
         launch_threads(thawing, workers=2, via="gossip", runs=tmp_path)
+
+
+def test_a_parameter_that_is_resized_during_local_steps_is_named(tmp_path: Path) -> None:
+    def train(worker: Any) -> None:
+        model = network()
+        _, optimizer, loader = worker.prepare(model, torch.optim.Adam(model.parameters()), data(worker))
+        train_on(model, optimizer, loader)
+        model[2].bias.data = torch.zeros(3)
+        worker.prepare(model, torch.optim.Adam(model.parameters()))
+
+    with pytest.raises(ModelError, match=r"2.bias was resized from \(2,\) to \(3,\)"):
+        launch_threads(train, workers=2, every=4, runs=tmp_path)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
+from paceline.errors import ModelError
 from paceline.exchange.local_sgd.anchor import anchor_of
 from paceline.model.replica.cpu import Replica, unversioned
 from paceline.model.scratch import offload
@@ -57,6 +58,13 @@ class LocalModel:
             gradients[name] = offload(began - local.to(anchor.device, anchor.dtype))
         self._store_buffers()
         return gradients
+
+    def check_shapes(self) -> None:
+        """Raise ModelError if the script has resized a parameter in place, which loses its local steps."""
+        for name, parameter in self._parameters.items():
+            if parameter.shape != (before := self._anchors[name].shape):
+                what = f"{name} was resized from {tuple(before)} to {tuple(parameter.shape)} during local steps"
+                raise ModelError(what, "resize it before the first prepare(), or replace its layer by a new one")
 
     def find_edits(self) -> set[str]:
         """Return the parameters that the script has edited since the last call. Edited frozen ones stop sharing

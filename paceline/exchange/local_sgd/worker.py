@@ -315,6 +315,7 @@ class LocalSGD(Exchange):
         self._flushed_steps = list(self.steps)
 
     def flush(self) -> bool:
+        self._model.check_shapes()
         self._publish_edits()
         results = [self.merge(fragment) for fragment in self._fragments if fragment.merge_at is not None]
         order = sorted(
