@@ -136,7 +136,9 @@ class TensorShard:
                     target.copy_(dense)
 
     def load(self, whole: Tensor) -> None:
-        """Copy this rank's elements from a whole tensor, without communication."""
+        """Copy this rank's elements from a whole tensor, without communication unless that is a DTensor."""
+        if isinstance(whole, DTensor):  # PEFT shards what it loads, if the parameter is one.
+            whole = whole.full_tensor()
         if self.region is not None:
             self.value.copy_(self.region.take(whole.detach()))
 

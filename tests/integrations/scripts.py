@@ -233,6 +233,8 @@ def lightning_script(
     worker: Any, out: Path, examples: int, stream: bool = False, scaler: bool = False, **overrides: Any
 ) -> tuple[Any, Any]:
     model, checkpoint = LanguageModel(), ModelCheckpoint(monitor="error")
+    if worker and worker.job.parallel.ranks > 1:
+        model.hparams["network"] = model.gpt  # as save_hyperparameters() does with a module among the arguments
     trainer = lightning.Trainer(
         strategy=PacelineStrategy(worker) if worker else "auto",
         accelerator="cpu",

@@ -67,8 +67,8 @@ def evaluate_with_accelerate(worker: Any) -> dict[str, Any]:
     accelerator = Accelerator(worker, cpu=True) if worker else accelerate.Accelerator(cpu=True)
     data, model = torch.arange(11.0), nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    loaders = DataLoader(data, 2 if worker else 4), DataLoader(data, 2), DataLoader(Stream(7), 2)
-    model, optimizer, training, held_out, stream = accelerator.prepare(model, optimizer, *loaders)
+    loaders = DataLoader(data, 2 if worker else 4), DataLoader(data, 2), DataLoader(Stream(7), 2), DataLoader(data, 2)
+    model, optimizer, training, held_out, stream, measured = accelerator.prepare(model, optimizer, *loaders)
     trained = []
     for x in training:
         accelerator.backward(model(x[:, None]).mean())
@@ -81,6 +81,12 @@ def evaluate_with_accelerate(worker: Any) -> dict[str, Any]:
     results["stream"] = torch.cat([accelerator.gather(batch["labels"]) for batch in stream]).tolist()
     results["by hand"] = sum(x.mean().item() for x in held_out) / len(held_out)
     results["reduced"] = accelerator.reduce(sum(x.sum() for x in held_out), "sum").item()
+    results["function after"] = gather_object([value for x in held_out for value in x.tolist()])
+    results["function within"] = [value for x in held_out for value in gather(x).tolist()]
+    results["both"] = [(accelerator.gather(x), gather_object(x.tolist()))[1] for x in held_out]
+    results["both"] = [value for values in results["both"] for value in values]
+    length = len(measured)
+    results["length first"] = sum(accelerator.gather(x).mean().item() for x in measured) / length
     metric = torchmetrics.SumMetric()
     for x in held_out:
         metric.update(x)

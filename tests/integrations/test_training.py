@@ -57,7 +57,7 @@ SPLIT = [
     *[("trainer", split, BEST) for split in SPLITS],
     *[("lightning", split, {}) for split in SPLITS],
     *[("accelerate", split, {}) for split in SPLITS],
-    *[("trainer", split, {"kind": "sft", "bf16": False}) for split in SPLITS],
+    *[("trainer", split, BEST | {"kind": "sft", "bf16": False}) for split in SPLITS],
     ("trainer", {"workers": 2, "pipeline": 2, "via": "allreduce"}, {}),
 ]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import accelerate
 import torch
-from accelerate.utils import concatenate, recursively_apply
+from accelerate.utils import concatenate, operations, recursively_apply
 from torch import Tensor, nn
 
 from paceline.errors import ScriptError
@@ -37,8 +37,10 @@ class WorkerAccelerator(accelerate.Accelerator):
         with process_state.launcher_hidden(), process_state.as_one_process():
             super().__init__(**kwargs)
         self.dataloader_config.dispatch_batches = False  # Every worker reads its own batches.
-        if lockstep.world > 1 and not divide_evaluation and "torchmetrics" in sys.modules:
-            lockstep.loop.cleanup.enter_context(self._metrics_counted_once())
+        if lockstep.world > 1 and not divide_evaluation:
+            lockstep.loop.cleanup.enter_context(self._gathered_once())
+            if "torchmetrics" in sys.modules:
+                lockstep.loop.cleanup.enter_context(self._metrics_counted_once())
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the worker out, so that a collate function which uses the accelerator can go to a loader process."""
@@ -161,6 +163,25 @@ class WorkerAccelerator(accelerate.Accelerator):
         if lockstep.has_read_in_full and self._divide_evaluation is None:
             notice(COUNTED_ONCE)
         return lockstep.has_read_in_full
+
+    @contextlib.contextmanager
+    def _gathered_once(self) -> Iterator[None]:
+        """In and after an evaluation, let accelerate's functions `gather` and `gather_object` count each row once."""
+        lockstep, originals = self._lockstep, (operations._gpu_gather, operations._gpu_gather_object)
+
+        def gather(tensor: Any) -> Any:
+            if lockstep.evaluated is None and not lockstep.has_read_in_full:
+                return originals[0](tensor)
+            return self._joined("gather", self._of_all("the function gather", tensor, True))
+
+        def gather_object(items: Any) -> Any:
+            if lockstep.evaluated is None and not lockstep.has_read_in_full:
+                return originals[1](items)
+            return [item for part in self._of_all("gather_object", items, True, is_objects=True) for item in part]
+
+        operations._gpu_gather, operations._gpu_gather_object = gather, gather_object
+        yield
+        operations._gpu_gather, operations._gpu_gather_object = originals
 
     @contextlib.contextmanager
     def _metrics_counted_once(self) -> Iterator[None]:

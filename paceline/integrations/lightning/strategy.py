@@ -21,6 +21,7 @@ from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
 from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.workers import lockstep_for
+from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import TIMEOUT_S, Lockstep, LoopCheckpoints, ShardedLoader, of_source, reduce
 
@@ -190,9 +191,15 @@ class PacelineStrategy(Strategy):
         """Fetch the optimizer state only on the worker that writes it."""
         return super().optimizer_state(optimizer) if self._lockstep.helps_writer else {}
 
-    def save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self._lockstep.is_writer:
-            super().save_checkpoint(*args, **kwargs)
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        if not self._lockstep.is_writer:
+            return
+        settings, layers = checkpoint.get("hyper_parameters"), set(map(id, self.lightning_module.modules()))
+        if self.worker.job.parallel.ranks > 1 and isinstance(settings, dict):
+            for name in [name for name, value in settings.items() if id(value) in layers]:
+                notice(f"the hyperparameter {name} is a split layer, so pass it to load_from_checkpoint() yourself")
+                del settings[name]
+        super().save_checkpoint(checkpoint, *args, **kwargs)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         if self._lockstep.is_writer:

@@ -21,6 +21,10 @@ DIVIDED = (
     "without gathering covers only one worker's share. Pass divide_evaluation=True to confirm this, or False to give "
     "every worker all batches"
 )
+UNDIVIDED = (
+    "every worker evaluates all batches, because the script has read the loader's length before its loop showed that "
+    "it gathers. To divide the batches among the workers, as under DDP, pass divide_evaluation=True"
+)
 
 
 @dataclasses.dataclass(slots=True)
@@ -42,7 +46,7 @@ class EvaluationLoader(LoaderWrapper):
 
     Args:
         divides: False gives every worker all batches. None does so for the first batch, and divides the others if the
-            script has gathered that one's results.
+            script has gathered that one's results and has not asked for the undivided length.
         fills: Whether all workers get equally many batches, as they must to gather after each.
     """
 
@@ -51,6 +55,7 @@ class EvaluationLoader(LoaderWrapper):
         self.divides, self._fills = divides if lockstep.world > 1 else False, fills
         self._shared_batches = 0
         self._passes = 0
+        self._has_told_length = self._has_divided = False
         self._rank, self._world = lockstep.rank, lockstep.world
 
     @property
@@ -61,6 +66,7 @@ class EvaluationLoader(LoaderWrapper):
     def __len__(self) -> int:
         length, shared = len(self._loader), self._shared_batches
         if not (self.divides or shared):
+            self._has_told_length |= not self._has_divided  # The script may divide a sum by it.
             return length
         return shared + len(range(shared + (0 if self._fills else self._rank), length, self._world))
 
@@ -103,8 +109,10 @@ class EvaluationLoader(LoaderWrapper):
         """Yield all batches, or only the first if the script gathers its results."""
         for index, batch in enumerate(batches):
             yield batch, (current := EvaluationBatch(is_shared=True))
-            if index == 0 and current.was_gathered:
-                self._shared_batches = 1
+            if index == 0 and current.was_gathered and self._has_told_length:
+                notice(UNDIVIDED)
+            elif index == 0 and current.was_gathered:
+                self._shared_batches, self._has_divided = 1, True
                 notice(DIVIDED)
                 return
 
