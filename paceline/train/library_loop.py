@@ -33,6 +33,9 @@ class LibraryLoop:
         """Return the batch with which an epoch of `length` batches starts, before it wraps around."""
         return 0
 
+    def check_can_resume(self, option: str) -> None:
+        """Raise ScriptError if the library may not continue from its own checkpoint, as `option` asks."""
+
     def align(self, batch: Any) -> Any:
         """Return the batch that all processes of this `rank` use."""
         return batch

@@ -8,6 +8,7 @@ import torch
 import transformers
 from torch.utils.data import DataLoader, default_collate
 
+from paceline.errors import ScriptError
 from paceline.federated import messages as m
 from paceline.federated.settings import Settings
 from paceline.federated.simulation import simulate
@@ -135,3 +136,23 @@ def test_a_trainer_reads_other_rows_in_each_round(tmp_path, monkeypatch):
     simulate(train, [scripts.rows(50)], rounds=2, local_steps=2, processes=1, progress=False)
     assert [steps for steps, _ in rounds] == [2, 2]
     assert rounds[0][1] != rounds[1][1]
+
+
+def test_a_local_checkpoint_cannot_replace_the_global_model(tmp_path, monkeypatch):
+    def train(worker):
+        args = transformers.TrainingArguments("out")
+        fit = lightning.Trainer(strategy=PacelineStrategy(worker), logger=False).fit
+        for resume in (
+            lambda: distributed(transformers.Trainer, worker)(scripts.gpt(), args, train_dataset=ROWS).train("out/a"),
+            lambda: Accelerator(worker, cpu=True).load_state("out"),
+            lambda: fit(Module(), DataLoader(ROWS), ckpt_path="last.ckpt"),
+        ):
+            with pytest.raises(ScriptError, match="starts from the global model"):
+                resume()
+            refused.append(resume)
+        with_accelerate(worker, ROWS, 1)
+
+    monkeypatch.chdir(tmp_path)
+    refused = []
+    simulate(train, [ROWS], rounds=1, processes=1, progress=False)
+    assert len(refused) >= 3

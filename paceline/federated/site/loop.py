@@ -12,7 +12,7 @@ import torch
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 
-from paceline.errors import DataError, OptimizerError, Stopped
+from paceline.errors import DataError, OptimizerError, ScriptError, Stopped
 from paceline.log import notice
 from paceline.model import trees
 from paceline.model.optimizers.introspection import nested
@@ -235,6 +235,10 @@ class ClientLoop(LibraryLoop):
         self._loop.check_open()
         self._loop.empty_passes += not self._loop.is_training
         return self._loop.is_training
+
+    def check_can_resume(self, option: str) -> None:
+        what = f"{option} loads a local checkpoint, but each round of a federation starts from the global model"
+        raise ScriptError(what, "leave it out, and continue a study with `paceline federate serve --resume`")
 
     def first_batch(self, length: int) -> int:
         return self._loop.first_batch(length)

@@ -245,6 +245,7 @@ class Accelerator(WorkerAccelerator):
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Load what `save_state` wrote. Workers that cannot read worker 0's folder get a copy of it."""
+        self._lockstep.loop.check_can_resume("load_state()")
         if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
             found = Path(self.project_dir, "checkpoints").glob("checkpoint_*")
             newest = max(found, key=lambda folder: int(folder.name.rpartition("_")[2]), default="")

@@ -82,6 +82,8 @@ class TrainerFiles(Base):
     @contextlib.contextmanager
     def _readable(self, checkpoint: Any) -> Iterator[Any]:
         """Turn `resume_from_checkpoint` into a folder that this process can read."""
+        if checkpoint:
+            self._lockstep.loop.check_can_resume("resume_from_checkpoint")
         if checkpoint is True:
             found = get_last_checkpoint(self.args.output_dir) if Path(self.args.output_dir).is_dir() else None
             checkpoint = self._lockstep.broadcast("the last checkpoint", found) or True  # Trainer reports True.

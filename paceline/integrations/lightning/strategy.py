@@ -207,6 +207,8 @@ class PacelineStrategy(Strategy):
 
     def load_checkpoint(self, checkpoint_path: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load worker 0's file, also on hosts that cannot read it."""
+        if self._trainer.state.fn == "fit" or getattr(self.worker, "evaluating", False):
+            self._lockstep.loop.check_can_resume("ckpt_path")
         if "://" in str(checkpoint_path):
             return super().load_checkpoint(checkpoint_path, *args, **kwargs)
         with self._lockstep.writers_copy(checkpoint_path) as path:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 import types
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -331,6 +332,7 @@ class LibraryReference(GlobalBatchReference):
 
     def __call__(self, train: TrainFunction, idle: BaseWorker) -> None:
         loader = self._trace.read("loader")  # There is none if the script's batch size is the global one.
+        logging.getLogger("paceline").addFilter(lambda _: False)  # Warnings about the doubled batches would mislead.
         self._took_rates = False
         self._is_resizable = loader is None or bool(loader["batch_size"])
         self._job = jobs.job(self._job, workers=1, batch_size=2 * loader["batch_size"] if loader else 0)
