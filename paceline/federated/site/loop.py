@@ -16,6 +16,7 @@ from paceline.errors import DataError, OptimizerError, ScriptError, Stopped
 from paceline.log import notice
 from paceline.model import trees
 from paceline.model.optimizers.introspection import nested
+from paceline.train.data.loader_views import LoaderView
 from paceline.train.library_loop import LibraryLoop
 
 MAX_EMPTY_PASSES = 1000
@@ -247,7 +248,7 @@ class ClientLoop(LibraryLoop):
         self._loop.add_batch(weight, length)
 
 
-class LocalLoader:
+class LocalLoader(LoaderView):
     """The script's loader, ended by the round's limits. Without gradients, as in `worker.evaluate`, it has no limit."""
 
     def __init__(self, loop: LocalLoop) -> None:
@@ -259,6 +260,3 @@ class LocalLoader:
 
     def __len__(self) -> int:
         return len(self._loader)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_loader"), name)

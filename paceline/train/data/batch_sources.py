@@ -6,7 +6,7 @@ import functools
 import itertools
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -18,6 +18,7 @@ from paceline.protocol import messages as m
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_state import END, LoaderBookmarks
+from paceline.train.data.loader_views import SamplerProxy, drawing_from, listed_sampling
 from paceline.train.data.shared_stream import read_shared
 
 SEEDS_PER_JOB = 1_000_003
@@ -263,33 +264,14 @@ class OwnDataSource(StridedSource):
         super().seek(read, position)
 
 
-class SamplerProxy:
-    """Replaces a DataLoader's sampler. It iterates over `draw()`, and forwards everything else to the original."""
-
-    def __init__(self, original: Any, draw: Callable[[], Iterator[Any]]) -> None:
-        self.original = original
-        self._draw = draw
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._draw()
-
-    def __len__(self) -> int:
-        return len(self.original)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.original, name)
-
-
 class EndlessSource(BatchSource):
     """Loads every `world`-th batch of a DataLoader whose sampler is infinite or too long to list."""
 
-    def __init__(
-        self, loader: Any, name: str, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE
-    ) -> None:
+    def __init__(self, loader: Any, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
         copy, inner = copy_loader(loader)
         super().__init__(copy)
         self._original, self._readers, self._epoch = loader, world * share.ranks, 0
-        sampler = getattr(inner, name)
+        sampler = getattr(inner, name := Sampling.of(inner).name)
         self._indices = indices = StridedSource(sampler, rank, world, seed, client, share)
         vars(inner)[name] = SamplerProxy(sampler, lambda: indices.draw(self._epoch))
         self.start = indices.start
@@ -328,21 +310,18 @@ class DispatchedSource(BatchSource):
     """
 
     def __init__(self, loader: Any, sampling: Sampling, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
-        copy, inner = copy_loader(loader)
-        super().__init__(copy)
+        super().__init__(drawing_from(loader, sampling, self._draw))
         self.start = EpochStart(None)
         self.rounds = 0
         self._share = share
         self._original, self._sampling, self._job_seed, self._client = loader, sampling, seed, client
-        vars(inner)[sampling.name] = SamplerProxy(getattr(inner, sampling.name), self._draw)
-        vars(inner)["in_order"] = True  # batches are matched to grants by position
         self._epoch = self._shuffled_epoch = -1
         self._order_message = m.EpochOrder(-1, 0)
         self._order: Sequence[Any] = ()
         self._counted: int | None = None
         self._reassigned: m.Batch | None = None
         self._prefetched: deque[tuple[int, int | None]] = deque()
-        self._has_processes = inner.num_workers > 0
+        self._has_processes = copy_loader(loader)[1].num_workers > 0
         self._granted: list[Ranges] = []
         self._replayed: list[Ranges] = []
 
@@ -469,11 +448,9 @@ def make_source(
             # Subprocess seeds must depend only on the epoch, not on how far this worker read in the last one.
             vars(inner).update(generator=None, persistent_workers=False)
         return StridedSource(copy, rank, world, seed, client, share)
-    sampling = Sampling.of(copy_loader(loader)[1])
-    count = sampling.count(seed)
-    if count is None or sampling.is_endless(count, loader.dataset):
-        return EndlessSource(loader, sampling.name, rank, world, seed, client, share)
-    what = "batches" if sampling.yields_batches else "examples"
+    if (sampling := listed_sampling(loader, seed)) is None:
+        return EndlessSource(loader, rank, world, seed, client, share)
+    count, what = sampling.count(seed) or 0, "batches" if sampling.yields_batches else "examples"
     if count < world:
         raise DataError(f"the dataset has {count} {what} for {world} workers", "use fewer workers or more data")
     batch = sampling.batch * share.ranks

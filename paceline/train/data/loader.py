@@ -16,8 +16,9 @@ from paceline.exchange.client.interrupts import runs_script
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.train import rng_state
-from paceline.train.data.batch_sources import BatchSource, DispatchedSource, SamplerProxy
+from paceline.train.data.batch_sources import BatchSource, DispatchedSource
 from paceline.train.data.in_flight_batches import InFlightBatches
+from paceline.train.data.loader_views import LoaderView
 from paceline.train.data.run_entry import BEFORE_EPOCH, RunEntry
 from paceline.train.resume import script_loops
 from paceline.train.resume.peeks import Peeks
@@ -343,7 +344,7 @@ class EpochIterator:
         return True
 
 
-class PreparedLoader:
+class PreparedLoader(LoaderView):
     """A sharded loader with the attributes of the original. Each `for` loop over it is one epoch of all workers.
 
     `len()` is the number of batches if all workers take equally many. It is the unsharded length if gradients are
@@ -368,14 +369,12 @@ class PreparedLoader:
         is_whole = epochs.is_evaluating or not torch.is_grad_enabled()
         return epochs.source.unsharded_len() if is_whole else len(epochs.source)
 
-    def __getattr__(self, name: str) -> Any:
-        if name == "_epochs":
-            raise AttributeError(name)  # during copying or unpickling
-        found = getattr(self._epochs.source.loader, name)
-        return found.original if isinstance(found, SamplerProxy) else found
+    @property
+    def _loader(self) -> Any:
+        return self._epochs.source.loader
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._epochs.source.loader, name, value)
+        setattr(self._loader, name, value)
 
 
 class PreparedIterator(PreparedLoader):

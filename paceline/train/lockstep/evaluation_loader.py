@@ -9,12 +9,12 @@ from typing import Any
 
 from paceline.errors import DataError
 from paceline.log import notice
-from paceline.train.data.batch_sources import SamplerProxy
-from paceline.train.data.epoch_order import copy_loader, digest
+from paceline.train.data.epoch_order import Sampling, digest
 from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.loader_views import drawing_from, listed_sampling
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import Lockstep
-from paceline.train.lockstep.training_loader import LoaderWrapper, listed_sampling
+from paceline.train.lockstep.training_loader import LoaderWrapper
 
 DIVIDED = (
     "the evaluation loop gathers its results, so the workers divide its batches, as under DDP. A sum that it keeps "
@@ -95,7 +95,7 @@ class EvaluationLoader(LoaderWrapper):
         else:
             indices = sampling.batches(sampling.order(self._passes))
             self._agree(digest(indices))
-            yield from self._of_indices(sampling.name, indices)
+            yield from self._of_indices(sampling, indices)
 
     def _agree(self, order: str) -> None:
         """Divide among the workers that are still in the run. Raises DataError if their orders differ."""
@@ -116,12 +116,10 @@ class EvaluationLoader(LoaderWrapper):
                 notice(DIVIDED)
                 return
 
-    def _of_indices(self, sampler_name: str, indices: list[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
+    def _of_indices(self, sampling: Sampling, indices: list[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
         def load(chosen: Iterable[int]) -> Any:
-            copy, inner = copy_loader(self._loader)
-            draw = SamplerProxy(getattr(inner, sampler_name), lambda: (indices[index] for index in chosen))
-            vars(inner).update({sampler_name: draw, "in_order": True, "persistent_workers": False})
-            return _closing(copy)
+            drawn = [indices[index] for index in chosen]
+            return _closing(drawing_from(self._loader, sampling, drawn.__iter__, persistent_workers=False))
 
         rank, count = self._rank, len(indices)
         if self.divides is None:

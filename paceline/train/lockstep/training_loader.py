@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.errors import DataError
 from paceline.model.trees import count_examples, has_padding
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
-from paceline.train.data.batch_sources import SEEDS_PER_JOB, SamplerProxy
-from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.batch_sources import SEEDS_PER_JOB
+from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest
 from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.loader_views import LoaderView, drawing_from, listed_sampling
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
 
@@ -38,27 +38,12 @@ def split(examples: Sequence[Any], batch_size: int, world: int) -> list[list[Any
     return [list(examples[size * i // count : size * (i + 1) // count]) for i in range(count)]
 
 
-def listed_sampling(loader: Any) -> Sampling | None:
-    """Return how a loader forms its batches, if its indices can be listed. Otherwise it must be read as a stream."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return None
-    sampling = Sampling.of(copy_loader(loader)[1])
-    count = sampling.count(0)
-    return None if count is None or sampling.is_endless(count, loader.dataset) else sampling
-
-
-class LoaderWrapper:
-    """Has the attributes of the loader that it wraps."""
+class LoaderWrapper(LoaderView):
+    """A loader that a library reads. `unsharded` is the one that a single process would read."""
 
     def __init__(self, loader: Any, lockstep: Lockstep) -> None:
         self.unsharded = self._loader = loader
         self._lockstep = lockstep
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "_loader":
-            raise AttributeError(name)
-        found = getattr(self._loader, name)
-        return found.original if isinstance(found, SamplerProxy) else found
 
 
 class ShardedLoader(LoaderWrapper):
@@ -93,12 +78,9 @@ class ShardedLoader(LoaderWrapper):
         self._global_batch = world = lockstep.world
         self.bookmarks = LoaderBookmarks(loader, spacing=world)
         """Only a stream uses them."""
-        if listed_sampling(loader) is not None:
-            self._loader, inner = copy_loader(loader)
-            self._sampling = sampling = Sampling.of(inner)
+        if (sampling := listed_sampling(loader)) is not None:
+            self._loader, self._sampling = drawing_from(loader, sampling, self._indices), sampling
             self._global_batch = sampling.batch * (1 if split_batches else world)
-            draws = SamplerProxy(getattr(inner, sampling.name), self._indices)
-            vars(inner).update({sampling.name: draws, "in_order": True})
         if split_batches and (self._sampling is None or self._global_batch % world):
             fix = f"use a dataset with a length and a batch_size that is a multiple of {world}"
             raise DataError(f"split_batches=True cannot divide this loader's batches among {world} workers", fix)
