@@ -12,7 +12,7 @@ from rich.console import Console
 
 from paceline import cli
 from paceline.cli import settings_help
-from paceline.cli.settings_flags import OWN_FLAGS, settings_as_sets
+from paceline.cli.entry_point import OWN_FLAGS, settings_as_sets
 from paceline.job import DOCUMENTED_NAMES, Job, job, with_sets
 from paceline.policies import REGISTRY
 

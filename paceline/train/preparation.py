@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -37,6 +38,7 @@ from paceline.train.data.batch_sources import (
     StridedSource,
     make_source,
 )
+from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.accumulation import Window
@@ -45,9 +47,9 @@ from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.optim.sparse_gradients import SparseGradients
 from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer, PreparedScheduler
 from paceline.train.patches import clipping, guards, loss_scaling
+from paceline.train.patches.file_writes import FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
-from paceline.train.resume_guards import guard_resume
 from paceline.train.step import Stepper
 
 
@@ -188,7 +190,7 @@ class Preparation:
         if self._source is not None:
             wrapped[id(self._loader)] = self._wrap_loader(self._source)
         self._add_hooks(optimizers)
-        guard_resume(self._context, self._loader, self._data_owner)
+        _guard_resume(self._context, self._loader, self._data_owner)
         return tuple(wrapped.get(id(each), each) for each in self._objects)
 
     def _wrap_optimizer(self, optimizer: Optimizer) -> PreparedOptimizer:
@@ -228,3 +230,23 @@ class Preparation:
             for optimizer in self._optimizers:
                 if "_optimizer_step_pre_hooks" in vars(optimizer):  # some wrappers never call Optimizer.__init__
                     cleanup.enter_context(optimizer.register_step_pre_hook(guards.check_step))
+
+
+def _guard_resume(context: WorkerContext, loader: Any, owner: str) -> None:
+    """Set up the guards of a resumed run: the data fingerprint, and the protection of the script's files.
+
+    Call this at the end of `prepare`. `owner` is that of `DataFingerprint`.
+    """
+    job, state = context.job, context.state
+
+    def is_protected(path: str, is_text: bool) -> bool:
+        in_loop = context.loader is not None and context.loader.epoch >= 0  # Text before it is a log or the settings.
+        is_of_run = Path(path).with_name("events").joinpath("server-0.jsonl").exists()
+        return state.is_replaying and (in_loop or not is_text) and not is_of_run
+
+    if any(job.saves) or (state.position is not None and not state.is_joining):
+        state.data = DataFingerprint(loader, owner)
+    if state.is_replaying and job.patch_torch:
+        guard = FileGuard(is_protected, "while completed epochs replay")
+        state.on_replay_end = lambda: guard.close(continues=True)
+        context.cleanup.callback(guard.close)

@@ -1,4 +1,4 @@
-"""`Worker`, the worker of a distributed run. `preparation.py`, `step.py` and `shutdown.py` do the work."""
+"""`Worker`, the worker of a distributed run. `preparation.py` and `step.py` do the work."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from paceline.job import Job
 from paceline.model.serialization.weights_file import save_weights
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
-from paceline.train import shutdown, training_stages
+from paceline.train import training_stages
 from paceline.train.base_worker import BaseWorker, Kept
 from paceline.train.context import WorkerContext
 from paceline.train.data.in_flight_batches import InFlightBatches
@@ -259,7 +259,7 @@ class Worker(BaseWorker):
         if self._context.model is None or target is None:
             raise ModelError("save() needs a prepared model and a path", "call worker.save(path) after prepare()")
         if isinstance(target, RunFolder):
-            shutdown.save_final_weights(self._context, target, self._write_weights)
+            _save_final_weights(self._context, target, self._write_weights)
         else:
             self._context.exchange.wait()
             self._write_weights(Path(target))
@@ -277,9 +277,18 @@ class Worker(BaseWorker):
         Returns:
             Whether this worker must save the final weights: it is the last one, or its failure ends the run.
         """
+        context = self._context
         if failed is None and not early:
-            self._context.check_position_known()
-        return shutdown.leave(self._context, self._stepper, failed, early)
+            context.check_position_known()
+            if not context.in_flight.stopped:
+                context.state.check_resumed()
+                self._stepper.loader_check.on_finish()
+        if failed is None and context.model is not None:
+            self._stepper.flush()
+        context.meter.set_activity("finished", self._stepper.count)
+        context.state.wait_for_write()
+        message = m.Finished(early) if failed is None else m.Failed(type(failed).__name__, failed.what, failed.fix)
+        return context.client.run(context.client.protocol.finish(message)).save
 
     def close(self) -> None:
         """Release this worker's hooks and patches of PyTorch. paceline calls this last, however the run ended."""
@@ -308,3 +317,21 @@ class Joined(Worker):
     ) -> bool:
         self._leave(error)
         return isinstance(error, Stopped)
+
+
+def _save_final_weights(
+    context: WorkerContext, folder: RunFolder, write: Callable[[Path, Mapping[str, str], bool], None]
+) -> None:
+    """Write the weights to the run folder with `write(path, archived, upload)`, and tell the coordinator."""
+    client = context.client
+
+    def save() -> None:
+        with folder.atomic_path("model.safetensors", rejoin=False) as file:
+            write(file, folder.archived, not folder.is_local)
+        client.send(m.WeightsSaved())
+        if client.reconnect_s:
+            client.wait_for(m.Goodbye)
+
+    while not client.try_or_rejoin(save):  # The coordinator cancels a save when the link drops, so finish again.
+        if not client.run(client.protocol.finish(m.Finished(False))).save:
+            return

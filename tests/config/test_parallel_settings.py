@@ -6,7 +6,7 @@ import torch
 import paceline
 from paceline import cli
 from paceline import job as jobs
-from paceline.cli.settings_flags import settings_as_sets
+from paceline.cli.entry_point import settings_as_sets
 from paceline.cli.training import job_from_arguments
 from paceline.config.parallel import Parallel
 from paceline.errors import JobError

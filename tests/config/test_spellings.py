@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from paceline import Job, cli
-from paceline.cli.settings_flags import settings_as_sets
+from paceline.cli.entry_point import settings_as_sets
 from paceline.cli.training import job_from_arguments
 from paceline.config.local_sgd import Outer
 from paceline.config.presets import PRESETS

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import socket
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler
 from importlib.resources import files
 from socketserver import ThreadingTCPServer
@@ -13,9 +14,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from paceline.artifacts.watch import prometheus
 from paceline.artifacts.watch.formatting import headline, tables
 from paceline.artifacts.watch.monitor import Monitor
+from paceline.artifacts.watch.snapshot import FIGURES, Snapshot
 from paceline.errors import JobError
 
 ASSETS = {"/": ("page.html", "html"), "/page.css": ("page.css", "css"), "/page.js": ("page.js", "javascript")}
@@ -24,6 +25,11 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
+
+PROMETHEUS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+BOTTLENECKS = ("straggler", "network", "server", "data", "staleness")
+ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+NOT_FINITE = {"nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
 
 
 class WebServer(ThreadingTCPServer):
@@ -68,7 +74,7 @@ class Handler(BaseHTTPRequestHandler):
         elif path == "/metrics":
             run = self.server.monitor.latest()
             run = self.server.monitor.complete() if run.scanning else run
-            self._send(prometheus.exposition(run).encode(), prometheus.CONTENT_TYPE)
+            self._send(prometheus_metrics(run).encode(), PROMETHEUS_TYPE)
         else:
             self.send_error(404)
 
@@ -89,3 +95,36 @@ def _names_loopback(host: str) -> bool:
         return name == "localhost" or ipaddress.ip_address(name).is_loopback
     except ValueError:
         return False
+
+
+def prometheus_metrics(run: Snapshot) -> str:
+    """Return the body of /metrics, in Prometheus's text format. Totals are gauges, because a resume rolls them back."""
+    families: dict[str, list[str]] = {}
+    for suffix, meaning, labels, value in _samples(run):
+        if value is not None:
+            name, text = f"paceline_{suffix}", repr(float(value))
+            pairs = ",".join(f'{k}="{str(v).translate(ESCAPES)}"' for k, v in {"run": run.name, **labels}.items())
+            lines = families.setdefault(name, [f"# HELP {name} {meaning}", f"# TYPE {name} gauge"])
+            lines.append(f"{name}{{{pairs}}} {NOT_FINITE.get(text, text)}")
+    return "".join(f"{line}\n" for lines in families.values() for line in lines)
+
+
+def _samples(run: Snapshot) -> Iterator[tuple[str, str, dict[str, object], float | None]]:
+    yield "status", "The run's status, in the label", {"status": run.status}, 1
+    for key, value in run.figures.items():
+        yield key, FIGURES[key], {}, value
+    for kind in BOTTLENECKS:
+        yield "bottleneck", "1 if diagnosed", {"kind": kind}, any(found.kind == kind for found in run.findings)
+    for w in run.workers:
+        labels: dict[str, object] = {"worker": w.worker}
+        yield "worker_steps", "Optimizer steps", labels, w.steps
+        yield "worker_loss", "Last logged loss", labels, w.loss
+        yield "worker_step_seconds", "Mean time of recent steps", labels, w.step_s
+        yield "worker_staleness", "Mean staleness of recent steps", labels, w.staleness
+        yield "worker_sent_bytes", "Bytes sent", labels, w.bytes_out
+        yield "worker_received_bytes", "Bytes received", labels, w.bytes_in
+        yield "worker_bubble_ratio", "Idle share of the pipeline", labels, w.bubble
+        for kind, share in w.shares.items():
+            yield "worker_time_ratio", "Share of recent time", {**labels, "kind": kind}, share
+    for s in run.servers:
+        yield "server_busy_ratio", "Busy share of recent time", {"server": s.server}, s.busy

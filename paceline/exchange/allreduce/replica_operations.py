@@ -6,7 +6,7 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -17,7 +17,6 @@ from torch.optim import Optimizer
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.comm import transport
 from paceline.costs.units import Bytes
-from paceline.exchange.allreduce import joint_clipping
 from paceline.exchange.allreduce.custom_optimizers import identical_step, training_mode
 from paceline.exchange.allreduce.gradients import GradientReducer
 from paceline.exchange.allreduce.model_buffers import BufferSync
@@ -215,9 +214,7 @@ class ReplicaOperations(TensorOperations):
                 edits=edits,
                 settings=digest([encode_settings(reduction.optimizer)]),
                 counts=self._buffers.counters_digest(),
-                co_clipped=digest([joint_clipping.listing(contribution.co_clipped)])
-                if contribution.co_clipped
-                else 0.0,
+                co_clipped=digest([_listing(contribution.co_clipped)]) if contribution.co_clipped else 0.0,
             )
             sent_s = time.perf_counter()
             moved = self._buffers.changed() if weight else [False] * len(self._buffers)
@@ -244,7 +241,7 @@ class ReplicaOperations(TensorOperations):
                 0.0, is_finite and not weight, None, None, self._buffers.reduce(group, rows, moved_by), sent_s
             )
         first = furthest(rows)
-        others_squared = joint_clipping.squared_norm(group, rows, contribution.co_clipped)
+        others_squared = _co_clipped_squared_norm(group, rows, contribution.co_clipped)
         limits = rows[first].max_norm, rows[first].max_value
         norm = gradients.clip(*limits, others_squared) if self._sharded_step is None else None
         groups = None
@@ -346,3 +343,36 @@ class ReplicaOperations(TensorOperations):
                 )
                 found[position] = {key: v.clone() if isinstance(v, Tensor) else v for key, v in some.items()}
         return found
+
+
+def _listing(gradients: Mapping[str, Tensor]) -> bytes:
+    """Encode the name, length and element size of each flat gradient."""
+    return msgspec.msgpack.encode([(name, len(gradient), gradient.itemsize) for name, gradient in gradients.items()])
+
+
+def _co_clipped_squared_norm(group: Group, rows: Sequence[StepMetadata], gradients: Mapping[str, Tensor]) -> float:
+    """Return the squared L2 norm of the weighted average of gradients that only count towards a step's clipping norm.
+
+    Every member calls this, also one without such gradients.
+
+    Raises:
+        Broken: A member has failed.
+    """
+    sources = {row.co_clipped: rank for rank, row in enumerate(rows) if row.co_clipped}
+    if not sources:
+        return 0.0
+    own = _listing(gradients)
+    listings: list[bytes | memoryview] = [own]
+    if len({row.co_clipped for row in rows}) > 1:
+        listings = [broadcast_bytes(group, source, own if source == group.rank else b"") for source in sources.values()]
+    entries = sorted({tuple(entry) for each in listings for entry in msgspec.msgpack.decode(each)})
+    dtype = torch.float64 if any(itemsize == 8 for _, _, itemsize in entries) else torch.float32
+    lengths = [length for _, length, _ in entries]
+    total = torch.zeros(sum(lengths), dtype=dtype, device=group.device)
+    share = rows[group.rank].weight / total_weight(rows)
+    for (name, length, _), view in zip(entries, total.split(lengths), strict=True):
+        if share and name in gradients and len(gradients[name]) == length:
+            view.copy_(gradients[name]).mul_(share)
+    group.begin(total)
+    group.finish()
+    return float(torch.linalg.vector_norm(total, dtype=torch.float64)) ** 2

@@ -17,14 +17,15 @@ from paceline.config import combinations
 from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, Suspended
 from paceline.job import Job
 from paceline.log import PREFIX
+from paceline.runtime.check.differences import changed_setting, first_difference
 from paceline.runtime.check.recorder import Recorder
 from paceline.runtime.check.reference import GlobalBatchReference, LibraryReference, Reference
 from paceline.runtime.check.report import Finding, Report
-from paceline.runtime.check.resumed import compare_runs
 from paceline.runtime.check.trace import Trace
 from paceline.runtime.launch.launcher import Launcher
 from paceline.runtime.script import pickling
 from paceline.runtime.script.loading import Script, TrainFunction, load, parse, verify
+from paceline.train.data.epoch_order import digest
 from paceline.train.patches.file_writes import FileGuard
 from paceline.train.worker import Worker
 
@@ -47,6 +48,9 @@ UNREPEATABLE = (
     "two identical runs already differ before any interruption. The script uses an unseeded generator, the time, a "
     "file that it changes or a nondeterministic kernel. Seed generators with worker.seed"
 )
+
+TOLERANCE = 1e-4
+KEEP = "Register it with worker.keep(name, object) before the loop"
 
 
 def check(job: Job, steps: int = 8, train: TrainFunction | None = None) -> Report:
@@ -158,7 +162,7 @@ class _Check:
             if "save_every" not in error.what:
                 raise
             return Finding("not checked", str(error))
-        if finding := compare_runs(expected, first, first.steps):
+        if finding := _compare_runs(expected, first, first.steps):
             return msgspec.structs.replace(finding, cause=UNREPEATABLE)
         folder = self._scratch / "runs" / "interrupted"
         checkpoint = checkpoint_folder.newest(folder)
@@ -167,7 +171,7 @@ class _Check:
         found = self._record("resumed", {"save_every": NEVER, "resume": folder})
         steps = sorted(step for step in {*expected.steps, *found.steps} if step > saved)
         agreement = Finding("agrees", f"{len(steps)} steps after an interruption at step {saved}")
-        return compare_runs(expected, found, steps) or agreement
+        return _compare_runs(expected, found, steps) or agreement
 
     def _record(self, name: str, settings: dict[str, Any] | None = None, **options: Any) -> Trace:
         folder = self._scratch / name
@@ -203,3 +207,31 @@ def _enter(role: Role, script: Script, scratch: str, worker: Worker) -> None:
     guard = FileGuard(lambda path, _: not path.startswith(scratch), "during the check")
     with contextlib.closing(guard):
         role(load(script), worker)
+
+
+def _compare_runs(expected: Trace, found: Trace, steps: list[int]) -> Finding | None:
+    """Return the first difference in these steps, with the cause that it would have after a resume."""
+    for step in steps:
+        if (step in found.steps) != (step in expected.steps):
+            cause = "the loop's step count restarts on resume. Count with worker.steps(n) or worker.epochs(n)"
+            return Finding("differs", f"only one of the runs made step {step}", cause, step)
+        before = expected.weights(max((each for each in expected.steps if each < step), default=0))
+        if finding := first_difference(step, before, expected.weights(step), found.weights(step), TOLERANCE, {}):
+            return msgspec.structs.replace(finding, cause=_cause_after_resume(expected, found, step))
+    return None
+
+
+def _cause_after_resume(expected: Trace, found: Trace, step: int) -> str:
+    for one, other in ((expected, found), (expected.peer, found.peer)):
+        for old, new in zip(one.calls(step), other.calls(step), strict=False):
+            if changed := changed_setting(new.settings, old.settings, "after resuming", "without the interruption"):
+                return f"{changed}. The schedule's position, such as an enumerate() index, is not restored. {KEEP}"
+            for before, after in zip(old.batches[::-1], new.batches[::-1], strict=False):
+                if digest(before["data"]) != digest(after["data"]):
+                    return f"the batches differ: the dataset or loader has state that is not restored. {KEEP}"
+                if digest(before["random"]) != digest(after["random"]):
+                    return "the random states differ: the script seeds or draws differently after resuming"
+    return (
+        "batches, random states and hyperparameters agree, so the step uses other state that is not restored, such as "
+        f"an iterator, an enumerate() index or a library's object. {KEEP}"
+    )

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from paceline.errors import DataError
 from paceline.log import notice
 from paceline.model.tensor_bytes import remove_gradient_hooks
 from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
-from paceline.split_worker.loop.batch_sources import PerRankSource
 from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
 from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.train.context import WorkerContext
-from paceline.train.data.batch_sources import BatchSource, FsdpSlice
+from paceline.train.data.batch_sources import END, BatchSource, FsdpSlice
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.sparse_gradients import SparseGradients
@@ -103,3 +105,45 @@ class SplitPreparation(Preparation):
 
     def _make_window(self, parameters: Mapping[str, nn.Parameter], tables: SparseGradients) -> Window:
         return Window(parameters, tables, PooledTracker)
+
+
+class PerRankSource(BatchSource):
+    """The batches of fsdp ranks that each have their own data.
+
+    It runs until the longest rank's loader ends. The other ranks repeat their last batch as a filler.
+    """
+
+    def __init__(self, loader: Any, mesh: RankMesh) -> None:
+        super().__init__(loader)
+        self._mesh = mesh
+        self._fillers: deque[bool] = deque()
+        length = None
+        with contextlib.suppress(TypeError):  # no len()
+            length = len(loader)
+        self._lengths = mesh.all_gather("worker.prepare(per_rank=True)", length)
+
+    def __len__(self) -> int:
+        return int(max(self._lengths))  # raises TypeError, as it must, if a loader has no length
+
+    def draw(self, epoch: int) -> Iterator[Any]:
+        self._fillers.clear()
+        return self._filled(super().draw(epoch))
+
+    def _filled(self, batches: Iterator[Any]) -> Iterator[Any]:
+        last = END
+        while True:
+            batch = next(batches, END)
+            if all(self._mesh.all_gather("loading a batch", batch is END)):
+                return
+            if (last := last if batch is END else batch) is END:
+                raise DataError(f"the loader of rank {self._mesh.rank} is empty", "give every fsdp rank some data")
+            self._fillers.append(batch is END)
+            yield last
+
+    def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
+        batches = super().resume(epoch, read, position)
+        self._fillers.clear()
+        return batches
+
+    def pop_grant(self) -> tuple[int | None, int | None]:
+        return None, 0 if self._fillers.popleft() else None

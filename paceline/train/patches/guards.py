@@ -1,4 +1,4 @@
-"""Reject other ways to train a prepared model.
+"""Reject ways to train a prepared model that would give wrong results.
 
 A plain optimizer would train one worker alone. DDP would average the gradients twice, and synchronize every step.
 """
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
 
 from paceline.errors import ModelError, OptimizerError
 from paceline.exchange.common.optimizer_control import is_exchange_stepping
@@ -76,3 +77,24 @@ def rejecting_prepared(forward: Callable[..., Any]) -> Callable[..., Any]:
 
 def _is_multi_rank_ddp(module: nn.Module) -> bool:
     return isinstance(module, DistributedDataParallel) and torch.distributed.get_world_size(module.process_group) > 1
+
+
+def rejecting_shards(backward: Callable[..., None]) -> Callable[..., None]:
+    """Reject `backward(inputs=...)` for FSDP's shards. They are not in the graph, so they would get no gradient."""
+
+    @functools.wraps(backward)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        if (inputs := kwargs.get("inputs")) is not None:
+            if hasattr(inputs, "__next__"):
+                inputs = kwargs["inputs"] = tuple(inputs)
+            if any(map(_is_sharded, tree_leaves(inputs))):
+                what = "backward(inputs=...) names a parameter that FSDP has sharded"
+                raise ModelError(what, "freeze the other parameters with requires_grad_(False) instead")
+        return backward(*args, **kwargs)
+
+    return wrapper
+
+
+def _is_sharded(tensor: Any) -> bool:
+    mesh = getattr(getattr(tensor, "successor", tensor), "device_mesh", None)
+    return mesh is not None and "fsdp" in (mesh.mesh_dim_names or ())

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pkgutil
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from types import ModuleType
 from typing import Any
 
 from paceline.exchange.common.gradient_changes import forget_watched
@@ -14,9 +16,7 @@ from paceline.model import dirty_tracking
 from paceline.train.patches import (
     clipping,
     guards,
-    imported_names,
     loss_scaling,
-    sharded_inputs,
     stateful_objects,
     tensor_access,
     torch_save,
@@ -24,6 +24,14 @@ from paceline.train.patches import (
 
 Patch = Callable[[Any, str], AbstractContextManager[object]]
 """Takes a module or class and the name of an attribute. The patch is active within the returned context."""
+
+IMPORTED_FUNCTIONS = (
+    clipping.clip_grad_norm_,
+    clipping.clip_grads_with_norm_,
+    clipping.clip_grad_value_,
+    clipping.get_total_norm,
+    torch_save.save,
+)
 
 
 def _wrap(decorator: Callable[[Any], Any]) -> Patch:
@@ -73,7 +81,7 @@ PATCHES: dict[str, Patch] = {
     "torch.optim.swa_utils.AveragedModel.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler._unscale_grads_": _wrap(loss_scaling.unscaling_shards),
-    "torch.autograd.backward": _wrap(lambda plain: sharded_inputs.rejecting(loss_scaling.scaled_backward(plain))),
+    "torch.autograd.backward": _wrap(lambda plain: guards.rejecting_shards(loss_scaling.scaled_backward(plain))),
     "torch.nn.parallel.DistributedDataParallel.forward": _wrap(guards.rejecting_prepared),
     "torch.optim.optimizer.register_optimizer_step_pre_hook": _hook(guards.check_step),
     "torch.nn.modules.module.register_module_forward_pre_hook": _on_demand,
@@ -108,6 +116,26 @@ def _count(enabled: bool, change: int) -> None:
             for path, patch in PATCHES.items():
                 owner, _, name = path.rpartition(".")
                 _undo.enter_context(patch(pkgutil.resolve_name(owner), name))
-            _undo.enter_context(imported_names.rebound())
+            _undo.enter_context(_rebinding_imported_names())
             _undo.callback(forget_watched)
             _undo.callback(dirty_tracking.aliases.clear)  # unreported assignments would make them stale
+
+
+@contextmanager
+def _rebinding_imported_names() -> Iterator[None]:
+    """Point module-level names, as made by `from torch.nn.utils import clip_grad_norm_`, at the patches.
+
+    Afterwards, restore them, also in modules that were imported meanwhile.
+    """
+    loaded_torch = {name for name in list(sys.modules) if name.partition(".")[0] == "torch"}
+    _rebind({id(function.__wrapped__): function for function in IMPORTED_FUNCTIONS}, loaded_torch)
+    yield
+    _rebind({id(function): function.__wrapped__ for function in IMPORTED_FUNCTIONS}, loaded_torch)
+
+
+def _rebind(by_id: dict[int, object], skipped: set[str]) -> None:
+    for name, module in sys.modules.copy().items():
+        if name not in skipped and not name.startswith("paceline.") and issubclass(type(module), ModuleType):
+            names = object.__getattribute__(module, "__dict__")  # vars() would load a lazy module
+            if not by_id.keys().isdisjoint(map(id, list(names.values()))):
+                names.update({key: by_id[id(value)] for key, value in names.copy().items() if id(value) in by_id})
