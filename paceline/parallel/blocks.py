@@ -12,20 +12,15 @@ from paceline.errors import ModelError, nearest
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
 
 
-def find_blocks(model: nn.Module, names: str | Sequence[str] | None = ()) -> dict[str, nn.Module]:
-    """Return the named blocks, or else the list of blocks with the most parameters, by name and in order.
-
-    A name is a container of blocks, a single block, or a pattern in which `*` matches within one component. The result
-    is empty if the model has no list of blocks. Raises ModelError for unknown or nested names.
-
-    >>> list(find_blocks(nn.Sequential(nn.Linear(2, 3), nn.ReLU(), nn.Linear(3, 1))))
-    ['0', '1', '2']
-    """
-    return max(find_block_lists(model, names), key=_size, default={})
-
-
 def find_block_lists(model: nn.Module, names: str | Sequence[str] | None = ()) -> list[dict[str, nn.Module]]:
-    """Like `find_blocks`, but return all disjoint lists, such as an encoder's and a decoder's."""
+    """Return the named blocks, or else all disjoint lists of blocks, such as an encoder's and a decoder's.
+
+    Each list has its blocks by name and in order. A name is a container of blocks, a single block, or a pattern in
+    which `*` matches within one component. Raises ModelError for unknown or nested names.
+
+    >>> [list(blocks) for blocks in find_block_lists(nn.Sequential(nn.Linear(2, 3), nn.ReLU(), nn.Linear(3, 1)))]
+    [['0', '1', '2']]
+    """
     if names:
         return [_named_blocks(model, [names] if isinstance(names, str) else names)]
     return list(_search(model, ""))

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paceline.model.shared_seed import RNG_LOCK
+from paceline.model.random_states import RNG_LOCK, seed_python
 
 States = dict[str, Any]
 
@@ -26,8 +26,7 @@ def states() -> States:
 
 def seed(number: int, with_torch: bool = True) -> None:
     with RNG_LOCK:
-        random.seed(number)
-        np.random.seed(number % 2**32)
+        seed_python(number)
         if with_torch:
             torch.manual_seed(number)
 

@@ -13,7 +13,7 @@ import paceline
 from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.parallel import state_dicts
-from paceline.parallel.blocks import find_block_lists, find_blocks
+from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.region import Region
 from paceline.parallel.split_model import SplitModel
 from tests.parallel.split_cases import Tied, Trial, batch, mean_loss
@@ -135,13 +135,17 @@ def test_regions_map_every_flat_range(dim, index):
         assert whole.flatten()[start:stop][region.positions(start, stop)].tolist() == expected
 
 
+def block_names(model, names=()):
+    return [list(blocks) for blocks in find_block_lists(model, names)]
+
+
 def test_blocks_are_found_or_named():
     names = ["blocks.0", "blocks.1", "blocks.2"]
-    assert [list(find_blocks(Tied(), given)) for given in ((), "blocks", ["blocks.*"])] == [names] * 3
-    assert list(find_blocks(nn.Sequential(Tied(), nn.Linear(2, 2)))) == [f"0.{name}" for name in names]
+    assert [block_names(Tied(), given) for given in ((), "blocks", ["blocks.*"])] == [[names]] * 3
+    assert block_names(nn.Sequential(Tied(), nn.Linear(2, 2))) == [[f"0.{name}" for name in names]]
     assert len(find_block_lists(nn.ModuleList([Tied(), Tied()]))) == 2
-    assert not find_blocks(nn.Linear(2, 2))
+    assert not find_block_lists(nn.Linear(2, 2))
     with pytest.raises(ModelError, match="did you mean 'blocks'"):
-        find_blocks(Tied(), "block")
+        find_block_lists(Tied(), "block")
     with pytest.raises(ModelError, match="inside block"):
-        find_blocks(Tied(), ["blocks", "blocks.0.norm"])
+        find_block_lists(Tied(), ["blocks", "blocks.0.norm"])

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from paceline.model.describe import is_standard
 from paceline.model.optimizers import introspection as custom
-from paceline.model.shared_seed import seeded
+from paceline.model.random_states import seeded
 
 
 @contextmanager

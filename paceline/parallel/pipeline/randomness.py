@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import random
 from collections.abc import Iterator
 
-import numpy as np
 import torch
 import xxhash
 
+from paceline.model.random_states import python_preserved, torch_preserved
 from paceline.model.tensor_bytes import as_bytes
 
 
@@ -32,21 +31,11 @@ def seed_torch(seed: int, device: torch.device) -> None:
         torch.get_device_module(device).manual_seed(seed)
 
 
-def seed_python(seed: int) -> None:
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
-
-
 @contextlib.contextmanager
 def preserved(device: torch.device) -> Iterator[None]:
     """Restore the random states of PyTorch, NumPy and `random` afterwards."""
-    python, numpy = random.getstate(), np.random.get_state(legacy=False)
-    try:
-        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-            yield
-    finally:
-        random.setstate(python)
-        np.random.set_state(numpy)
+    with python_preserved(), torch_preserved(device):
+        yield
 
 
 @contextlib.contextmanager

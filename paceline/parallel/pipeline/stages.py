@@ -18,6 +18,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from paceline.errors import ModelError
 from paceline.model import trees
+from paceline.model.random_states import seed_python
 from paceline.parallel.pipeline import huggingface, randomness
 from paceline.parallel.pipeline.messages import Channel, TransferQueue
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
@@ -91,7 +92,7 @@ class StageRunner:
         work, result = self.work, None
         replay = Replay(self.plan.calls, known, stop, self.channel.device)
         randomness.seed_torch(work.seed + micro_batch, self.channel.device)
-        randomness.seed_python(work.seed + (micro_batch if work.is_loss else 0))
+        seed_python(work.seed + (micro_batch if work.is_loss else 0))
         with self._interceptor.routed_to(replay), contextlib.suppress(StageFinished):
             result = work.function(batch)
         replay.check_complete()

@@ -25,6 +25,7 @@ from torch.utils._pytree import tree_leaves
 
 from paceline import log
 from paceline.errors import ModelError
+from paceline.model.random_states import torch_preserved
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.tensor.plan import Plan, block_name, region_name, subplan
 from paceline.parallel.tensor.splitting import split_layers
@@ -218,13 +219,9 @@ def _isolated(device: torch.device) -> Iterator[None]:
         torch.enable_grad(),
         torch.autocast(device.type, enabled=False),
         torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda value: value),
-        _forked_random_state(device),
+        torch_preserved(device),
     ):
         yield
-
-
-def _forked_random_state(device: torch.device) -> Any:
-    return torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type)
 
 
 class _DetachedCopies(TorchFunctionMode):
@@ -265,7 +262,7 @@ def _outputs_and_gradients(block: nn.Module, arguments: _Arguments) -> dict[str,
             # The offset receives the input's gradient, and the block may still change its input in place.
             offset = sources[f"input {index}"] = torch.zeros_like(value, requires_grad=True)
             value.requires_grad_(False).add_(offset)
-    with _forked_random_state(device):
+    with torch_preserved(device):
         outputs = _floats(block(*arguments[0], **arguments[1]))
     loss = torch.stack([(output * noise(output)).sum() for output in outputs]).sum()
     results = {f"output {index}": output.detach() for index, output in enumerate(outputs)}

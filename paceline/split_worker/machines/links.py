@@ -88,10 +88,6 @@ class MachineLinks:
     def is_direct(self, peer: int) -> bool:
         return bool(self._direct.get(peer))
 
-    def stop_reconnecting(self) -> None:
-        """Accept that connections close from now on."""
-        self._is_ending.set()
-
     def close(self) -> None:
         """Tell server 0 that this machine leaves, and close all connections."""
         self._is_ending.set()
