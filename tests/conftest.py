@@ -26,6 +26,8 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 settings.register_profile("paceline", deadline=None, derandomize="CI" in os.environ)
 settings.load_profile("paceline")
 
+STARTS_PROCESS = pytest.StashKey[bool]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--quick", action="store_true", help="skip tests that start processes")
@@ -54,8 +56,19 @@ def run_ranks(request: pytest.FixtureRequest) -> Callable[..., Any]:
 def _quick(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.config.getoption("--quick"):
         starts = ((subprocess.Popen, "__init__"), (BaseProcess, "start"), (os, "fork"), (paceline, "serve"))
-        for place, name in starts:
-            monkeypatch.setattr(place, name, _skip)
+        for place, name in (*starts, (fork_client, "_start")):  # That one would skip in a thread.
+            skip = functools.wraps(getattr(place, name))(lambda *_, **__: _skip(request.node))
+            monkeypatch.setattr(place, name, skip)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    """Skip a test whose worker thread has tried to start a process, which the run reports as a failure."""
+    try:
+        yield
+    finally:
+        if item.stash.get(STARTS_PROCESS, False):
+            _skip(item)
 
 
 @pytest.fixture(autouse=True)
@@ -66,5 +79,6 @@ def _keep_fork_server() -> Iterator[None]:
     fork_client._cached.update(usual | fork_client._cached)
 
 
-def _skip(*_: Any, **__: Any) -> None:
+def _skip(item: pytest.Item) -> None:
+    item.stash[STARTS_PROCESS] = True
     pytest.skip("it starts a process")

@@ -34,8 +34,8 @@ def end_stage(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
     if exchange.version != updates or exchange.steps_locally:
         client.retry(exchange.publish_edits)
         exchange.refresh()
-    for part in range(len(optimizers)):
-        exchange.optimizer_state(part)  # A later stage, or the script, may use the optimizer again.
+    for optimizer_index in range(len(optimizers)):
+        exchange.optimizer_state(optimizer_index)  # A later stage, or the script, may use the optimizer again.
     _barrier(context, has_loaded=True)
 
     for optimizer in optimizers:
