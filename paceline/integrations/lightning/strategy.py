@@ -145,6 +145,7 @@ class PacelineStrategy(Strategy):
 
     def teardown(self) -> None:
         """Leave the model and the optimizer state where they are, because the run still uses them."""
+        self._remove_split_layers(self.lightning_module.hparams)  # Lightning pickles them when it starts again.
         self.precision_plugin.teardown()
         self.accelerator.teardown()
         self.checkpoint_io.teardown()
@@ -192,14 +193,17 @@ class PacelineStrategy(Strategy):
         return super().optimizer_state(optimizer) if self._lockstep.helps_writer else {}
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        if not self._lockstep.is_writer:
-            return
-        settings, layers = checkpoint.get("hyper_parameters"), set(map(id, self.lightning_module.modules()))
-        if self.worker.job.parallel.ranks > 1 and isinstance(settings, dict):
-            for name in [name for name, value in settings.items() if id(value) in layers]:
+        if self._lockstep.is_writer:
+            self._remove_split_layers(checkpoint.get("hyper_parameters"))
+            super().save_checkpoint(checkpoint, *args, **kwargs)
+
+    def _remove_split_layers(self, hyperparameters: Any) -> None:
+        """Remove the layers that `save_hyperparameters` has kept, because a split one cannot be pickled."""
+        if self._lockstep.is_prepared and self.worker.job.parallel.ranks > 1 and isinstance(hyperparameters, dict):
+            layers = set(map(id, self.lightning_module.modules()))
+            for name in [name for name, value in hyperparameters.items() if id(value) in layers]:
                 notice(f"the hyperparameter {name} is a split layer, so pass it to load_from_checkpoint() yourself")
-                del settings[name]
-        super().save_checkpoint(checkpoint, *args, **kwargs)
+                del hyperparameters[name]
 
     def remove_checkpoint(self, filepath: Any) -> None:
         if self._lockstep.is_writer:
