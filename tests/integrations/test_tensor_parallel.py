@@ -1,5 +1,7 @@
 """Tensor parallelism on Hugging Face models and LoRA."""
 
+import re
+
 import peft
 import pytest
 import torch
@@ -39,6 +41,9 @@ def loss_of(model):
         ("olmo2", {}, "q_proj"),
         ("gpt_neox", {}, "query_key_value"),
         ("opt", {"ffn_dim": 48}, "q_proj"),
+        ("bloom", {}, "query_key_value"),
+        ("bert", {"attention_probs_dropout_prob": 0.1}, "self.query"),
+        ("llama", {"hidden_size": 24, "num_attention_heads": 3, "num_key_value_heads": 1}, "q_proj"),
         ("mixtral", {"num_local_experts": 4}, "q_proj"),
     ],
 )
@@ -50,6 +55,7 @@ def test_a_model_family_matches_one_process(family, settings, split_layer, capfd
         assert any(split_layer in name for name in names)
     warnings = capfd.readouterr().out
     assert "unverified" not in warnings
+    assert warnings.count("falls back") == 2 * (family in ("bloom", "bert") or "num_attention_heads" in settings)
     assert ("mlp.experts" in warnings) == (family == "mixtral")
 
 
@@ -60,6 +66,7 @@ def test_a_model_family_matches_one_process(family, settings, split_layer, capfd
         ("llama", {"target_modules": "all-linear", "modules_to_save": ["lm_head"]}),
         ("llama", {"target_modules": ["q_proj", "v_proj"], "lora_dropout": 0.3}),
         ("phi3", {"target_modules": "all-linear"}),
+        ("bloom", {"target_modules": "all-linear"}),
     ],
 )
 def test_lora_matches_one_process(family, lora):
@@ -69,14 +76,22 @@ def test_lora_matches_one_process(family, lora):
         assert any("lora_B" in name for name in names)
 
 
-def test_dora_raises():
+def test_dora_layers_stay_replicated_and_raise_if_no_others_are_left():
+    model = peft.get_peft_model(build("llama"), peft.LoraConfig(use_dora=True))
+    for difference, names in run_ranks({"tensor": 2}, lambda mesh: compare_training(mesh, model, loss_of)):
+        assert difference < 1e-7
+        assert [any(layer in name for name in names) for layer in ("q_proj", "k_proj")] == [False, True]
     with pytest.raises(ModelError, match=r"cannot split .*q_proj \(Dora"):
-        make_plan(peft.get_peft_model(build("llama"), peft.LoraConfig(use_dora=True)), 2, None)
+        make_plan(
+            peft.get_peft_model(build("llama"), peft.LoraConfig(use_dora=True, target_modules="all-linear")), 2, None
+        )
 
 
-def test_heads_that_do_not_divide_name_the_nearest_size():
-    with pytest.raises(ModelError, match=r"9 attention heads.*tensor=3"):
-        make_plan(build("llama", hidden_size=72, num_attention_heads=9, num_key_value_heads=3), 2, None)
+def test_heads_that_do_not_divide_name_the_nearest_size(monkeypatch):
+    notices = []
+    monkeypatch.setattr("paceline.log.notice", notices.append)
+    make_plan(build("llama", hidden_size=72, num_attention_heads=9, num_key_value_heads=3), 2, None)
+    assert re.search("9 attention heads.*tensor=3", notices[0])
 
 
 def test_partial_gradients_of_q_and_k_norms_are_detected():

@@ -13,11 +13,13 @@ from paceline.config.parallel import Parallel, parse
 from paceline.errors import JobError, ModelError
 from paceline.parallel.split_model import SplitModel
 from paceline.parallel.tensor.plan import make_plan
+from tests.parallel.split_cases import WIDTH, Tied, Trial
 from tests.support.ranks import run_ranks
 from tests.support.tensor_parallel import compare_training, split
 
 ATTENTION = {"qkv": "fused_qkv", "out": "rowwise", "heads": "divide"}
 GROUPED = {"packed": "colwise:2,1,1", "merge": "rowwise", "norm": "replicated_with_grad_allreduce"}
+PAIR, GATED = {"0": "colwise", "2": "rowwise"}, {"gate": "colwise", "up": "colwise", "down": "rowwise"}
 
 
 def gpt(heads=4):
@@ -71,6 +73,34 @@ class GatedMlp(nn.Module):
         return self.skip(x) + self.down(hidden)
 
 
+class WidthFromInput(nn.Module):
+    """The rules match this attention, but a rank's heads do not fill the input's width."""
+
+    def __init__(self):
+        super().__init__()
+        self.n_head, self.c_attn, self.c_proj = 2, nn.Linear(8, 24), nn.Linear(8, 8)
+        self.q_norm, self.dropout = nn.LayerNorm(4), nn.Dropout(0.3)
+
+    def forward(self, x):
+        q, k, v = (each.unflatten(-1, (self.n_head, -1)).transpose(1, 2) for each in self.c_attn(x).chunk(3, -1))
+        mixed = self.dropout((self.q_norm(q) @ k.mT).softmax(-1)) @ v
+        return self.c_proj(mixed.transpose(1, 2).reshape(x.shape))
+
+
+class ReadsWeight(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(8, 8)
+
+    def forward(self, x):
+        return x @ self.layer.weight
+
+
+def width_from_input():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Sequential(WidthFromInput(), GatedMlp(), nn.Dropout(rate)) for rate in (0.1, 0.1, 0.2)))
+
+
 @pytest.mark.parametrize(("ranks", "adamw"), [(2, {"foreach": True}), (2, {"fused": True}), (3, {})])
 def test_the_example_gpt_matches_one_process(ranks, adamw):
     def train(mesh):
@@ -113,6 +143,48 @@ def test_each_style_matches_one_process():
         assert differences == pytest.approx(dict.fromkeys(differences, 0), abs=1e-12)
 
 
+def test_an_automatic_plan_falls_back_to_an_exact_one_and_says_so_once(monkeypatch):
+    notices = []
+    monkeypatch.setattr("paceline.log.notice", notices.append)
+
+    def train(mesh):
+        torch.manual_seed(0)
+        deep = nn.Sequential(nn.Linear(8, 7), nn.Tanh(), nn.Linear(7, 5), nn.Tanh(), nn.Linear(5, 4), nn.Linear(4, 3))
+        for model, loss, reason, layers in [
+            (width_from_input(), square_loss, "breaks 0,", ["2.0.c_attn", "2.0.c_proj", "2.1.up"]),
+            (deep, square_loss, "no built-in rule", ["0", "4", "5"]),
+            (gpt(heads=3), gpt_loss, "heads = 3", ["blocks.1.qkv", "blocks.1.out", "blocks.1.mlp.0"]),
+            (mlp(nn.Softmax(-1)), square_loss, "changes Sequential", ["0", "2"]),
+            (GatedMlp(skip_dropout=0.5), square_loss, "in training mode", ["gate", "down"]),
+            (mlp(), lambda model: square_loss(model[0]) + square_loss(model), "outside a call", ["0", "1"]),
+        ]:
+            difference, names = compare_training(mesh, model, loss, steps=2)
+            assert difference < 1e-12
+            assert {f"{layer}.weight" for layer in layers} <= names
+            assert [reason in each for each in notices if "falls back" in each] == [True], notices
+            notices.clear()
+
+        model, widths = nn.Sequential(nn.Sequential(nn.Sequential(WidthFromInput(), GatedMlp()))), []
+        for layer in (model[0][0][0].c_attn, model[0][0][1].up):
+            layer.register_forward_hook(lambda module, args, output: widths.append(output.shape[-1]))
+        split(model, mesh)
+        model(torch.ones(1, 2, 8))
+        assert widths == [24, 8], "the MLP beside the attention keeps its split activations"
+
+    run_ranks({"tensor": 2}, train)
+
+
+@pytest.mark.parametrize("parallel", ["tensor=2,fsdp=2", "tensor=2,pipeline=2"])
+def test_the_fallback_combines_with_other_splits(parallel):
+    def build():
+        model = Tied()
+        for block in model.blocks:
+            block.norm = nn.Sequential(nn.Linear(WIDTH, 4), nn.Softmax(-1), nn.Linear(4, WIDTH))
+        return model
+
+    run_ranks(parallel, lambda mesh: Trial(mesh, build, recompute=True).train(2))
+
+
 def test_a_wrong_plan_raises_in_the_first_forward_pass():
     def attempt(mesh):
         zeroed = gpt()
@@ -122,12 +194,13 @@ def test_a_wrong_plan_raises_in_the_first_forward_pass():
             (zeroed, gpt_loss, ATTENTION | {"qkv": "colwise"}, "changes blocks.0"),
             (gpt(), gpt_loss, {"qkv": "fused_qkv", "out": "rowwise"}, "changes blocks.0"),
             (GroupedAttention(), square_loss, GROUPED | {"norm": "replicated"}, "the gradient of norm"),
-            (mlp(nn.Softmax(-1)), square_loss, None, "changes Sequential"),
-            (mlp(nn.LayerNorm(64)), square_loss, {"0": "colwise", "2": "rowwise"}, "breaks Sequential"),
-            (GatedMlp(skip_dropout=0.5), square_loss, None, "differs between tensor ranks"),
+            (mlp(nn.Softmax(-1)), square_loss, PAIR, "changes Sequential"),
+            (mlp(nn.LayerNorm(64)), square_loss, PAIR, "breaks Sequential"),
+            (GatedMlp(skip_dropout=0.5), square_loss, GATED, "differs between tensor ranks"),
             (mlp(), lambda model: model(torch.ones(2, 8).double() + mesh.rank).sum(), None, "different inputs"),
-            (mlp(SparsityPenalty()), square_loss, None, "the attribute 1.penalty"),
-            (mlp(), lambda model: square_loss(model[0]), None, "outside a call of its Sequential"),
+            (mlp(SparsityPenalty()), square_loss, PAIR, "the attribute 1.penalty"),
+            (mlp(), lambda model: square_loss(model[0]), {"0": "colwise", "1": "rowwise"}, "outside a call of its"),
+            (nn.Sequential(ReadsWeight(), ReadsWeight()), square_loss, None, "Even the fallback.*reads directly"),
             (mlp(), square_loss, {"0": "colwise"}, "followed by a rowwise layer"),
         ]:
             with pytest.raises(ModelError, match=message):
@@ -195,9 +268,9 @@ def test_layers_with_one_input_share_the_backward_all_reduce(monkeypatch):
 @pytest.mark.parametrize(
     ("heads", "ranks", "table", "message"),
     [
-        (9, 2, None, "tensor=2 does not divide blocks.0.heads = 9.*tensor=3"),
-        (12, 8, None, "tensor=6"),
-        (1, 2, None, "no size above 1"),
+        (9, 2, ATTENTION, "tensor=2 does not divide blocks.0.heads = 9.*tensor=3"),
+        (12, 8, ATTENTION, "tensor=6"),
+        (1, 2, ATTENTION, "no size above 1"),
         (4, 2, {"blocks.*.qvk": "colwise"}, r"matches no module.*blocks\.\d\.qkv"),
         (4, 2, {"qkv": "divide"}, "matches no integer attribute"),
         (4, 2, {"norm1": "colwise"}, "cannot split blocks.0.norm1"),

@@ -16,7 +16,7 @@ from paceline.parallel.fast_path import avoid_fast_path
 from paceline.parallel.tensor.layers import TensorSplit
 from paceline.parallel.tensor.plan import block_name, make_plan
 from paceline.parallel.tensor.splitting import split_layers
-from paceline.parallel.tensor.verification import verify_on_first_call
+from paceline.parallel.tensor.verification import Verifier
 from paceline.parallel.torch_mesh import TorchMesh
 
 
@@ -35,19 +35,20 @@ def apply_tensor_parallel(model: nn.Module, mesh: TorchMesh, parallel: Parallel)
         The split of each split parameter, under all of its names.
 
     Raises:
-        ModelError: The plan does not fit the model. A plan that changes a block's result raises in the first forward
-            pass instead.
+        ModelError: There is nothing to split, or the user's plan does not fit the model. If that plan changes a block's
+            result, the first forward pass raises instead.
     """
     if parallel.tensor == 1:
         return {}
     # A pipeline places the embedding and the head itself.
     plan = make_plan(model, parallel.tensor, parallel.tensor_plan, splits_vocabulary=parallel.pipeline == 1)
     tensor_mesh = mesh.device_mesh["tensor"]
-    verify_on_first_call(model, plan, tensor_mesh)
+    verifier = Verifier(model, plan, tensor_mesh, is_automatic=not parallel.tensor_plan)
     for module in model.modules():
         if hasattr(vars(module).get("config"), "output_attentions") and hasattr(module, "base_model_prefix"):
             module.register_forward_pre_hook(_reject_attention_weights, with_kwargs=True)
-    splits = split_layers(model, plan, tensor_mesh)
+    splits, regions = split_layers(model, plan, tensor_mesh)
+    verifier.adopt(regions)
     avoid_fast_path(model)
     if not parallel.tensor_plan:
         _warn_if_mostly_replicated(model, splits)

@@ -1,7 +1,8 @@
 """Choose the style of each layer, and check that the model's sizes allow it.
 
 For a model without a plan, the names and sizes of its layers suggest one. They do not prove how qkv is packed or what
-an attribute counts, so `verification.py` tests each proposal.
+an attribute counts, so `verification.py` tests each proposal. Where an automatic plan does not fit, the fallback plan
+splits each linear layer on its own, which needs no knowledge of the code around it.
 """
 
 from __future__ import annotations
@@ -10,15 +11,16 @@ import difflib
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from operator import attrgetter
 
 from torch import nn
 
 from paceline import log
-from paceline.config.tensor_styles import Style, parse_style
+from paceline.config.tensor_styles import STYLES, Style, parse_style
 from paceline.errors import ModelError
+from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.tensor.layers import TensorSplit, linear_features, parameter_splits
 
 Plan = dict[str, Style]
@@ -41,11 +43,16 @@ _FUSED_QKV = ("qkv", "c_attn", "qkv_proj", "to_qkv", "wqkv")
 _SEPARATE_QKV = (("q_proj", "k_proj", "v_proj"), ("wq", "wk", "wv"))
 _ATTENTION_OUTPUTS = ("out", "proj", "c_proj", "o_proj", "out_proj", "to_out", "wo")
 
+FALLBACK = (
+    "Tensor parallelism falls back to splitting linear layers one by one, which gives the same result but "
+    "communicates more. The reason"
+)
+
 _Features = dict[str, tuple[int, int]]
 
 
 def make_plan(model: nn.Module, ranks: int, table: Mapping[str, str] | None, splits_vocabulary: bool = True) -> Plan:
-    """Resolve the user's table, or else the model's `tp_plan`, or else the built-in rules.
+    """Resolve the user's table, or else the model's `tp_plan`, or else the built-in rules and their fallback.
 
     Args:
         model: The whole model, which is not changed.
@@ -54,7 +61,7 @@ def make_plan(model: nn.Module, ranks: int, table: Mapping[str, str] | None, spl
         splits_vocabulary: Whether to follow a `tp_plan` for the embedding and the head too.
 
     Raises:
-        ModelError: There is nothing to split, or the plan does not fit the model.
+        ModelError: There is nothing to split, or the user's plan does not fit the model.
     """
     plan = _parse(_match_table(model, table)) if table else _automatic_plan(model, ranks, splits_vocabulary)
     if not any(style.splits_weight for style in plan.values()):
@@ -107,7 +114,63 @@ def _automatic_plan(model: nn.Module, ranks: int, splits_vocabulary: bool) -> Pl
     optional = {name: style for name, style in _parse(declared).items() if style.is_standalone and not block_name(name)}
     required = {name: style for name, style in declared.items() if name not in optional}
     plan = _parse(_without_unknown_styles(required) if required else propose_table(model))
-    return optional | plan if splits_vocabulary and _fits(model, optional | plan, ranks) else plan
+    plan, misfit = _replace_misfits(model, plan, ranks)
+    layers = _fallback_candidates(model, only_blocks=not splits_vocabulary)
+    reason = str(misfit or "")
+    if not any(style.splits_weight and (name in layers or block_name(name)) for name, style in plan.items()):
+        plan = _fallback_plan(model, [name for name in layers if name not in optional], ranks) | plan
+        reason = (
+            reason or f"no built-in rule matches the layers of {type(model).__name__}; a `tensor_plan` can pair them"
+        )
+    if misfit and not plan:
+        raise misfit
+    if reason and plan:
+        log.notice(f"{FALLBACK}: {reason}.")
+    return optional | plan if splits_vocabulary and not _misfit(model, optional | plan, ranks) else plan
+
+
+def _replace_misfits(model: nn.Module, plan: Plan, ranks: int) -> tuple[Plan, ModelError | None]:
+    """Give the fallback plan to each attention or MLP that cannot be split as planned. Also return the first cause."""
+    if (misfit := _misfit(model, plan, ranks)) is None:
+        return plan, None
+    groups: dict[str, Plan] = defaultdict(dict)
+    for name, style in plan.items():
+        try:
+            groups[name if style.is_standalone else region_name(model, plan, name)][name] = style
+        except ModelError:
+            groups[name][name] = style
+    result: Plan = {}
+    for group in groups.values():
+        layers = [name for name, style in group.items() if style.splits_weight]
+        result |= _fallback_plan(model, layers, ranks) if _misfit(model, group, ranks) else group
+    return result, misfit
+
+
+def _fallback_candidates(model: nn.Module, only_blocks: bool) -> list[str]:
+    """Return the names of the linear layers in the model's blocks, or of all if the blocks have none."""
+    layers: list[str] = []
+    for name, module in model.named_modules():
+        is_adapter = bool(layers) and name.startswith(f"{layers[-1]}.")
+        parent = model.get_submodule(name.rpartition(".")[0])
+        # `nn.MultiheadAttention` reads the weight of its output layer instead of calling it.
+        if name and linear_features(module) and not is_adapter and not isinstance(parent, nn.MultiheadAttention):
+            layers.append(name)
+    blocks = tuple(f"{name}." for each in find_block_lists(model) for name in each)
+    inside = [name for name in layers if f"{name}.".startswith(blocks) or block_name(name)]
+    return inside if inside or only_blocks else layers
+
+
+def _fallback_plan(model: nn.Module, names: Iterable[str], ranks: int) -> Plan:
+    """Split each of these layers on its own. One that is tied, or has no dimension that divides, stays replicated."""
+    plan: Plan = {}
+    for name in names:
+        inputs, outputs = linear_features(model.get_submodule(name)) or (0, 0)
+        styles = STYLES["colwise_gather_output"], STYLES["rowwise_split_input"]
+        for style in styles if outputs >= inputs else reversed(styles):
+            if not _misfit(model, {name: style}, ranks):
+                plan[name] = style
+                break
+    return plan
 
 
 def _parse(table: Mapping[str, str]) -> Plan:
@@ -180,12 +243,15 @@ def _sublayer_name(name: str) -> str:
     return ".".join(name.split(".")[: block.count(".") + 2]) if block else name
 
 
-def _fits(model: nn.Module, plan: Plan, ranks: int) -> bool:
+def _misfit(model: nn.Module, plan: Plan, ranks: int) -> ModelError | None:
     try:
         _validate(model, plan, ranks)
-    except ModelError:
-        return False
-    return True
+        for name, style in plan.items():
+            if not style.is_standalone:
+                region_name(model, plan, name)
+    except ModelError as error:
+        return error
+    return None
 
 
 def _validate(model: nn.Module, plan: Plan, ranks: int) -> None:

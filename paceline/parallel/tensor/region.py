@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -22,11 +23,18 @@ class SplitRegion(ForwardWrapper):
     Outside a region activations are replicated, so all ranks must draw the same masks. Inside, equal masks would
     correlate different heads. The private seed is a hash of the shared generator's state, so recomputation and
     checkpoints have no second generator to restore.
+
+    Attributes:
+        is_split: False after `fall_back`.
+        on_outside_call: Calls `fall_back`, given the reason, if a layer runs outside the owner. None raises instead.
     """
 
     def __init__(self, owner: nn.Module, mesh: DeviceMesh) -> None:
         super().__init__(owner)  # Hooks would miss a model that calls `owner.forward` directly.
+        self.is_split = True
+        self.on_outside_call: Callable[[str], None] | None = None
         self._mesh = mesh
+        self._divided: list[tuple[nn.Module, str, int]] = []
         self._states: tuple[Tensor, Tensor] | None = None  # The shared and the private generator state on entry.
         self._inputs: list[tuple[Tensor, int, Tensor]] = []
         self._owner_type = type(owner).__name__
@@ -41,6 +49,17 @@ class SplitRegion(ForwardWrapper):
             layer.register_forward_hook(self._use_private_seed)
         else:
             layer.register_forward_hook(self._close, always_call=True)
+
+    def divide(self, module: nn.Module, attribute: str) -> None:
+        """Divide an integer attribute, such as a head count, by the number of ranks."""
+        self._divided.append((module, attribute, whole := getattr(module, attribute)))
+        setattr(module, attribute, whole // self._mesh.size())
+
+    def fall_back(self) -> None:
+        """Keep activations whole from now on, so that each layer communicates on its own. The shards do not change."""
+        self.is_split = False
+        for module, attribute, whole in self._divided:
+            setattr(module, attribute, whole)
 
     def enter(self, value: Tensor) -> Tensor:
         """Return `sum_gradient(value)`, reusing the result for layers that read the same input."""
@@ -60,6 +79,8 @@ class SplitRegion(ForwardWrapper):
         return backend.default_generators[backend.current_device()]
 
     def _use_private_seed(self, *_: object) -> None:
+        if not self.is_split:
+            return
         generator = self._generator()
         shared = generator.get_state()
         generator.manual_seed(xxhash.xxh3_64_intdigest(shared.numpy().data, seed=self._mesh.get_local_rank()))
@@ -93,7 +114,11 @@ class SplitRegion(ForwardWrapper):
     def _check_caller(self, name: str, *_: object) -> None:
         """Other callers, such as an autoencoder's `encode` method, would silently get one rank's features."""
         is_recomputing = torch._C._current_graph_task_id() != -1
-        if not (self._is_owner_running or is_recomputing):
+        if self._is_owner_running or is_recomputing or not self.is_split:
+            return
+        if self.on_outside_call is not None and not self._divided:  # The caller may have read a divided attribute.
+            self.on_outside_call(f"{name} runs outside a call of its {self._owner_type}")
+        else:
             raise ModelError(
                 f"{name} works on one tensor rank's features, but ran outside a call of its {self._owner_type}",
                 'call that module itself and not one of its methods, or use the styles "colwise_gather_output" and '

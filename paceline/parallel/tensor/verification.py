@@ -10,8 +10,9 @@ import copy
 import math
 import statistics
 from collections import OrderedDict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -27,7 +28,8 @@ from paceline import log
 from paceline.errors import ModelError
 from paceline.model.random_states import torch_preserved
 from paceline.parallel.forward_wrapper import ForwardWrapper
-from paceline.parallel.tensor.plan import Plan, block_name, region_name, subplan
+from paceline.parallel.tensor.plan import FALLBACK, Plan, block_name, region_name, subplan
+from paceline.parallel.tensor.region import SplitRegion
 from paceline.parallel.tensor.splitting import split_layers
 
 _AGREEMENT = 1e-4
@@ -40,18 +42,42 @@ _TOLERANCES = {torch.float32: 2e-2, torch.float64: _AGREEMENT, torch.bfloat16: 0
 _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
-def verify_on_first_call(model: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
-    """Arrange one comparison for each kind of block. Call this before the model is split."""
-    owners = {region_name(model, plan, name) for name, style in plan.items() if not style.is_standalone}
-    names = {_enclosing_block(model, owner) for owner in owners}
-    checks: dict[object, _BlockCheck] = {}
-    for name, block in model.named_modules():
-        if name in names:
-            entries = subplan(plan, name)
-            kind = repr(block), tuple(entries.items())
-            if kind not in checks:
-                checks[kind] = _BlockCheck(name or type(model).__name__, block, entries, mesh)
-            _CheckedForward(block, checks[kind])
+class Verifier:
+    """Arranges one comparison for each kind of block. Construct it before the model is split.
+
+    Args:
+        is_automatic: Whether paceline chose the plan. A region that fails then falls back instead of raising.
+    """
+
+    def __init__(self, model: nn.Module, plan: Plan, mesh: DeviceMesh, is_automatic: bool) -> None:
+        self._regions: dict[str, SplitRegion] = {}
+        self._is_automatic, self._has_reported = is_automatic, False
+        owners = {region_name(model, plan, name) for name, style in plan.items() if not style.is_standalone}
+        names = {_enclosing_block(model, owner) for owner in owners}
+        if is_automatic:  # Even a standalone layer fails in a block that reads its weight directly.
+            names |= {_enclosing_block(model, name) for name in plan} - plan.keys()
+        checks: dict[object, _BlockCheck] = {}
+        for name, block in model.named_modules():
+            if name in names:
+                entries = subplan(plan, name)
+                kind = repr(block), tuple(entries.items())
+                if kind not in checks:
+                    checks[kind] = _BlockCheck(name or type(model).__name__, block, entries, mesh, is_automatic)
+                _CheckedForward(block, name, checks[kind], self)
+
+    def adopt(self, regions: dict[str, SplitRegion]) -> None:
+        """Receive the model's regions by name, after the split."""
+        self._regions = regions
+        for name, region in regions.items() if self._is_automatic else ():
+            region.on_outside_call = partial(self.fall_back, [name])
+
+    def fall_back(self, names: Iterable[str], reason: str) -> None:
+        """Make these regions keep their activations whole. Only the first reason is logged."""
+        for name in names:
+            self._regions[name].fall_back()
+        if not self._has_reported:
+            self._has_reported = True
+            log.notice(f"{FALLBACK}: {reason}.")
 
 
 def _enclosing_block(model: nn.Module, owner: str) -> str:
@@ -62,38 +88,77 @@ def _enclosing_block(model: nn.Module, owner: str) -> str:
 class _CheckedForward(ForwardWrapper):
     """Unlike a hook, this also runs if the model calls `block.forward` directly."""
 
-    def __init__(self, block: nn.Module, check: _BlockCheck) -> None:
+    def __init__(self, block: nn.Module, name: str, check: _BlockCheck, verifier: Verifier) -> None:
         super().__init__(block)
-        self._check = check
+        self._name, self._check, self._verifier = name, check, verifier
+        self._is_settled = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        self._check(args, kwargs)
+        if not self._is_settled and self._check(args, kwargs):
+            self._is_settled = True
+            if self._check.fallbacks:
+                names = [f"{self._name}.{name}".strip(".") for name in self._check.fallbacks]
+                self._verifier.fall_back(names, self._check.reason)
         return self.__wrapped__(*args, **kwargs)
 
 
-class _BlockCheck:
-    """The comparison that all blocks of one kind share."""
+class _Mismatch(Exception):
+    """The split block differs from the unsplit one. The text continues "The tensor plan"."""
 
-    def __init__(self, name: str, block: nn.Module, plan: Plan, mesh: DeviceMesh) -> None:
-        self._name, self._plan, self._mesh = name, plan, mesh
+
+class _BlockCheck:
+    """The comparison that all blocks of one kind share.
+
+    Attributes:
+        fallbacks: The regions that must keep their activations whole, named relative to the block.
+        reason: What went wrong while they did not.
+    """
+
+    def __init__(self, name: str, block: nn.Module, plan: Plan, mesh: DeviceMesh, is_automatic: bool) -> None:
+        self.fallbacks: list[str] = []
+        self.reason = ""
+        self._name, self._plan, self._mesh, self._is_automatic = name, plan, mesh, is_automatic
         self._device = torch.device(mesh.device_type)
         self._skeleton = _skeleton(block)
-        self._fix = _suggest_plans(plan)
         self._is_done = False
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _BlockCheck:
         return self
 
-    def __call__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if self._is_done:
-            return
-        with _isolated(self._device):
-            # Inputs with NaN, such as those of a step that overflows, cannot be compared.
-            if not self._on_any_rank(any(value.isnan().any() for value in _floats((args, kwargs)))):
-                self._verify((args, kwargs))
-                self._is_done = True
+    def __call__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Run the comparison unless it has run, and return whether its result is known."""
+        if not self._is_done:
+            with _isolated(self._device):
+                # Inputs with NaN, such as those of a step that overflows, cannot be compared.
+                if not self._on_any_rank(any(value.isnan().any() for value in _floats((args, kwargs)))):
+                    self._choose_fallbacks((args, kwargs))
+                    self._is_done = True
+        return self._is_done
 
-    def _verify(self, arguments: _Arguments) -> None:
+    def _choose_fallbacks(self, arguments: _Arguments) -> None:
+        """Keep as many regions split as pass, so that an MLP stays fast beside an attention that fails."""
+        try:
+            self._verify(arguments, [])
+            return
+        except _Mismatch as mismatch:
+            if not self._is_automatic:
+                raise ModelError(f"The tensor plan {mismatch}", _suggest_plans(self._plan)) from mismatch.__cause__
+            self.reason = f"the automatic plan {mismatch}"
+        paired = [name for name, style in self._plan.items() if not style.is_standalone]
+        fallbacks = sorted({region_name(self._skeleton, self._plan, name) for name in paired})
+        try:
+            self._verify(arguments, fallbacks)
+        except _Mismatch as mismatch:
+            fix = "give a `parallel.tensor_plan` without layers whose weight the block reads directly, or use `fsdp`"
+            raise ModelError(f"Even the fallback tensor plan {mismatch}", fix) from mismatch.__cause__
+        for name in list(fallbacks):
+            if others := [each for each in fallbacks if each != name]:
+                with suppress(_Mismatch):
+                    self._verify(arguments, others)
+                    fallbacks = others
+        self.fallbacks = fallbacks
+
+    def _verify(self, arguments: _Arguments, fallbacks: list[str]) -> None:
         result, obstacle = None, "an error on another rank"
         for dtype, tolerance in _TOLERANCES.items():
             if result is not None and dtype == torch.bfloat16:
@@ -106,7 +171,7 @@ class _BlockCheck:
                 obstacle = repr(error)
             if self._on_any_rank(expected is None) or expected is None:
                 continue
-            difference, quantity = self._split_and_compare(block, expected, arguments, dtype)
+            difference, quantity = self._split_and_compare(block, expected, arguments, dtype, fallbacks)
             result = difference, quantity, tolerance
             if difference <= _AGREEMENT:
                 return
@@ -116,9 +181,7 @@ class _BlockCheck:
         difference, quantity, tolerance = result
         if difference > tolerance:
             amount = f"by {difference:.2%}" if math.isfinite(difference) else "completely"
-            raise ModelError(
-                f"The tensor plan changes {self._name}: {quantity} differs from the unsplit block's {amount}", self._fix
-            )
+            raise _Mismatch(f"changes {self._name}: {quantity} differs from the unsplit block's {amount}")
 
     def _random_block(self, dtype: torch.dtype) -> nn.Module:
         generator = torch.Generator(self._device).manual_seed(0)
@@ -130,7 +193,12 @@ class _BlockCheck:
         return copy.deepcopy(self._skeleton, replacements).to(self._device, dtype).eval()
 
     def _split_and_compare(
-        self, block: nn.Module, expected: dict[str, Tensor], arguments: _Arguments, dtype: torch.dtype
+        self,
+        block: nn.Module,
+        expected: dict[str, Tensor],
+        arguments: _Arguments,
+        dtype: torch.dtype,
+        fallbacks: list[str],
     ) -> tuple[float, str]:
         """Return the largest relative difference on any rank, and the quantity that has it."""
         inputs = _floats(arguments)
@@ -139,14 +207,17 @@ class _BlockCheck:
                 f"The tensor ranks of a worker passed different inputs to {self._name}",
                 "give them the same data and seeds: derive both from `worker.rank`, and not from the clock or process",
             )
-        for name, split in split_layers(block, self._plan, self._mesh).items():
+        splits, regions = split_layers(block, self._plan, self._mesh)
+        for name in fallbacks:
+            regions[name].fall_back()
+        for name, split in splits.items():
             key = f"the gradient of {name}"
             if key in expected:
                 expected[key] = split.take(expected[key], self._mesh.get_local_rank())
         try:
             actual = _outputs_and_gradients(block, _copy_arguments(arguments, dtype))
-        except (RuntimeError, ValueError, AssertionError, IndexError) as error:
-            raise ModelError(f"The tensor plan breaks {self._name}, which then raises {error!r}", self._fix) from error
+        except (RuntimeError, ValueError, AssertionError, IndexError, ModelError) as error:
+            raise _Mismatch(f"breaks {self._name}, which then raises {error!r}") from error
         # Some gradients, such as that of the key bias, are zero but for rounding.
         floor = 0.1 * statistics.median(_root_mean_square(value) for value in expected.values())
         differences = self._maxima([_difference(actual.get(key), value, floor) for key, value in expected.items()])
@@ -161,6 +232,8 @@ class _BlockCheck:
         with torch.no_grad():
             outputs = _floats(block(*arguments[0], **arguments[1]))
         if self._differs_between_ranks(outputs):
+            if self._is_automatic:
+                raise _Mismatch(f"gives {self._name} another output on each rank in training mode")
             raise ModelError(
                 f"In training mode, the output of {self._name} differs between tensor ranks",
                 "give the ranks of a worker one seed, and apply no dropout to unsplit activations between the call of "
