@@ -130,6 +130,13 @@ PUBLISHED: dict[str, tuple[dict[str, Any], int]] = {
         671_026_404_352,
     ),
     "starcoder2-7b": (decoder("starcoder2", 32, 4608, 36, 18432, 49152, num_key_value_heads=4), 7_173_923_840),
+    "bert-base": (
+        decoder("bert", 12, 768, 12, 3072, 30522, max_position_embeddings=512, architectures=["BertForMaskedLM"]),
+        109_514_298,
+    ),
+    "roberta-base": (
+        decoder("roberta", 12, 768, 12, 3072, 50265, max_position_embeddings=514, type_vocab_size=1), 124_697_433,
+    ),
 }  # fmt: skip
 
 

@@ -87,7 +87,7 @@ def _attention_s(task: Task, shape: Transformer, plan: Strategy) -> tuple[float,
     b, s = plan.micro_batch, shape.sequence
     own = s / plan.context
     if task.practice.attention != "plain":
-        work = b * own * s * (shape.queries + shape.outputs) / plan.tensor * shape.seen
+        work = b * own * s * (shape.queries + shape.outputs) / plan.tensor * (shape.seen if shape.causal else 2)
         seconds = work / task.cluster.attention_flops_per_s(task.practice.attention, task.dtype)
         return seconds, FLASH_BACKWARD * seconds
     count = b * shape.heads / plan.tensor

@@ -116,7 +116,7 @@ class Description:
 
 
 def transformer(shape: Transformer, name: str = "transformer", fused: bool = True) -> Description:
-    """Describe a 16-bit decoder-only transformer from its dimensions.
+    """Describe a 16-bit transformer from its dimensions.
 
     FLOPs count matmuls and ignore the causal mask (Narayanan et al. 2021, arXiv 2104.04473). Activations follow
     Korthikanti et al. 2022 (arXiv 2205.05198), extended to grouped-query attention and gated MLPs.
@@ -142,6 +142,7 @@ def transformer(shape: Transformer, name: str = "transformer", fused: bool = Tru
     attention += shape.latent.keys + shape.latent.queries if shape.latent else 0
     scores = 0 if fused else 5 * shape.heads * s
     embedding = (shape.vocabulary + shape.positions) * h + (norm if shape.embedding_norm else 0)
+    dense_width = h if shape.head_dense else 0
 
     def mlp(count: int, active: int, inner: int, kept: float, repeated: int, others: int = 0) -> Layer:
         """Build a layer of `count` MLPs, `active` of them per token, plus `others` always-active parameters."""
@@ -164,9 +165,9 @@ def transformer(shape: Transformer, name: str = "transformer", fused: bool = Tru
         Layer(
             "head",
             "head",
-            shape.vocabulary * ((0 if shape.tied else h) + (1 if shape.head_bias else 0)),
-            2.0 * s * h * shape.vocabulary,
-            s * (2 * h + 4 * shape.vocabulary),
+            shape.vocabulary * ((0 if shape.tied else h) + (1 if shape.head_bias else 0)) + dense_width * (h + 1),
+            2.0 * s * h * (shape.vocabulary + dense_width),
+            s * (2 * h + 4 * (shape.vocabulary + dense_width)),
         ),
     ]
     others = shape.matrices * h * shape.shared_ffn + h * (1 if shape.shared_ffn and shape.shared_gate else 0)

@@ -22,7 +22,11 @@ GEMMA = LLAMA | {"tied": True, "head_dim": 256}
 PARALLEL = {"norms_per_layer": 1}
 """Attention and MLP run in parallel after one shared norm."""
 
+BERT = {"causal": False, "embedding_norm": True, "head_dense": True, "head_bias": True}
+"""An encoder with its masked-language-model head, whose norm counts as the final one."""
+
 MODEL_TYPES: dict[str, dict[str, Any]] = {
+    "bert": BERT,
     "bloom": GPT | {"embedding_norm": True},
     "cohere": LLAMA | PARALLEL | {"tied": True},
     "cohere2": LLAMA | PARALLEL | {"tied": True},
@@ -51,9 +55,11 @@ MODEL_TYPES: dict[str, dict[str, Any]] = {
     "qwen2_moe": LLAMA | {"qkv_bias": True},
     "qwen3": LLAMA | {"qk_norm": "head", "head_dim": 128},
     "qwen3_moe": LLAMA | {"qk_norm": "head"},
+    "roberta": BERT,
     "smollm3": LLAMA | {"tied": True},
     "stablelm": LLAMA | {"norm_bias": True},
     "starcoder2": GPT,
+    "xlm-roberta": BERT,
 }
 """Defaults for each `model_type`."""
 
@@ -69,6 +75,7 @@ SWITCHES = {
 """Boolean config keys and the `Transformer` fields that they set."""
 
 REQUIRED_VALUES: dict[str, dict[str, Any]] = {
+    "bert": {"is_decoder": False, "position_embedding_type": "absolute"},
     "deepseek_v2": {"moe_layer_freq": 1, "attention_bias": False},
     "deepseek_v3": {"moe_layer_freq": 1, "attention_bias": False},
     "gpt2": {"add_cross_attention": False},
@@ -131,15 +138,16 @@ def read(path: Path) -> Config:
 
 
 def from_config(path: Path, sequence: int | None = None) -> Description:
-    """Describe a decoder. Raises JobError for an unreadable, incomplete or unsupported config."""
+    """Describe a language model. Raises JobError for an unreadable, incomplete or unsupported config."""
     config = read(path)
     kind, build = config.values.get("model_type"), "build it in a script and give script.py:build"
     if not isinstance(kind, str) or (kind := canonical(kind, MODEL_TYPES)) not in MODEL_TYPES:
         known = ", ".join(sorted(MODEL_TYPES))
         raise JobError(f"{path}: model_type {kind!r} is not known", f"known are {known}; or {build}")
+    objective = "Masked" if MODEL_TYPES[kind] is BERT else "Causal"
     for name in config.values.get("architectures") or ():
-        if "For" in str(name) and not str(name).endswith("ForCausalLM"):
-            raise JobError(f"{path}: {name} is not a causal language model", build)
+        if "For" in str(name) and not str(name).endswith(f"For{objective}LM"):
+            raise JobError(f"{path}: {name} is not a {objective.lower()} language model", build)
     for key, value in REQUIRED_VALUES.get(kind, {}).items():
         if (found := config.values.get(key)) not in (None, value):
             raise JobError(f"{path}: {kind} with {key} = {found!r} is not known, only {value!r}", build)
@@ -175,12 +183,15 @@ def _shape(config: Config, kind: str, sequence: int | None) -> Transformer:
     if kind.startswith("deepseek"):
         fields |= _latent(config)
     longest = number("max_position_embeddings", "n_positions", "max_seq_len", "seq_length", default=2048)
-    if kind in {"gpt2", "gpt_bigcode", "gpt_neo", "opt"}:
+    is_encoder = MODEL_TYPES[kind] is BERT
+    if is_encoder or kind in {"gpt2", "gpt_bigcode", "gpt_neo", "opt"}:
+        fields["positions"] = longest + (2 if kind == "opt" else 0)
+        fields["positions"] += number("type_vocab_size", default=2) if is_encoder else 0
+        longest -= 2 if kind.endswith("roberta") else 0  # Its positions start after the padding index.
         if sequence and sequence > longest:
             raise JobError(
                 f"sequence = {sequence}: {config.path} has {longest} learnt positions", "use a shorter sequence"
             )
-        fields["positions"] = longest + (2 if kind == "opt" else 0)
     layers = number("num_hidden_layers", "n_layer", "n_layers", "num_layers")
     fields["window"], fields["windowed"] = _window(config, kind, layers)
     return Transformer(

@@ -1,4 +1,4 @@
-"""The dimensions of a decoder-only transformer, and the sizes derived from them."""
+"""The dimensions of a decoder-only or encoder-only transformer, and the sizes derived from them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Latent:
 
 @dataclass(frozen=True)
 class Transformer:
-    """The dimensions of a decoder-only transformer.
+    """The dimensions of a decoder-only or encoder-only transformer.
 
     Args:
         kv_heads: Key-value heads, for grouped-query attention.
@@ -43,6 +43,8 @@ class Transformer:
         windowed: The number of layers with a sliding window of `window` tokens.
         positions: Learned position embeddings; 0 for rotary or none.
         qk_norm: Whether queries and keys are normalized per "head" or as a "whole".
+        head_dense: Whether a square linear layer precedes the head, as in BERT.
+        causal: False for an encoder, whose tokens attend in both directions.
 
     Raises:
         JobError: The dimensions are inconsistent or out of range.
@@ -77,6 +79,8 @@ class Transformer:
     embedding_norm: bool = False
     final_norm: bool = True
     head_bias: bool = False
+    head_dense: bool = False
+    causal: bool = True
 
     def __post_init__(self) -> None:
         for key, value in vars(self).items():

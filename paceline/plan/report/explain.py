@@ -43,7 +43,7 @@ def explain(plan: Plan, task: Task, found: SearchResult) -> list[str]:
     """Return the sentences printed below the table for the best plan."""
     total, parts = plan.seconds, plan.time.by_kind()
     sentences = [*caveats(plan, [task]), where_time_goes(plan), *throughput_note(task.cluster.device)]
-    if task.model.shape and task.practice.attention != "plain" and utilisation(plan, task):
+    if task.model.shape and task.model.shape.causal and task.practice.attention != "plain" and utilisation(plan, task):
         sentences.append("MFU excludes causally masked attention FLOPs, which most papers include.")
     if task.model.tables:
         sentences.append("The memory and traffic of sparse tables on the servers are not counted.")
@@ -120,7 +120,7 @@ def utilisation(plan: Plan, task: Task) -> tuple[float, FlopsPerSecond] | None:
     """Return MFU and FLOP/s per device, or None if the peak is unknown. Unlike most papers, this excludes the masked
     FLOPs that fused attention skips."""
     shape, work = task.model.shape, float(task.model.step_flops)
-    if shape is not None and task.practice.attention != "plain":
+    if shape is not None and shape.causal and task.practice.attention != "plain":
         work -= 3 * shape.sequence**2 * (shape.queries + shape.outputs) * shape.seen * shape.layers
     work *= plan.batch / plan.seconds / plan.devices
     peak = task.cluster.device.peak_flops.get(task.dtype)
