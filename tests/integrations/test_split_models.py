@@ -9,10 +9,20 @@ from unittest import mock
 import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
-from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
+from transformers import (
+    AutoTokenizer,
+    BartConfig,
+    BartModel,
+    GPT2Config,
+    GPT2LMHeadModel,
+    LlamaConfig,
+    LlamaForCausalLM,
+)
 
 from examples import large_model
+from paceline import Job
 from paceline.parallel import state_dicts
+from paceline.parallel.split_model import SplitModel
 from tests.parallel.split_cases import WORDS, Trial, batch, mean_loss
 from tests.support.ranks import run_ranks
 
@@ -64,6 +74,43 @@ def test_trains_generates_and_saves(build, parallel, tmp_path):
         torch.testing.assert_close(loaded.state_dict(), trial.whole.state_dict(), atol=tolerance, rtol=0)
 
     run_ranks(parallel, rank)
+
+
+@pytest.mark.parametrize(("build", "parallel"), [(lora, "fsdp=2"), (gpt2, "fsdp=2,tensor=2")])
+def test_ranks_generate_from_their_own_prompts_and_end_at_different_times(build, parallel):
+    def rank(mesh):
+        trial, index = (
+            Trial(mesh, build, lambda model, ids: mean_loss(lambda x: model(x).logits, ids)),
+            mesh.index("fsdp"),
+        )
+        prompt = torch.arange((2, 14)[index])[None] % WORDS  # The second reaches the model's last position.
+        for options in ({}, {"num_beams": 2}, {"do_sample": True, "eos_token_id": 3}, {"synced_gpus": False}):
+            outputs = []
+            for model in (trial.model, trial.whole):
+                torch.manual_seed(index)
+                outputs.append(model.eval().generate(input_ids=prompt, max_length=16, pad_token_id=0, **options))
+            assert torch.equal(*outputs)
+        trial.train(1)
+
+    run_ranks(parallel, rank)
+
+
+def test_layerdrop_trains_with_the_encoder_as_one_block():
+    def rank(mesh):
+        sizes = {"d_model": 8, "encoder_ffn_dim": 8, "decoder_ffn_dim": 8, "encoder_layers": 4, "decoder_layers": 1}
+        heads = {"encoder_attention_heads": 2, "decoder_attention_heads": 2}
+        torch.manual_seed(0)
+        whole = BartModel(BartConfig(vocab_size=WORDS, encoder_layerdrop=0.5, **sizes, **heads)).double()
+        model = copy.deepcopy(whole)
+        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, Job(), lambda: 1.0)
+        for each, seed, share in ((model, mesh.rank, 1), (whole, 0, 0.5), (whole, 1, 0.5)):
+            torch.manual_seed(seed)
+            (share * each(batch(0), decoder_input_ids=batch(0)).last_hidden_state[..., 0].mean()).backward()
+        split.finish_gradients()
+        for found, expected in zip(model.parameters(), whole.parameters(), strict=True):
+            torch.testing.assert_close(None if found.grad is None else found.grad.full_tensor(), expected.grad)
+
+    run_ranks({"fsdp": 2, "blocks": ["encoder", "decoder"]}, rank)
 
 
 def test_the_example_reaches_the_loss_of_one_process(tmp_path: Path) -> None:

@@ -178,6 +178,41 @@ def test_a_loss_that_a_block_stores_in_an_attribute_trains():
     run_ranks({"fsdp": 2}, lambda mesh: Trial(mesh, lambda: Tied(SideLoss), loss).train())
 
 
+class Skipping(Tied):
+    """Drops whole blocks as `skipped` says, and decodes until a length that depends on the prompt."""
+
+    skipped = ()
+
+    def features(self, ids):
+        x = self.embed(ids)
+        for index, block in enumerate(self.blocks):
+            x = x if index in self.skipped else block(x)
+        return x
+
+    @torch.inference_mode()
+    def generate(self, ids):
+        for _ in range(ids[0, 0]):
+            ids = torch.cat([ids, self.head(self.features(ids))[:, -1:].argmax(-1)], 1)
+        return ids
+
+
+def test_ranks_generate_different_lengths_and_skipped_blocks_name_the_cause():
+    def rank(mesh):
+        trial = Trial(mesh, Skipping)
+        for lengths in ([0, 3, 1], [2, 0, 2]):
+            prompt = torch.tensor([[lengths[mesh.rank], 4]])
+            assert trial.model.generate(prompt).equal(trial.whole.generate(prompt))
+            trial.train(1)
+        trial.whole.skipped = trial.model.skipped = (1,)
+        trial.train(1)
+        trial.model.skipped = (mesh.rank,)
+        for call in (trial.model.generate, lambda ids: mean_loss(trial.model, ids).backward()):
+            with pytest.raises(ScriptError, match=r"diverged.*LayerDrop.*parallel\.blocks"):
+                call(torch.ones(1, 2, dtype=torch.long))
+
+    run_ranks({"fsdp": 3}, rank)
+
+
 def test_unsupported_scripts_raise():
     def rank(mesh):
         model = Trial(mesh).model

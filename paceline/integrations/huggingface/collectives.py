@@ -78,9 +78,6 @@ class WorkerAccelerator(accelerate.Accelerator):
     def start_training(self, models: Sequence[nn.Module], wrappers: Sequence[Any]) -> None:
         """Start training together, and put the prepared optimizers into accelerate's `wrappers`."""
         prepared = self._lockstep.prepare(models, [wrapper.optimizer for wrapper in wrappers])
-        if self.worker.job.parallel.fsdp > 1:
-            for module in (module for model in models for module in model.modules() if hasattr(module, "generate")):
-                vars(module)["_is_fsdp_managed_module"] = True  # generate() then runs until all ranks have finished.
         for wrapper, optimizer in zip(wrappers, prepared, strict=True):
             # The script and its schedulers already hold the wrapper, which caches methods of the optimizer inside it.
             wrapper.__init__(optimizer, device_placement=False, scaler=wrapper.scaler)

@@ -50,6 +50,8 @@ class ShardedBlock:
         on_backward: Callable[[], None],
     ) -> None:
         self._name, self._slots, self._collectives, self._on_backward = name, slots, collectives, on_backward
+        self.call = f"block {name}"
+        """What the ranks announce before they gather this block."""
         self._gathered: list[nn.Parameter] = []
         self._versions: list[int] = []
         self._is_in_backward = False
@@ -77,6 +79,12 @@ class ShardedBlock:
         if self._gathered:
             self.module.unshard()
             self.module.reshard()
+
+    def serve(self) -> None:
+        """Take part in the other ranks' gather, without running the block."""
+        self._initialize()
+        self.module.unshard()
+        self.module.reshard()
 
     def align_gradients(self, *_: Any) -> None:
         """Give all ranks gradients for the same parameters, just before PyTorch reduces them.
@@ -137,7 +145,7 @@ class ShardedBlock:
         self._on_backward()
 
     def _all_gather(self, output_tensor: Tensor, async_op: bool = False, **_: Any) -> dist.Work | None:
-        self._collectives.announce(f"block {self._name}")
+        self._collectives.announce(self.call)
         return self._collectives.all_gather(output_tensor, async_op)
 
     def _reduce_scatter(self, output_tensor: Tensor, input_tensor: Tensor, **_: Any) -> None:

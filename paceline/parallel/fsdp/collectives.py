@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from paceline.errors import ScriptError
 from paceline.model.tensor_bytes import flat
 from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.mesh import diverged_error
 from paceline.parallel.torch_mesh import TorchMesh
+
+SAME_BLOCKS = (
+    "all fsdp ranks must call the same blocks, but each has its own batch and random numbers. If the model skips whole "
+    "layers at random (LayerDrop, stochastic depth), set `layerdrop` to 0, draw the decision from a generator that has "
+    "one seed on all ranks, or name the module that loops over the layers in parallel.blocks. Put a decoding loop of "
+    "your own in a method called `generate`"
+)
+
+_Request = tuple[str, list[int]]
 
 
 class Collectives:
@@ -26,10 +39,52 @@ class Collectives:
         self._others = [index for index in range(self.size) if index != self.index]
         self._own_weight = 1.0
         self._shares = [1 / self.size] * self.size
+        self.is_generating = False
+        self._is_serving = False
 
-    def announce(self, call: str) -> None:
-        """Raise ScriptError on all ranks unless they are all at `call`."""
-        self._stage.all_gather(call, None)
+    def announce(self, call: str, parts: Sequence[int] = ()) -> None:
+        """Raise ScriptError on all ranks unless they are all at `call`, or have finished generating and serve it.
+
+        `parts` tells a serving rank what the call gathers.
+        """
+        if self._is_serving:
+            return
+        if self.is_generating:
+            self._next_request((call, list(parts)))
+        else:
+            self._meet(call, None)
+
+    @contextlib.contextmanager
+    def generating(self, serve: Callable[[str, list[int]], None]) -> Iterator[None]:
+        """Let the ranks leave this block after different numbers of forward passes.
+
+        A rank that has finished calls `serve` with each announcement of the others, to send them its shards.
+        """
+        self.is_generating = True
+        try:
+            yield
+            self._is_serving = True
+            while (request := self._next_request(None)) is not None:
+                serve(*request)
+        finally:
+            self.is_generating = self._is_serving = False
+
+    def _next_request(self, own: _Request | None) -> _Request | None:
+        """Return what the ranks that still generate are about to gather, or None if all have finished."""
+        rows = self._stage.all_gather("generate()", own, _Request | None)
+        active = [(rank, row) for rank, row in enumerate(rows) if row is not None]
+        for rank, row in active:
+            if row != active[0][1]:
+                raise ScriptError(diverged_error({active[0][0]: active[0][1][0], rank: row[0]}).what, SAME_BLOCKS)
+        return active[0][1] if active else None
+
+    def _meet(self, call: str, value: Any) -> list[Any]:
+        try:
+            return self._stage.all_gather(call, value)
+        except ScriptError as error:
+            if "block " not in error.what:
+                raise
+            raise ScriptError(error.what, SAME_BLOCKS) from None
 
     def read_weight(self) -> None:
         """Record this rank's weight in the current backward pass."""
@@ -37,7 +92,7 @@ class Collectives:
 
     def agree(self, call: str, has_gradient: Sequence[bool]) -> list[bool]:
         """Exchange the weights for the next reductions, and return which parameters have a gradient on any rank."""
-        rows = self._stage.all_gather(call, (self._own_weight, has_gradient))
+        rows = self._meet(call, (self._own_weight, has_gradient))
         weights, marks = zip(*(rows[rank % len(rows)] for rank in self._ranks), strict=True)
         total = sum(weights)
         self._shares = [weight / total if total else 1 / self.size for weight in weights]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -62,6 +63,12 @@ class ShardedModel:
         self._shard_others([slot for slot in slots if slot.name not in self.sharded])
         if not self._is_pipelined:
             self._watch_calls(model)
+        for module in model.modules():
+            if inspect.ismethod(generate := getattr(module, "generate", None)) and generate.__self__ is module:
+                if self._is_pipelined:  # All stages must keep running, so turn on Transformers' `synced_gpus`.
+                    vars(module)["_is_fsdp_managed_module"] = True
+                else:
+                    vars(module)["generate"] = self._with_uneven_lengths(generate)
 
     def end_pipelined_backward(self) -> None:
         """Reduce once for all micro-batches. Even a frozen stage has gradients, which other stages have sent it."""
@@ -133,12 +140,39 @@ class ShardedModel:
                 module.register_forward_hook(self._leave, always_call=True)
         for block, following in zip(self._blocks, [*self._blocks[1:], None], strict=False):
             block.module.register_forward_pre_hook(functools.partial(self._prefetch, block, following))
+        # PyTorch's default follows the history of forward passes, which `generate` leaves different on each rank.
+        for block, previous in zip(self._blocks, [*self._blocks[:1], *self._blocks], strict=False):
+            block.module.set_modules_to_backward_prefetch([previous.module])
+
+    def _with_uneven_lengths(self, generate: Callable[..., Any]) -> Callable[..., Any]:
+        """Let `generate` end at another token on each rank.
+
+        Transformers' `synced_gpus` uses the default process group, which may span workers that are not generating.
+        Its idle passes also run beyond a finished rank's `max_length`, and so beyond a model's learned positions.
+        """
+
+        @functools.wraps(generate)
+        def wrapped(*args: Any, **kwargs: Any) -> Any:
+            if self._calls or self._collectives.is_generating:
+                return generate(*args, **kwargs)
+            with self._collectives.generating(self._serve):
+                return generate(*args, **kwargs)
+
+        return wrapped
+
+    def _serve(self, call: str, outer_indices: list[int]) -> None:
+        for index in outer_indices:
+            self._outer[index].gather()
+            self._outer[index].release()
+        for block in self._blocks:
+            if block.call == call:
+                block.serve()
 
     @torch.compiler.disable
     def _enter(self, name: str, needed: list[OuterParameter], module: nn.Module, _: Any) -> None:
         self._calls.append(module)
         if missing := [each for each in needed if each not in self._gathered]:
-            self._collectives.announce(f"a call of {name or 'the model'}")
+            self._collectives.announce(f"a call of {name or 'the model'}", [*map(self._outer.index, missing)])
             for each in missing:
                 each.gather()
                 self._gathered.append(each)
