@@ -10,6 +10,7 @@ from typing import Any
 
 from paceline.errors import ModelError, Stopped
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
+from paceline.log import notice
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
@@ -45,7 +46,7 @@ class Stepper:
         """Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`."""
         self._examples: dict[int, float] = {}
         """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
-        self._micro_batches = 0
+        self._micro_batches = self._overflows = self._attempts = 0
         self._is_accumulating = False
         self._final_steps: set[int] = set()
         """The optimizers that may step once more after training stopped at another optimizer's step."""
@@ -60,6 +61,7 @@ class Stepper:
         self._context.loops.on_step()
         if self.scaler is not None:
             skipped |= self.scaler.must_skip(self.windows[optimizer_index])
+        self._overflows, self._attempts = self._overflows + skipped, self._attempts + 1
         exchange.wait()
         contribute = functools.partial(self._contribute, optimizer_index, skipped)
         if client.try_or_rejoin(contribute, is_stale=self._in_flight.is_lost(optimizer_index)):
@@ -72,6 +74,14 @@ class Stepper:
         exchange.discard(optimizer_index)
         result = StepResult(stop=self._in_flight.stopped, discarded=True)
         self._record(optimizer_index, 0.0, exchange.version, result)
+
+    def warn_if_mostly_overflowed(self) -> None:
+        """Say at the end of a run that loss scaling has left out most of its batches."""
+        if 2 * self._overflows > self._attempts:
+            notice(
+                f"{self._overflows} of {self._attempts} batches were left out, because their scaled gradients "
+                "overflowed. The loss scale halves at each overflow, so train for longer, reduce the loss, or use bf16"
+            )
 
     def _contribute(self, optimizer_index: int, skipped: bool) -> None:
         context, window = self._context, self.windows[optimizer_index]

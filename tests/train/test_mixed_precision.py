@@ -137,6 +137,21 @@ def test_an_overflow_leaves_the_batch_out(settings: dict[str, Any], tmp_path: Pa
     assert difference(found, expected) < 1e-6
 
 
+def test_a_run_says_that_most_of_its_batches_overflowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def script(worker: Any, factors: list[float]) -> None:
+        model, optimizer, loader = prepare(worker)
+        for factor, x in zip(factors, loader, strict=False):
+            (loss_of(model, x) * factor).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    notices: list[str] = []
+    monkeypatch.setattr("paceline.train.step.notice", notices.append)
+    for factors in ([1e6, 0.25, 0.25], [1e6, 1e6, 1e6]):
+        launch_threads(functools.partial(script, factors=factors), precision="fp16", runs=tmp_path, workers=1)
+    assert [each.partition(",")[0] for each in notices] == ["3 of 3 batches were left out"]
+
+
 def test_a_diverged_run_is_not_skipped_forever(tmp_path: Path) -> None:
     def script(worker: Any) -> None:
         model, optimizer, _ = prepare(worker)

@@ -33,6 +33,8 @@ from paceline.parallel.pipeline.tracing import (
     side_channel_error,
 )
 
+TRIAL_FAILED = "the model failed on a trial micro-batch"
+
 SAMPLE_ROWS = 2
 """The size of a trial micro-batch in the plain loop."""
 
@@ -66,6 +68,9 @@ class Probe:
                     return self._plan(work, candidates[attempt % len(candidates)])
             except ModelError as error:
                 errors.append(error)
+        if len(work.parts) > 1 and errors[0].what.startswith(TRIAL_FAILED):
+            rows = "If some inputs do not have one row for each example, as with the images of a vision-language batch"
+            raise ModelError(errors[0].what, f"{errors[0].fix}. {rows}, {WHOLE_BATCHES}") from errors[0].__cause__
         raise errors[0]
 
     def _plan(self, work: Workload, batched: list[int]) -> Plan:
@@ -249,7 +254,7 @@ class _Consensus:
         if isinstance(error, PacelineError):
             report = 0, error.what, error.fix
         elif error is not None:
-            what = f"the model failed on a trial micro-batch with {type(error).__name__}: {error}"
+            what = f"{TRIAL_FAILED} with {type(error).__name__}: {error}"
             fix = "if it works in one process, give inputs the batch dimension first, and return tensors from blocks"
             report = 1, what, f"{fix} instead of collecting them"
         positions, reports = zip(*self._mesh.all_gather("pipeline trial", (position, report)), strict=True)

@@ -176,6 +176,8 @@ class Departures:
             return run.abort("WorkerLost", f"worker {index} was lost before training began: {reason}", see_log)
         if run.on_loss == "stop":
             fix = f'{see_log}; set on_failure="continue" to keep training with the other workers'
+            if not (run.connected | run.expected) - {index}:
+                fix = f'{see_log}; set on_failure="restart" to replace a lost worker'
             return run.abort("WorkerLost", f"worker {index} was lost: {reason}", fix)
         return run.remove(index, lost.incarnation, reason) + self._check_remaining(index, reason, now_s)
 

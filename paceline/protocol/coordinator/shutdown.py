@@ -59,7 +59,7 @@ class Shutdown:
         out += self._dismiss(sorted(run.standby - {rank}), m.Goodbye(False, run.versions))
         self.saver, run.phase = rank, "saving"
         if not any(run.versions):
-            out.append(notice("no worker called optimizer.step(): the saved weights are the initial weights"))
+            out.append(notice("no optimizer step was applied: the saved weights are the initial weights"))
         out += run.training.backend.send_weights([rank], run.versions, everything=True)
         if self._has_unsaved_tables():
             out += run.training.backend.command(m.SaveTables())
