@@ -1,0 +1,45 @@
+"""Choose the cells to run, and count their outcomes."""
+
+import collections
+import itertools
+import random
+
+from tests.matrix import idioms  # noqa: F401
+from tests.matrix.script import IDIOMS, Idiom
+from tests.matrix.settings import SETTINGS
+
+
+def pytest_addoption(parser):
+    parser.addoption("--cells", type=int, help="how many cells with one idiom to run; the default is all")
+    parser.addoption("--pairs", type=int, default=0, help="how many cells with two idioms to run")
+    parser.addoption("--seed", type=int, default=0, help="chooses those cells")
+
+
+def can_combine(first, second):
+    return not any(first.overrides(hook) and second.overrides(hook) for hook in Idiom.EXCLUSIVE)
+
+
+def pytest_generate_tests(metafunc):
+    if "cell" not in metafunc.fixturenames:
+        return
+    options, singles, pairs = metafunc.config.option, [], []
+    for name, setting in SETTINGS.items():
+        own = [idiom for idiom in IDIOMS.values() if setting.applies_to(idiom)]
+        singles += [(name, idiom.__name__) for idiom in own]
+        pairs += [(name, a.__name__, b.__name__) for a, b in itertools.combinations(own, 2) if can_combine(a, b)]
+    chance = random.Random(options.seed)
+    cells = chance.sample(singles, len(singles) if options.cells is None else options.cells)
+    cells += chance.sample(pairs, options.pairs)
+    metafunc.parametrize("cell", sorted(cells), ids="-".join)  # Sorted, a library is imported only once.
+
+
+def pytest_terminal_summary(terminalreporter):
+    counts = collections.Counter(
+        outcome
+        for report in (*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed"))
+        for name, outcome in report.user_properties
+        if name == "outcome" and report.when == "call"
+    )
+    if total := counts.total():
+        shares = ", ".join(f"{count} {name} ({count / total:.1%})" for name, count in counts.most_common())
+        terminalreporter.write_line(f"{total} cells: {shares}")

@@ -1,0 +1,67 @@
+"""The script as a subclass of Hugging Face's Trainer, with the hooks in a callback."""
+
+import torch
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+from paceline.integrations.huggingface import distributed
+from tests.matrix import idioms  # noqa: F401
+from tests.matrix.loops import OneProcess
+from tests.matrix.script import EPOCHS, Script
+
+
+class Hooks(TrainerCallback):
+    def __init__(self, run):
+        self.run = run
+
+    def on_train_begin(self, args, state, control, optimizer, **_):
+        self.run.optimizers = [optimizer]
+        self.run.call("start")
+
+    def on_epoch_begin(self, args, state, control, **_):
+        self.run.call("before_epoch")
+
+    def on_step_begin(self, args, state, control, **_):
+        self.run.begin_step()
+
+    def on_pre_optimizer_step(self, args, state, control, **_):
+        self.run.call("after_backward")
+
+    def on_step_end(self, args, state, control, **_):
+        self.run.end_step()
+        control.should_training_stop |= self.run.is_done
+
+    def on_epoch_end(self, args, state, control, **_):
+        self.run.call("after_epoch")
+        self.run.epoch += 1
+        control.should_training_stop |= self.run.is_done
+
+
+def train(worker):
+    run = Script(worker)
+
+    class ScriptTrainer(Trainer):
+        def get_train_dataloader(self):
+            return self.accelerator.prepare(run.loader)
+
+        def create_scheduler(self, num_training_steps, optimizer=None):
+            run.loader = range(num_training_steps // EPOCHS)  # Schedules read only its length.
+            self.lr_scheduler = run.ask("scheduler") or torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 1.0)
+            return self.lr_scheduler
+
+        def compute_loss(self, model, inputs, **_):
+            return run.loss(inputs)
+
+    arguments = TrainingArguments(
+        str(run.folder / "out"),
+        num_train_epochs=EPOCHS,
+        per_device_train_batch_size=run.batch_size,
+        max_grad_norm=0,
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    if isinstance(worker, OneProcess):
+        worker.prepare(run.model)
+    cls = ScriptTrainer if isinstance(worker, OneProcess) else distributed(ScriptTrainer, worker)
+    cls(run.model, arguments, train_dataset=run.data, optimizers=(run.optimizer, None), callbacks=[Hooks(run)]).train()
+    run.finish()

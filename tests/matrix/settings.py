@@ -1,0 +1,72 @@
+"""The columns of the matrix. A new setting is one entry of `SETTINGS`."""
+
+import dataclasses
+import importlib
+from collections.abc import Callable
+
+import paceline
+from paceline import federated
+from paceline.errors import WorkerLost
+
+
+def launch(train, folder, args, **job):
+    return paceline.launch(train, runs=str(folder / "runs"), args=args, threads=1, **job).weights()
+
+
+def kill_and_resume(train, folder, args, **job):
+    try:
+        launch(train, folder, args | {"kill": True}, **job)
+    except WorkerLost:
+        if not (folder / "killed").exists():
+            raise
+    else:
+        raise AssertionError("the script ended before it was killed")
+    (run,) = (folder / "runs").iterdir()
+    return paceline.launch(train, resume=run, args=args | {"kill": False}).weights()
+
+
+def federate(train, folder, args):
+    run = federated.simulate(train, clients=1, rounds=1, evaluate_every=0, runs=str(folder / "runs"), args=args)
+    return run.model().state_dict()
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    """A way to run the script. `start` returns the run's final weights."""
+
+    description: str
+    job: dict
+    start: Callable = launch
+    loop: str = "plain"
+    owns: tuple[str, ...] = ()
+    """The hooks that the library does not leave to a script."""
+
+    @property
+    def train(self):
+        return importlib.import_module(f"tests.matrix.loops.{self.loop}").train
+
+    def applies_to(self, idiom):
+        return not any(map(idiom.overrides, self.owns)) and (self.loop == "plain" or not idiom.only_plain_loop)
+
+
+TWO, ONE, LOOP = {"workers": 2}, {"workers": 1}, ("update", "epochs")
+SETTINGS = {
+    "servers": Setting("two workers with parameter servers", TWO | {"via": "servers"}),
+    "allreduce": Setting("two workers with all-reduce", TWO | {"via": "allreduce"}),
+    "fsdp": Setting("one worker with `fsdp = 2`", ONE | {"fsdp": 2}),
+    "pipeline": Setting("one worker with `pipeline = 2`", ONE | {"pipeline": 2}),
+    "tensor": Setting("one worker with `tensor = 2`", ONE | {"tensor": 2}),
+    "machines": Setting("one worker with `machines = 2`", ONE | {"machines": 2}),
+    "resume": Setting(
+        "two workers that are killed, and resume within an epoch", TWO | {"save_every": 5}, kill_and_resume
+    ),
+    "split_resume": Setting(
+        "one worker with `fsdp = 2` that is killed, and resumes at an epoch's end",
+        ONE | {"fsdp": 2, "save_every": 4},
+        kill_and_resume,
+    ),
+    "federation": Setting("one round of a federation with one client", {}, federate),
+    "accelerate": Setting("two workers in an accelerate loop", TWO, loop="with_accelerate"),
+    "trainer": Setting("two workers under Hugging Face's Trainer", TWO, loop="with_trainer", owns=LOOP),
+    "lightning": Setting("two workers under Lightning", TWO, loop="with_lightning", owns=LOOP),
+}
