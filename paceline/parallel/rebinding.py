@@ -1,4 +1,4 @@
-"""Splitting replaces parameter objects. Keep the optimizers and the script's older references valid."""
+"""Splitting replaces parameter objects. Track their places in the model, and split their optimizer state."""
 
 from __future__ import annotations
 
@@ -10,23 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from paceline.errors import OptimizerError
 from paceline.model.optimizers.introspection import nested
-from paceline.model.tensor_bytes import on_gradient
 from paceline.parallel.shards import ParameterShard
-
-
-class ReplacedParameter(nn.Parameter):
-    """A parameter from before the split. It has no memory, and forwards every operation to its `successor`."""
-
-    successor: nn.Parameter
-
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        args, kwargs = tree_map_only(cls, lambda old: old.successor, (args, kwargs or {}))
-        return func(*args, **kwargs)
 
 
 @dataclass(eq=False)
@@ -46,7 +33,7 @@ class Slot:
     def parameter(self) -> nn.Parameter:
         """The object that the model holds now."""
         module, key = self.owners[0]
-        found = module._parameters[key]
+        found = dict.__getitem__(module._parameters, key)  # not the script's stand-in
         assert found is not None
         return found
 
@@ -67,20 +54,10 @@ class Slot:
             is_mapped = not parameter.untyped_storage().resizable()
             parameter.data = parameter.detach().to(device, self.dtype, copy=is_mapped)
 
-    def redirect(self) -> None:
-        """If the parameter was replaced, free the original and make it an alias. Call this after the last change."""
-        old, new = self.original, self.parameter
-        if old is new or type(old) is ReplacedParameter:
-            return
-        for key, value in vars(old).items():
-            vars(new).setdefault(key, value)
-        for hook in (old._backward_hooks or {}).values():
-            new.requires_grad_().register_hook(hook)
-            new.requires_grad_(old.requires_grad)
-        for hook in (old._post_accumulate_grad_hooks or {}).values():
-            on_gradient(new, hook)
-        old.data = old.new_empty(0)
-        vars(old)["successor"], old.__class__ = new, ReplacedParameter
+    def replace_original(self) -> None:
+        """Move the values to a new parameter, so that the script's object is free to stand in for the whole tensor."""
+        self.parameter = nn.Parameter(self.original.detach(), self.original.requires_grad)
+        self.original.data = self.original.new_empty(0)
 
 
 def find_slots(model: nn.Module, dtypes: Mapping[str, torch.dtype]) -> list[Slot]:
@@ -94,21 +71,17 @@ def find_slots(model: nn.Module, dtypes: Mapping[str, torch.dtype]) -> list[Slot
     return list(slots.values())
 
 
-def rebind(optimizer: Optimizer, shards: Mapping[int, ParameterShard]) -> None:
-    """Point an optimizer at the shards, which are keyed by the ids of the original parameters, and split its state.
+def split_state(optimizer: Optimizer, shards: Mapping[int, ParameterShard]) -> None:
+    """Keep only this rank's part of an optimizer's state. The shards are keyed by the ids of the parameters.
 
     Raises OptimizerError for existing state that does not have one value per element.
     """
-    optimizers = nested(optimizer)
-    for each in optimizers:
-        for group in each.param_groups:
-            group["params"][:] = [shards[id(old)].parameter if id(old) in shards else old for old in group["params"]]
-    states = [each.state for each in optimizers if hasattr(each, "state")]
+    states = [each.state for each in nested(optimizer) if hasattr(each, "state")]
     for state in {id(state): state for state in states}.values():  # a wrapper may share its inner optimizer's
         for old in [key for key in state if id(key) in shards]:
             shard, values = shards[id(old)], state.pop(old)
             if shard.is_held:
-                state[shard.parameter] = {key: _split_state(shard, key, value) for key, value in values.items()}
+                state[old] = {key: _split_state(shard, key, value) for key, value in values.items()}
 
 
 def split_like(shard: ParameterShard, whole: Tensor) -> Tensor:

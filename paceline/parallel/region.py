@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -63,6 +64,16 @@ class Region:
             parts = [whole.narrow(dim, start, stop - start) for start, stop in ranges or [(0, 0)]]
             whole = parts[0] if len(parts) == 1 else torch.cat(parts, dim)
         return whole
+
+    def put(self, whole: Tensor, local: Tensor) -> None:
+        """Write the local part into a whole tensor, which undoes `take`."""
+        places = []
+        for ranges in self.ranges:
+            offsets = itertools.accumulate((stop - start for start, stop in ranges), initial=0)
+            spans = zip(ranges, itertools.pairwise(offsets), strict=True)
+            places.append([(slice(*outer), slice(*inner)) for outer, inner in spans])
+        for box in itertools.product(*places):
+            whole[tuple(outer for outer, _ in box)].copy_(local[tuple(inner for _, inner in box)])
 
     def local_range(self, start: int, stop: int) -> slice:
         """Return the flat range of the local tensor that lies in this flat range of the whole tensor."""

@@ -83,6 +83,11 @@ class TensorShard:
         """True if the holders have only a part each. All ranks agree on this."""
         return len(self.primaries) > 1
 
+    @property
+    def is_replicated(self) -> bool:
+        """True if every rank has all elements."""
+        return len(self.holders) == self.mesh.size and not self.is_split
+
     def move(self, regions: tuple[Region | None, ...]) -> None:
         """Record that other ranks now hold the elements."""
         self.regions = regions
@@ -136,9 +141,8 @@ class TensorShard:
                     target.copy_(dense)
 
     def load(self, whole: Tensor) -> None:
-        """Copy this rank's elements from a whole tensor, without communication unless that is a DTensor."""
-        if isinstance(whole, DTensor):  # PEFT shards what it loads, if the parameter is one.
-            whole = whole.full_tensor()
+        """Copy this rank's elements from a whole tensor, without communication unless that is a `WholeTensor`."""
+        whole = whole.clone() if hasattr(whole, "to_local") else whole
         if self.region is not None:
             self.value.copy_(self.region.take(whole.detach()))
 
@@ -163,9 +167,15 @@ class TensorShard:
 
 @dataclass(eq=False)
 class ParameterShard(TensorShard):
-    """A parameter. `parameter` is the object that the optimizer holds: a DTensor, or a plain and maybe empty tensor."""
+    """A parameter.
+
+    Attributes:
+        parameter: The object that the model computes with: a DTensor, or a plain and maybe empty tensor.
+        handle: The object that the script and its optimizers hold. Unless it is `parameter`, it is a `WholeParameter`.
+    """
 
     parameter: nn.Parameter
+    handle: nn.Parameter
 
     @property
     def value(self) -> Tensor:

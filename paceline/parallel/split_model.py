@@ -26,20 +26,21 @@ from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.pipeline.memory import MemoryPlan
 from paceline.parallel.precision import apply_autocast, master_dtypes
-from paceline.parallel.rebinding import Slot, find_slots, rebind, split_like
+from paceline.parallel.rebinding import Slot, find_slots, split_like, split_state
 from paceline.parallel.recompute import apply_recompute
 from paceline.parallel.region import Region
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.state_dicts import WholeStateDicts
-from paceline.parallel.tensor import allow_mixed_parameters, apply_tensor_parallel
+from paceline.parallel.tensor import apply_tensor_parallel
 from paceline.parallel.torch_mesh import TorchMesh
+from paceline.parallel.whole.model import WholeParameters
 
 OWN_RUN = "start a new run for this stage, and load the weights of the previous one"
 
 
 class SplitModel:
-    """Splits `model` in place, and binds the optimizers to this rank's shards. All ranks construct it together.
+    """Splits `model` in place, along with the optimizers' state. All ranks construct it together.
 
     Args:
         job: Supplies `precision` and `recompute`. The split is that of `mesh`.
@@ -49,6 +50,7 @@ class SplitModel:
         spec: The whole model.
         shards: One for each of `spec.tensors`, whether or not this rank holds any of it.
         buffers: One for each of `spec.buffers`.
+        whole: Makes the script's parameter objects behave like whole tensors.
 
     Raises:
         ModelError: The ranks' models differ, or the model cannot be split in this way.
@@ -71,22 +73,21 @@ class SplitModel:
         self._split(slots, dtypes, job, weight)
 
         self.shards = [
-            ParameterShard(each.name, each.shape, slot.dtype, self._regions(each), mesh, slot.parameter)
+            ParameterShard(each.name, each.shape, slot.dtype, self._regions(each), mesh, slot.parameter, slot.original)
             for each, slot in zip(self.spec.tensors, slots, strict=True)
         ]
         self.buffers = [self._buffer_shard(each) for each in self.spec.buffers]
-        self._slots = slots  # keeps the ids of the original parameters from being reused
         self._by_id: dict[int, ParameterShard] = {}
-        for slot, shard, gradient in zip(slots, self.shards, gradients, strict=True):
-            self._by_id[id(slot.original)] = self._by_id[id(shard.parameter)] = shard
+        for shard, gradient in zip(self.shards, gradients, strict=True):
+            self._by_id[id(shard.handle)] = self._by_id[id(shard.parameter)] = shard
             if gradient is not None and shard.is_held:
                 shard.parameter.grad = split_like(shard, gradient.to_dense())
         for optimizer in optimizers:
-            rebind(optimizer, self._by_id)
-            allow_mixed_parameters(optimizer)
+            split_state(optimizer, self._by_id)
+        self.whole = WholeParameters(model, self.shards, mesh, self._fsdp, self._tensor_splits)
+        if self.pipeline is not None:
+            self.pipeline.after_backward.append(self.whole.forget_gradients)
         self._state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
-        if isinstance(mesh, TorchMesh):
-            _reduce_before_reading(mesh.stage)
 
     @property
     def spares(self) -> SpareWeights | None:
@@ -107,10 +108,8 @@ class SplitModel:
                 the dtypes of an FSDP block.
         """
         for optimizer in optimizers:
-            rebind(optimizer, self._by_id)
-            if optimizer not in self.optimizers:
-                allow_mixed_parameters(optimizer)
-        spec = with_optimizers(self.spec, [shard.parameter for shard in self.shards], optimizers)
+            split_state(optimizer, self._by_id)
+        spec = with_optimizers(self.spec, [shard.handle for shard in self.shards], optimizers)
         by_rank = self.mesh.all_gather(
             "the trained parameters", [[each.optimizer_index, each.group] for each in spec.tensors]
         )
@@ -126,11 +125,12 @@ class SplitModel:
         self.optimizers, self.spec = optimizers, spec
 
     def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:
-        """Return the shards of these parameters, which may date from before the split. Other tensors are skipped."""
+        """Return the shards of these parameters. Other tensors are skipped."""
         return [self._by_id[id(each)] for each in parameters if id(each) in self._by_id]
 
     def finish_gradients(self) -> None:
         """Make each `.grad` a shard of the whole batch's gradient. All ranks call this, any number of times."""
+        self.whole.check_closed("clipping or optimizer.step()")
         if self._fsdp is not None:
             self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
         if self.pipeline is not None:
@@ -154,6 +154,9 @@ class SplitModel:
         model, mesh, parallel = self.model, self.mesh, self.mesh.parallel
         blocks = {name: block for each in find_block_lists(model, parallel.blocks) for name, block in each.items()}
         self._tensor_splits = {}
+        if parallel.tensor < mesh.size:
+            for slot in slots:
+                slot.replace_original()
         if parallel.tensor > 1:
             assert isinstance(mesh, TorchMesh)
             self._tensor_splits = apply_tensor_parallel(model, mesh, parallel)
@@ -184,7 +187,6 @@ class SplitModel:
                 self.pipeline.after_backward.append(self._fsdp.end_pipelined_backward)
         for slot in slots:
             slot.materialize(mesh.device)
-            slot.redirect()
         apply_autocast(model, job.precision, list(blocks.values()))
 
     def _is_held(self, name: str, rank: int) -> bool:
@@ -272,15 +274,3 @@ def _equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:
             raw = from_bytes(as_bytes(tensor), torch.uint8, (size,))
             mesh.broadcast_bytes(raw)
             tensor.copy_(raw.view(tensor.dtype).view(tensor.shape))
-
-
-def _reduce_before_reading(stage: RankMesh) -> None:
-    """Make `p.grad.norm().item()`, `float` and `bool` finish a DTensor's reduction. PyTorch returns one rank's term."""
-
-    def read(op_call: Any, args: Any, kwargs: Any) -> Any:
-        tensor = args[0].detach()
-        if not all(placement.is_replicate() for placement in tensor.placements):
-            stage.barrier("item() of a split tensor")
-        return tensor.full_tensor().item()
-
-    DTensor._op_dispatcher._custom_op_handlers[torch.ops.aten._local_scalar_dense.default] = read

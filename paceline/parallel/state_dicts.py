@@ -8,7 +8,7 @@ import inspect
 import os
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import torch
 from torch import Tensor, nn
@@ -19,8 +19,14 @@ from paceline.model import scratch
 from paceline.model.scratch import MIN_FILE_BYTES, temporary_file
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.shards import TensorShard
+from paceline.parallel.shards import ParameterShard, TensorShard
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.parallel.whole.parameter import WholeParameter
+
+COPY_FIX = (
+    "for a running average of the weights, call worker.average_weights(); otherwise save or copy model.state_dict(), "
+    "or copy the model before prepare()"
+)
 
 Shards = Mapping[str, TensorShard]
 
@@ -48,7 +54,7 @@ class WholeStateDicts:
     def __reduce__(self) -> NoReturn:
         raise ModelError(
             "a split model cannot be copied or pickled, because each rank has only a part of it",
-            "save or copy model.state_dict(), or copy the model before prepare()",
+            COPY_FIX,
         )
 
     def warn_of_lost_edits(self) -> None:
@@ -63,7 +69,7 @@ class WholeStateDicts:
     def _gather(self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
         for attribute, shard in own.items():
             key = prefix + attribute
-            if key not in state or state[key] is getattr(module, attribute):  # keep_vars=True
+            if key not in state or _is_open(shard) or state[key] is getattr(module, attribute):  # keep_vars=True
                 continue
             first_key, reference = self._latest.get(shard, (key, lambda: None))
             if (tied := reference()) is not None and state.get(first_key) is tied:
@@ -86,7 +92,7 @@ class WholeStateDicts:
         errors: list[str] = rest[-1]
         for attribute, shard in own.items():
             key, current = prefix + attribute, getattr(module, attribute)
-            if not isinstance(whole := state.get(key), Tensor) or whole is current:
+            if not isinstance(whole := state.get(key), Tensor) or whole is current or _is_open(shard):
                 continue
             if whole.shape == shard.shape:
                 shard.load(whole)
@@ -101,6 +107,12 @@ class WholeStateDicts:
         result = save(*call.args, **call.kwargs)
         self._mesh.barrier("the end of save_pretrained()")
         return result
+
+
+def _is_open(shard: TensorShard) -> bool:
+    """Return whether `worker.whole_parameters()` has made this an ordinary parameter."""
+    is_bound = isinstance(shard, ParameterShard) and shard.handle is not shard.parameter
+    return is_bound and not isinstance(cast(ParameterShard, shard).handle, WholeParameter)
 
 
 def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:

@@ -7,17 +7,18 @@ import functools
 import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import nn
 
-from paceline.errors import DataError
+from paceline.errors import DataError, ModelError
 from paceline.job import Job
 from paceline.nn import Embedding
 from paceline.train.device import select_device
 from paceline.train.library_loop import LibraryLoop
+from paceline.train.weight_average import SavedAverage, WeightAverage
 
 if TYPE_CHECKING:
     from paceline.train.micro_batches import BatchLoss
@@ -38,6 +39,7 @@ class BaseWorker(ABC):
     seed: int
     args: dict[str, Any]
     job: Job
+    _averages: tuple[WeightAverage, ...] = ()
 
     record_weight: Callable[[float], None]
     """Receives the amounts given to `weight`. An integration that weights batches itself replaces it."""
@@ -281,6 +283,72 @@ class BaseWorker(ABC):
         """
         model = self._prepared_model("without_gradient")
         return [name for name, p in model.named_parameters() if p.requires_grad and p.grad is None]
+
+    def whole_parameters(
+        self, *parts: nn.Module | torch.Tensor | Iterable[torch.Tensor]
+    ) -> contextlib.AbstractContextManager[None]:
+        """Make a split model's parameters and their `.grad` ordinary whole tensors on every rank, for a block.
+
+        Use it between steps, or between `backward()` and `step()`. Changes are written back at its end. If the ranks
+        make different ones, those of the lowest rank count. On an unsplit model, it changes nothing.
+
+        Args:
+            *parts: The modules or parameters to gather, which bounds the memory. The default is the whole model.
+
+        Returns:
+            The context. All ranks of a worker must enter it.
+
+        Raises:
+            ModelError: The model is not prepared yet, or a part is not in it. On a split worker, the block calls the
+                model, clips, steps, or changes a parameter's shape.
+
+        Example:
+            `with worker.whole_parameters(model.head):`
+        """
+        model = self._prepared_model("whole_parameters")
+        known, parameters = set(model.parameters()), list[torch.Tensor]()
+        for part in parts or (model,):
+            is_group = isinstance(part, Iterable) and not isinstance(part, torch.Tensor)
+            found = list(part.parameters() if isinstance(part, nn.Module) else part if is_group else [part])
+            if not all(isinstance(each, torch.Tensor) and each in known for each in found):
+                what = f"whole_parameters() got a {type(part).__name__} that is not part of the prepared model"
+                raise ModelError(what, "pass its modules or parameters, or nothing")
+            parameters += found
+        return self._whole_parameters(parameters)
+
+    def _whole_parameters(self, parameters: list[torch.Tensor]) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+    def average_weights(self, decay: float | None = 0.999) -> WeightAverage:
+        """Start a running average of the prepared model's weights. A split worker's ranks hold only their shards of it.
+
+        The average is kept over a resume or restart, so call this before the loop.
+
+        Args:
+            decay: The share of the average that each update keeps. None gives the equal mean of all updates, as in SWA.
+
+        Returns:
+            The average. Call its `update()` after `optimizer.step()`, and evaluate or save inside its `applied()`.
+
+        Raises:
+            ModelError: The model is not prepared yet or has sparse tables, or `decay` is not between 0 and 1.
+
+        Example:
+            `average = worker.average_weights(decay=0.999)`
+        """
+        self._prepared_model("average_weights")
+        name = f"weight average {len(self._averages)}"
+        average = self._new_average(name, decay)
+        self._averages += (average,)
+        self.keep(name, SavedAverage(average))
+        return average
+
+    def _new_average(self, name: str, decay: float | None) -> WeightAverage:
+        return WeightAverage(self._prepared_model("average_weights"), decay, self._wait_for_weights)
+
+    def _wait_for_weights(self) -> None:
+        """Block until the model holds all weights of the last step."""
+        return
 
     def prefetch(self, embedding: Embedding, ids: Callable[[Any], Any]) -> None:
         """Request the next batch's embedding rows while the current batch is computed.

@@ -144,6 +144,9 @@ class Worker(BaseWorker):
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
         return Preparation(self._context, self._stepper, things, shard)
 
+    def _wait_for_weights(self) -> None:
+        self._context.exchange.wait()
+
     def _prepared_model(self, call: str) -> torch.nn.Module:
         return self._context.prepared_model(call)
 
@@ -227,7 +230,8 @@ class Worker(BaseWorker):
             raise ModelError("evaluate() in an open accumulation window", "evaluate after its last micro-batch")
         self._context.meter.evaluating(self._stepper.count)
         try:
-            with self._context.exchange.latest_weights():
+            is_averaged = any(average.is_applied for average in self._averages)
+            with contextlib.nullcontext() if is_averaged else self._context.exchange.latest_weights():
                 yield
         finally:
             self._context.meter.ready()

@@ -61,7 +61,7 @@ def test_errors_reach_all_ranks_and_leave_them_in_step():
 
         view, parameter = StateView(split, commands), split.shards[0].parameter
         commands.lead(lambda: view.open(0, {0: {}}))
-        optimizer.state[parameter]["exp_avg"] = torch.zeros_like(parameter)
+        optimizer.state[parameter]["exp_avg"] = torch.zeros_like(parameter)[:1]
         with pytest.raises(OptimizerError, match="is not a whole tensor"):
             commands.lead(view.close, None)
         return commands.lead(commands.register("rank", lambda: mesh.rank))

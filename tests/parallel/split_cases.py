@@ -5,6 +5,9 @@ from torch import nn
 
 from paceline.job import Job
 from paceline.parallel.split_model import SplitModel
+from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.rank_shards import RankShards
+from paceline.split_worker.exchange.whole_model import WholeModel
 
 WORDS, WIDTH = 11, 6
 
@@ -69,6 +72,17 @@ class Trial:
                 loss(model, batch(0)).backward()
                 optimizer.step()
         self.split = SplitModel(self.model, self.optimizers[1:], mesh, Job(**settings), lambda: self.weight)
+        self._ranks = WholeModel(RankShards(self.split), Commands(mesh))
+
+    def step(self):
+        """Step the shards as a split worker does."""
+        self.optimizers[0].step()
+        self._ranks.refresh_locally()
+        shards = self._ranks.shards
+        for shard, own in zip(self.split.shards, shards.parameters, strict=True):
+            own.grad = shard.gradient
+        shards.optimizers[0].step()
+        shards.mark_written(range(len(shards.parameters)))
 
     def backward(self, number, one_f_one_b=False):
         ids = batch(number)
@@ -92,8 +106,8 @@ class Trial:
             torch.testing.assert_close(
                 norm, nn.utils.get_total_norm(gradients, order).item(), atol=0, rtol=self.tolerance
             )
+            self.step()
             for optimizer in self.optimizers:
-                optimizer.step()
                 optimizer.zero_grad()
         self.compare()
 

@@ -223,8 +223,6 @@ def test_unsupported_scripts_raise():
             model.state_dict() if mesh.rank else model(batch(0))
         with table.applied(), pytest.raises(ModelError, match="inputs="):
             mean_loss(model, batch(0)).backward(inputs=list(model.parameters()))
-        with pytest.raises(ModelError, match="weight_decay"):
-            (mean_loss(model, batch(0)) + sum(p.square().sum() for p in model.parameters())).backward()
         with pytest.raises(ModelError, match="changes parameter weight in place"):
             Trial(mesh, lambda: nn.Embedding(WORDS, WORDS, max_norm=1)).train()
         x = torch.ones(WIDTH).double().requires_grad_()

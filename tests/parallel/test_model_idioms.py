@@ -1,16 +1,11 @@
 """Habits of public training scripts: `torch.nn`'s transformer, direct calls of `forward`, and custom exporters."""
 
-import copy
-import io
-
 import pytest
 import torch
 from torch import nn
 
-from paceline import Job
 from paceline.errors import ModelError
 from paceline.parallel.precision import apply_autocast
-from paceline.parallel.split_model import SplitModel
 from tests.support.ranks import run_ranks
 from tests.support.tensor_parallel import compare_training, split
 
@@ -62,22 +57,3 @@ def test_tensor_parallelism_with_an_encoder_and_direct_calls():
             compare_training(mesh, nn.Sequential(nn.Linear(8, 16), nn.Softmax(-1), nn.Linear(16, 8)), direct_loss)
 
     run_ranks({"tensor": 2}, check)
-
-
-def test_exporting_another_stage_is_not_silent(monkeypatch):
-    def check(mesh):
-        model, warnings = encoder(), []
-        monkeypatch.setattr("paceline.log.notice", warnings.append)
-        SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, Job(parallel={"pipeline": 2}), lambda: 1.0)
-        own, foreign = (model.layers[index].linear1.weight for index in (mesh.rank, 1 - mesh.rank))
-        assert all(value.numpy().size for value in (own.detach(), *model.state_dict().values()))
-        assert type(foreign.detach().clone()) is type(copy.deepcopy(foreign.detach())) is torch.Tensor
-        assert not warnings
-        foreign.detach().cpu().view(-1).to(torch.float16).numpy()
-        assert "state_dict()" in warnings.pop()
-        torch.save(foreign.detach(), io.BytesIO())
-        assert warnings
-        with pytest.raises(ModelError, match="another pipeline stage"):
-            torch.save(dict(model.named_parameters()), io.BytesIO())
-
-    run_ranks({"pipeline": 2}, check)

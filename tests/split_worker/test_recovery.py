@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.errors import ModelError, SaveError, Suspended
+from paceline.errors import ModelError, Suspended
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train.resume import rank_states
 from paceline.train.resume.rank_states import RankLayout
@@ -67,8 +67,6 @@ def test_a_run_resumes_under_other_splits(tmp_path: Path) -> None:
 
 def train_until_stopped(worker: paceline.Worker) -> None:
     prepared = worker.prepare(*scripts.build(dropout=0.3))
-    with pytest.raises(SaveError, match="DTensor"):
-        worker.keep("shards", {"weight": prepared[0].blocks[0].norm.weight.detach()})
     for step in worker.steps(100):
         if step == 4 and worker.process_rank == 1:
             worker.stop()
@@ -86,8 +84,11 @@ def test_one_rank_stops_a_loop_without_a_loader_that_also_resumes(tmp_path: Path
 
 
 def train_until_rejoined(worker: paceline.Worker) -> None:
-    *prepared, loader = worker.prepare(*scripts.build(), DataLoader(scripts.dataset(), 2, drop_last=True))
+    model, optimizer, scheduler = scripts.build()
+    model.register_buffer("ballast", torch.zeros(20_000))  # makes the average too large for a progress report
+    *prepared, loader = worker.prepare(model, optimizer, scheduler, DataLoader(scripts.dataset(), 2, drop_last=True))
     kept, large = worker.keep("kept", {"steps": 0}), worker.keep("large", {"values": torch.zeros(20_000)})
+    average = worker.average_weights(0.5)
     is_restarted = Path(worker.args["folder"], "crashed").exists()
     for _ in worker.epochs(1000):
         for batch in loader:
@@ -98,9 +99,11 @@ def train_until_rejoined(worker: paceline.Worker) -> None:
             scripts.step(worker, *prepared, batch)
             kept["steps"] += 1
             large["values"] += 1
+            average.update()
         if worker.stopped:
             break
-    scripts.record(worker, steps=kept["steps"], large=large["values"][0].item(), schedule=prepared[2].last_epoch)
+    counts = {"steps": kept["steps"], "schedule": prepared[2].last_epoch, "averaged": average.count}
+    scripts.record(worker, large=large["values"][0].item(), **counts)
 
 
 def test_all_ranks_of_a_restarted_worker_take_over_the_state(tmp_path: Path) -> None:

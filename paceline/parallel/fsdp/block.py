@@ -65,7 +65,6 @@ class ShardedBlock:
         self.module.set_gradient_divide_factor(1.0)
         self.module.set_force_sum_reduction_for_comms(True)
         for slot in slots:
-            slot.redirect()
             forbid_direct_use(slot.name, slot.parameter)
         self._sharded = [slot.parameter for slot in slots]
 

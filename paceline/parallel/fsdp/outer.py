@@ -52,7 +52,6 @@ class OuterParameter:
         fully_shard(holder, mesh=mesh)  # only to get the layout of the blocks' parameters
         self._sharded = slot.parameter = holder.get_parameter("value")
         self._gathered: tuple[Tensor, int] | None = None
-        slot.redirect()
         forbid_direct_use(slot.name, self._sharded)
 
     def gather(self) -> None:

@@ -70,6 +70,17 @@ class ShardedModel:
                 else:
                     vars(module)["generate"] = self._with_uneven_lengths(generate)
 
+    @property
+    def is_in_call(self) -> bool:
+        """Whether the model's forward pass is running."""
+        return bool(self._calls)
+
+    def average(self, call: str, gradient: Tensor) -> None:
+        """Replace a whole gradient by its weighted mean over the fsdp ranks, during a backward pass."""
+        self._collectives.read_weight()
+        self._collectives.agree(call, [])
+        self._collectives.average(gradient)
+
     def end_pipelined_backward(self) -> None:
         """Reduce once for all micro-batches. Even a frozen stage has gradients, which other stages have sent it."""
         self._collectives.read_weight()

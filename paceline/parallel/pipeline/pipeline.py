@@ -37,6 +37,7 @@ from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.tracing import Interceptor, Invocation, Plan, outside_use_error
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.parallel.whole.scope import using_shards
 
 MAX_SPANS = 4096
 
@@ -124,6 +125,7 @@ class Pipeline:
         """Keep the current cuts."""
         self._assignment.may_move = False
 
+    @using_shards()
     def restore_cuts(self, cuts: tuple[int, ...]) -> bool:
         """Return to the cuts of a checkpoint, and return whether the settings and the memory allow that."""
         return self._assignment.restore_cuts(cuts)
@@ -132,12 +134,14 @@ class Pipeline:
         """Return this rank's latest computations since the previous call."""
         return [self._spans.popleft() for _ in range(len(self._spans))]
 
+    @using_shards()
     def finish_gradients(self) -> None:
         """Make the gradients of replicated parameters bitwise identical on all stages. A second call does nothing."""
         if self._has_new_gradients:
             self._has_new_gradients = False
             replicated.copy_from_first_stage(self._replicated_parameters(), self._channel)
 
+    @using_shards()
     def backward(
         self,
         loss_fn: Callable[[Any], Tensor],
@@ -185,6 +189,7 @@ class Pipeline:
             torch.autograd.backward([tensor for tensor, _ in upstream], [gradient for _, gradient in upstream])
         return self._channel.broadcast(mean, runner.stages[-1].rank)
 
+    @using_shards()
     def _enter(
         self, module: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
@@ -323,9 +328,10 @@ class Pipeline:
     def _summed_gradients(self, inputs: list[Tensor]) -> Iterator[None]:
         self._is_in_backward = True
         try:
-            leaves = [*self._replicated_parameters(), *inputs]
-            with replicated.summed_over_stages(leaves, self._channel, self._finish_weight_gradients):
-                yield
+            with using_shards():
+                leaves = [*self._replicated_parameters(), *inputs]
+                with replicated.summed_over_stages(leaves, self._channel, self._finish_weight_gradients):
+                    yield
         finally:
             self._is_in_backward = False
             if self._overlap is not None:

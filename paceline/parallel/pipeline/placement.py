@@ -8,13 +8,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
-from paceline import log
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
 from paceline.parallel.spare_weights import SpareWeights
@@ -24,11 +23,6 @@ LARGE_LAYER_ELEMENTS = 2**20
 
 MEDIUM_LAYER_ELEMENTS = 2**14
 """The same limit between machines, where summing a replicated layer's gradient is slow. It covers convolutions too."""
-
-_CONVERSIONS = {"detach", "cpu", "to", "float", "half", "view", "reshape", "flatten", "contiguous", "t", "transpose"}
-_EXPORTS = {"numpy", "__array__", "tolist", "__reduce_ex__"}
-_WHAT = "the script exports a parameter of another pipeline stage, which is empty on this rank"
-_FIX = "read the weights from model.state_dict(), or load that into an unsplit model"
 
 
 @dataclass(eq=False)
@@ -131,7 +125,7 @@ class Placement:
         return {name: parameter for name, parameter in named if (name not in self._named_owners) == replicated}
 
     def release_foreign_parameters(self, rank: int) -> None:
-        """Empty other ranks' parameters in place, so that optimizers stay valid and skip them."""
+        """Empty other ranks' parameters in place."""
         replacements: dict[Tensor, nn.Parameter] = {}
         for name, parameter in list(self.model.named_parameters(remove_duplicate=False)):
             if rank not in self.holders(name):
@@ -141,11 +135,10 @@ class Placement:
                     if self.keeps_spares and parameter.numel():
                         self.spares.keep(name, parameter.data)
                     parameter.data = empty
-                else:  # A DTensor cannot be emptied. `SplitModel` binds the optimizers to its replacement.
+                else:  # A DTensor cannot be emptied.
                     path, _, attribute = name.rpartition(".")
                     replacement = replacements.setdefault(parameter, nn.Parameter(empty, parameter.requires_grad))
                     setattr(self.model.get_submodule(path), attribute, replacement)
-                watch_exports(self.model.get_parameter(name))
 
     def _find_owners(self) -> dict[Tensor, Unit]:
         users: dict[Tensor, list[Unit | None]] = defaultdict(list)
@@ -218,34 +211,3 @@ def _estimate_cost(unit: nn.Module) -> float:
     """Count the parameters that take part in arithmetic, which an embedding's do not."""
     layers = (module for module in unit.modules() if not isinstance(module, nn.Embedding))
     return 1 + sum(parameter.numel() for layer in layers for parameter in layer.parameters(recurse=False))
-
-
-def watch_exports(parameter: nn.Parameter) -> None:
-    """Replace the parameter's `detach`. Its class stays, because optimizers choose their kernels by it."""
-    vars(parameter)["detach"] = _Detach(parameter)
-
-
-class _Detach:
-    def __init__(self, parameter: nn.Parameter) -> None:
-        self._parameter = parameter
-
-    def __call__(self) -> Tensor:
-        value = Tensor.detach(self._parameter)
-        return value if value.numel() else value.as_subclass(_Empty)  # Balancing may have moved it to this rank.
-
-    def __reduce__(self) -> NoReturn:
-        raise ModelError(_WHAT, _FIX)
-
-
-class _Empty(Tensor):
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name = getattr(func, "__name__", "")
-        if name in _EXPORTS:
-            log.notice(f"The result is incomplete: {_WHAT}; {_FIX}")
-        is_converted = name in _CONVERSIONS and isinstance(args[0], cls)
-        with torch._C.DisableTorchFunctionSubclass():
-            if name in ("__deepcopy__", "__reduce_ex__"):
-                args = (args[0].as_subclass(Tensor), *args[1:])
-            result = func(*args, **(kwargs or {}))
-            return result.as_subclass(cls) if is_converted else result

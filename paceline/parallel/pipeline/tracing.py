@@ -22,6 +22,7 @@ from paceline.model.trees import Placeholder
 from paceline.parallel.blocks import has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.pipeline.placement import Unit
+from paceline.parallel.state_dicts import COPY_FIX
 
 Entry = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
 
@@ -77,7 +78,7 @@ class Interceptor:
     def __reduce__(self) -> NoReturn:
         raise ModelError(
             "a pipelined model cannot be copied or pickled, because each rank holds only its own stages",
-            "copy it before worker.prepare(), or use model.state_dict()",
+            COPY_FIX,
         )
 
     def _patch(self, unit: Unit) -> None:

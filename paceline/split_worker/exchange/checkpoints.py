@@ -106,7 +106,7 @@ class WeightsFile:
     def write(self, path: Path, version: int, archived: Mapping[str, str], upload: bool) -> None:
         """See `save_weights`, which takes over on a file-backed state dict whenever streaming is not enough."""
         split = self._split
-        names = {id(shard.parameter): shard.name for shard in split.shards}
+        names = {id(shard.handle): shard.name for shard in split.shards}
         names |= {id(split.model.get_buffer(buffer.name)): buffer.name for buffer in split.buffers}
         bare, state = bare_names(split.model), split.model.state_dict(keep_vars=True)
         if not (archived or upload) and all(id(value) in names for value in state.values()):

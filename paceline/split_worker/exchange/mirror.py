@@ -40,7 +40,7 @@ class Mirror:
         parameters = {}
         for shard in split.shards:
             parameter = nn.Parameter(tensors[shard.name], requires_grad=shard.name not in self._frozen)
-            tensors[shard.name] = parameters[id(shard.parameter)] = parameter
+            tensors[shard.name] = parameters[id(shard.handle)] = parameter
         for name, _ in split.model.named_modules(remove_duplicate=False):
             parent_module(self.model, f"{name}." if name else "")
         for name, parameter in split.model.named_parameters(remove_duplicate=False):

@@ -38,13 +38,13 @@ class RankShards:
     def __init__(self, split: SplitModel) -> None:
         self.split, self.mesh = split, split.mesh
         self.parameters = [nn.Parameter(self._local(shard).data, requires_grad=False) for shard in split.shards]
-        replacements = {id(shard.parameter): own for shard, own in zip(split.shards, self.parameters, strict=True)}
+        replacements = {id(shard.handle): own for shard, own in zip(split.shards, self.parameters, strict=True)}
         self.optimizers = [copy_optimizer(optimizer, replacements) for optimizer in split.optimizers]
         self._module = nn.Module()
         for index, (shard, own) in enumerate(zip(split.shards, self.parameters, strict=True)):
             parent, attribute = parent_module(self._module, shard.name)
             parent.register_parameter(attribute, own)
-            state = split.optimizers[split.spec.tensors[index].optimizer_index].state.get(shard.parameter, {})
+            state = split.optimizers[split.spec.tensors[index].optimizer_index].state.get(shard.handle, {})
             self.set_state(index, {key: to_local(v) if isinstance(v, Tensor) else v for key, v in state.items()})
         for optimizer in split.optimizers:
             optimizer.state = defaultdict(dict)

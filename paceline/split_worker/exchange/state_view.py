@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
 from paceline.errors import OptimizerError
 from paceline.model import scratch
@@ -50,7 +49,7 @@ class StateView:
 
     def _current(self, index: int) -> State:
         optimizer = self._split.optimizers[self._split.spec.tensors[index].optimizer_index]
-        return dict(optimizer.state.get(self._split.shards[index].parameter, {}))
+        return dict(optimizer.state.get(self._split.shards[index].handle, {}))
 
     def _edited(self) -> Iterator[tuple[int, State]]:
         for index, before in self._digests.items():
@@ -58,10 +57,10 @@ class StateView:
             is_elementwise = self._split.spec.optimizers[tensor.optimizer_index].elementwise
             for key, value in state.items():
                 is_misshapen = is_elementwise and is_per_element(key, value) and value.shape != tensor.shape
-                if isinstance(value, DTensor) or is_misshapen:
+                if is_misshapen:
                     raise OptimizerError(
                         f"the optimizer's state {key!r} of {tensor.name} is not a whole tensor of shape {tensor.shape}",
-                        "a split model's parameters are shards: change the state in place, or assign a whole tensor",
+                        "change the state in place, or assign a tensor with the parameter's shape",
                     )
             if _digest(state) != before:
                 yield index, state
@@ -74,7 +73,7 @@ class StateView:
                 state[key] = states[index][key].contiguous() if mesh.is_leader else scratch.empty(shape, dtype)
                 mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8))
                 scratch.evict(state[key])
-            self._split.optimizers[optimizer_index].state[self._split.shards[index].parameter] = state
+            self._split.optimizers[optimizer_index].state[self._split.shards[index].handle] = state
         self.open_optimizers.add(optimizer_index)
 
     def _on_close(self) -> None:

@@ -7,14 +7,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
-from torch.distributed.tensor import DTensor
+from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.exchange.common.optimizer_control import clip_
 from paceline.job import Job
 from paceline.parallel.shards import ParameterShard, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
+from paceline.parallel.whole.parameter import WholeGradient
+from paceline.parallel.whole.scope import using_shards
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper, listed
 from paceline.train.optim.joint_clipping import ClipTarget, JointClip
@@ -53,6 +54,10 @@ class SplitClipper(Clipper):
         self._is_averaged = job.max_workers > 1 and not job.uses_local_steps
         self._with_gradients: set[int] = set()
 
+    @using_shards()
+    def watch(self, model: nn.Module, is_independent: bool) -> None:
+        super().watch(model, is_independent)
+
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
         return super().by_norm(self._parameters(parameters), max_norm, norm_type)
 
@@ -71,10 +76,9 @@ class SplitClipper(Clipper):
         return norm
 
     def split_parameters_of(self, gradients: Sequence[Tensor | None]) -> list[Tensor] | None:
-        """Other stages' parameters have the gradient None, so a frozen stage lists nothing."""
-        owners = {id(shard.parameter.grad): shard.parameter for shard in self._split.shards}
-        given = [id(each) for each in gradients if each is not None]
-        return [owners[each] for each in given] if owners.keys() >= set(given) else None
+        current = [each for each in gradients if isinstance(each, WholeGradient) and each.binding.gradient is each]
+        shards = {each.binding.shard for each in current}
+        return [shard.parameter for shard in shards] if 0 < len(shards) == len(gradients) else None
 
     def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
         _scale(self._shards(parameters), max_norm, norm)
@@ -104,7 +108,7 @@ class SplitClipper(Clipper):
         """
         self._split.finish_gradients()
         shards, given = self._split.shards, listed(parameters)
-        if any(each.grad is not None and not self._split.shards_of([each]) for each in given):
+        if any(not self._split.shards_of([each]) and each.grad is not None for each in given):
             what = "clipping a split model together with parameters that prepare() was not given"
             raise ModelError(what, "pass their module to prepare() too, or clip them in a separate call")
         chosen = set(self._split.shards_of(given))
@@ -126,7 +130,6 @@ class SplitClipper(Clipper):
 
     def _common(self, norm: Tensor) -> Tensor:
         """Return a norm that the script has measured. Raises ModelError if it covers only this rank's gradients."""
-        norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
         norms = self._split.mesh.all_gather("clip_grads_with_norm_()", float(norm))
         if not (all(map(math.isnan, norms)) or all(math.isclose(each, norms[0], rel_tol=1e-6) for each in norms)):
             raise ModelError(

@@ -77,21 +77,20 @@ class SplitPreparation(Preparation):
         in_flight, exchange, cleanup = context.in_flight, context.exchange, context.cleanup
         assert isinstance(in_flight, SplitInFlightBatches)
         assert isinstance(exchange, SplitExchange)
-        cleanup.callback(lambda: remove_gradient_hooks(list(self._model.parameters())))
         remove_wrappers(self._model)
-        originals = list(self._model.parameters())  # the script may have kept such a list for clipping
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
+        cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         exchange.attach(split)
         stepper.clipper = SplitClipper(stepper.windows, job, split)
         stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
-        cleanup.enter_context(clipping.watching([*originals, *self._model.parameters()], stock))
+        cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
         calls = in_flight.model_calls
         cleanup.enter_context(forward_hooks.surround(self._models, calls.before, calls.after))
         if not job.patch_torch:
             notice(UNPATCHED)
         if stepper.scaler is not None:
             stepper.scaler = LossScaler(stepper.windows, self._on_any_rank)
-        parameters: list[Tensor] = [shard.parameter for shard in split.shards]
+        parameters: list[Tensor] = [shard.handle for shard in split.shards]
         cleanup.enter_context(loss_scaling.deciding_together(parameters, split.finish_gradients, self._on_any_rank))
 
     def _on_any_rank(self, has_overflowed: bool) -> bool:
@@ -104,7 +103,8 @@ class SplitPreparation(Preparation):
         return prepared
 
     def _make_window(self, parameters: Mapping[str, nn.Parameter], tables: SparseGradients) -> Window:
-        return Window(parameters, tables, PooledTracker)
+        shards = self._stepper.split.shards_of(parameters.values())
+        return Window({shard.name: shard.parameter for shard in shards}, tables, PooledTracker)
 
 
 class PerRankSource(BatchSource):

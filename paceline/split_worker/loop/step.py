@@ -34,13 +34,18 @@ class SplitStepper(Stepper):
         if self._job.machines > 1 and not self._is_accumulating:  # The gradients are final, and this saves a wait.
             self.split.finish_gradients()
             inspection = exchange.inspect(optimizer_index)
-        inputs, skips, inspections = zip(*self._in_flight.pool(place, [calls.inputs, skipped, inspection]), strict=True)
+        whole = self.split.whole
+        own = [calls.inputs, skipped, inspection, whole.own_gradients()]
+        inputs, skips, inspections, gradients = zip(*self._in_flight.pool(place, own), strict=True)
+        whole.learn_gradients(gradients)  # This saves `model.zero_grad()` a round trip in a pipeline.
         exchange.inspections = () if inspection is None else inspections
         calls.on_step(inputs)
         self.split.finish_gradients()
         if self.split.pipeline is not None:
             record_timeline(self.split.pipeline.take_spans(), self.split.mesh, self._context.log, self.count)
         super().step(optimizer_index, any(skips))
+        if self._is_accumulating:
+            whole.forget_gradients()
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
         """Leave accumulated gradients in `.grad`, where the exchange reads them. A joint clip applies its own limit."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -25,10 +26,12 @@ from paceline.split_worker.loop.metrics import LogCall
 from paceline.split_worker.loop.preparation import SplitPreparation
 from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.loop.step import SplitStepper
+from paceline.split_worker.loop.weight_average import SplitWeightAverage
 from paceline.train.micro_batches import BatchLoss
 from paceline.train.preparation import Preparation
 from paceline.train.resume import object_registry
 from paceline.train.resume.worker_state import WorkerState
+from paceline.train.weight_average import WeightAverage
 from paceline.train.worker import Joined, Worker
 
 
@@ -83,6 +86,13 @@ class SplitWorker(Worker):
         found = {name for names in self._mesh.all_gather("worker.without_gradient()", own) for name in names}
         return [shard.name for shard in split.shards if shard.parameter.requires_grad and shard.name not in found]
 
+    def _whole_parameters(self, parameters: list[Tensor]) -> contextlib.AbstractContextManager[None]:
+        split = self._stepper.split
+        return split.whole.opened(split.shards_of(parameters))
+
+    def _new_average(self, name: str, decay: float | None) -> WeightAverage:
+        return SplitWeightAverage(self._stepper.split, decay, self._commands, name)
+
     def _gather(self, name: str, value: Any, timeout_s: float, per_rank: bool) -> dict[int, Any]:
         check_plain(name, value)
         place = f"worker.all_gather({name!r})"
@@ -106,6 +116,8 @@ class SplitWorker(Worker):
         self._in_flight.wants_stop = not self._mesh.is_leader  # only the leader's message was sent
 
     def save(self, path: Any = None, *, folder: Any = None) -> None:
+        if self._context.model is not None:
+            self._stepper.split.whole.check_closed("worker.save()")
         self._mesh.barrier("worker.save()")
         self._commands.lead(functools.partial(super().save, path, folder=folder), None, "worker.save()")
 

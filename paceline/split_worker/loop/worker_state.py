@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -70,6 +71,9 @@ class SplitWorkerState(WorkerState):
         for rank, buffer in enumerate(followers, 1):
             mesh.receive(buffer, rank)
         return rank_states.combine(state, followers, self.layout)
+
+    def _on_leader(self, function: Callable[[], None]) -> None:
+        self._lead(function, None, "a progress report")
 
     def _large_components(self) -> dict[str, bytes]:
         return self._lead(super()._large_components, dict[str, bytes], "entering the run")

@@ -61,7 +61,7 @@ def check_unwrapped(model: nn.Module) -> None:
     for module in model.modules():
         if type(module).__name__ == "FullyShardedDataParallel" or _is_multi_rank_ddp(module):
             raise ModelError(f"prepare() got a model in {type(module).__name__}", DDP_FIX)
-    if any(hasattr(parameter, "device_mesh") for parameter in model.parameters()):
+    if any(hasattr(parameter, "to_local") for parameter in model.parameters()):
         raise ModelError("prepare() got a model that is split over several processes", "pass the whole model")
 
 
@@ -80,21 +80,22 @@ def _is_multi_rank_ddp(module: nn.Module) -> bool:
 
 
 def rejecting_shards(backward: Callable[..., None]) -> Callable[..., None]:
-    """Reject `backward(inputs=...)` for FSDP's shards. They are not in the graph, so they would get no gradient."""
+    """Add a split model's shards to `backward(inputs=...)`, and reject those of FSDP, which are not in the graph."""
 
     @functools.wraps(backward)
     def wrapper(*args: Any, **kwargs: Any) -> None:
         if (inputs := kwargs.get("inputs")) is not None:
-            if hasattr(inputs, "__next__"):
-                inputs = kwargs["inputs"] = tuple(inputs)
-            if any(map(_is_sharded, tree_leaves(inputs))):
-                what = "backward(inputs=...) names a parameter that FSDP has sharded"
+            given = tree_leaves(tuple(inputs) if hasattr(inputs, "__next__") else inputs)
+            shards = [each.binding.shard for each in given if hasattr(each, "binding")]
+            if name := next((shard.name for shard in shards if _is_sharded(shard.parameter)), None):
+                what = f"backward(inputs=...) names {name}, a parameter that FSDP has sharded"
                 raise ModelError(what, "freeze the other parameters with requires_grad_(False) instead")
+            kwargs["inputs"] = [*given, *(shard.parameter for shard in shards)]
         return backward(*args, **kwargs)
 
     return wrapper
 
 
 def _is_sharded(tensor: Any) -> bool:
-    mesh = getattr(getattr(tensor, "successor", tensor), "device_mesh", None)
+    mesh = getattr(tensor, "device_mesh", None)
     return mesh is not None and "fsdp" in (mesh.mesh_dim_names or ())

@@ -29,10 +29,21 @@ POSITION, EPOCH_START = "place", "start"
 
 
 class ProgressReports:
-    """The worker's side of `protocol/coordinator/progress.py`. `components` returns the objects to report, by name."""
+    """The worker's side of `protocol/coordinator/progress.py`.
 
-    def __init__(self, client: Client, components: Callable[[], Mapping[str, Any]], timeout_s: float) -> None:
-        self._client, self._components, self._timeout_s = client, components, timeout_s
+    Args:
+        components: Returns the objects to report, by name.
+        on_leader: Runs a function on the rank that talks to the coordinator, while a split worker's others serve it.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        components: Callable[[], Mapping[str, Any]],
+        timeout_s: float,
+        on_leader: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._client, self._components, self._timeout_s, self._on_leader = client, components, timeout_s, on_leader
         self._sent: dict[str, bytes] = {}
         self._omitted: set[str] = set()
         self._received = bytearray()
@@ -42,8 +53,7 @@ class ProgressReports:
 
     def send(self, position: Mapping[str, Any], epoch_start: bytes = b"") -> None:
         """Report the components that have changed, without waiting for a reply."""
-        while (request := self._client.poll(m.SendLargeState)) is not None:
-            self._send_large(request)
+        self._on_leader(self._answer_requests)
         encoded = {POSITION: EncodedState(position, POSITION).to_bytes()}
         if 0 < len(epoch_start) <= MAX_EPOCH_START_BYTES:
             encoded[EPOCH_START] = epoch_start
@@ -84,6 +94,10 @@ class ProgressReports:
         run: m.RunProgress = self._client.wait_for(m.RunProgress)
         return run
 
+    def _answer_requests(self) -> None:
+        while (request := self._client.poll(m.SendLargeState)) is not None:
+            self._send_large(request)
+
     def _send_large(self, request: m.SendLargeState) -> None:
         omitted = {name: _encode(name, thing) for name, thing in self._components().items() if name in self._omitted}
         data = msgspec.msgpack.encode({name: each for name, each in omitted.items() if each})
@@ -97,7 +111,8 @@ class ProgressReports:
 
 
 def _encode(name: str, thing: Any) -> bytes:
-    """Return empty bytes for state that cannot be serialized. The worker that misses it warns."""
+    """Return empty bytes for state that is missing or cannot be serialized. The worker that misses it warns."""
     with contextlib.suppress(SaveError):
-        return EncodedState(thing.state_dict(), name).to_bytes()
+        if (state := thing.state_dict()) is not None:
+            return EncodedState(state, name).to_bytes()
     return b""

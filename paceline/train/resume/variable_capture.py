@@ -242,8 +242,7 @@ def _items(container: Any) -> Any:
 
 
 def _is_buffer(thing: Any) -> bool:
-    is_tensor = type(thing) is Tensor or type(thing).__name__ == "DTensor"
-    return is_tensor and not thing.requires_grad and not thing.is_inference()
+    return type(thing) is Tensor and not thing.requires_grad and not thing.is_inference()
 
 
 def _elements(thing: Any) -> Any:

@@ -230,7 +230,7 @@ class WorkerState:
         self.schedules = Schedules(optimizers, job.accumulate)
         self._settings |= {"steps": steps, "schedules": self.schedules, "frozen": FrozenLayers(model)}
         self.sends_reports = job.when_lost == "restart" or job.is_open
-        self.reports = ProgressReports(self._client, self._reported_components, job.start_s)
+        self.reports = ProgressReports(self._client, self._reported_components, job.start_s, self._on_leader)
         pace.forget()
         self._variables = ScriptVariables(model, loader)
         self._variables.kept = self._kept_objects
@@ -349,6 +349,10 @@ class WorkerState:
                 f"the state that worker {self._rank} took over misses the run's last {report.behind} batches. "
                 "Schedulers were advanced, but kept objects and counters were not"
             )
+
+    def _on_leader(self, function: Callable[[], None]) -> None:
+        """Call a function that may need the other ranks of a split worker."""
+        function()
 
     def _large_components(self) -> dict[str, bytes]:
         return self.reports.pop_large()

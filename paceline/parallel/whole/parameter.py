@@ -1,0 +1,364 @@
+"""`WholeParameter`, which the script's own parameter objects become when the model is split."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import math
+import weakref
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_map_only
+from torch.utils.hooks import RemovableHandle
+
+from paceline.errors import ModelError
+from paceline.model.dirty_tracking import PLAIN_DATA
+from paceline.model.tensor_bytes import is_own_hook
+from paceline.parallel.shards import ParameterShard, to_local
+from paceline.parallel.whole.scope import is_using_shards, using_shards
+from paceline.parallel.whole.tensor import BEFORE_PREPARE, WholeTensor
+from paceline.parallel.whole.values import SplitValues
+
+plainly = torch._C.DisableTorchFunctionSubclass
+
+_METADATA = frozenset(
+    {"__get__", "__set__", "__len__", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex"}
+    | {"register_hook", "register_post_accumulate_grad_hook", "retain_grad", "__dir__"}
+)
+"""The functions that the script's object answers by itself, because it has the whole shape."""
+
+_VIEW_PROPERTIES = frozenset({"T", "mT", "H", "mH", "real", "imag"})
+
+
+class Gradients(Protocol):
+    """What a `Binding` needs from the whole model."""
+
+    def find_gradients(self) -> None:
+        """Set `has_gradient` of all bindings."""
+
+    def average_over_batch(self, name: str, gradient: Tensor) -> None:
+        """Replace a gradient by its weighted mean over the fsdp ranks."""
+
+    def on_whole_gradient(self, shard: ParameterShard, hook: Callable[[Tensor], Any], gradient: Tensor) -> Any:
+        """Call the script's hook for a gradient that the model has computed."""
+
+
+class Binding:
+    """Connects the script's parameter object, `shard.handle`, to the shard that the model trains.
+
+    Attributes:
+        has_gradient: Whether the parameter's pipeline stage has a gradient, or None if the ranks have yet to ask it.
+        is_open: Whether the script's object is an ordinary parameter for now, with a gathered copy.
+    """
+
+    def __init__(self, shard: ParameterShard, gradients: Gradients) -> None:
+        self.shard, self._gradients = shard, gradients
+        self.has_gradient: bool | None = None
+        self.is_open = False
+        self.values = SplitValues(shard.name, shard, shard.parameter)
+        self._gradient: Callable[[], WholeGradient | None] = lambda: None
+        handle, self._class = shard.handle, type(shard.handle)
+        vars(shard.parameter).update(vars(handle) | vars(shard.parameter))
+        after_accumulation = handle._post_accumulate_grad_hooks or {}
+        for hook in (handle._backward_hooks or {}).values():
+            self.hook_shard(hook)
+        for hook in after_accumulation.values():
+            if not is_own_hook(hook):
+                self.hook_accumulation(hook)
+        after_accumulation.clear()
+        self.close()
+        _register(handle, Tensor.register_post_accumulate_grad_hook, self._take_gradient)
+
+    # The two states of the script's object ----------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Make the script's object a stand-in. Its one element is NaN, in case native code reads past the subclass."""
+        shard, handle = self.shard, self.shard.handle
+        shard.parameter.requires_grad, handle.grad = handle.requires_grad, None
+        with torch.inference_mode(False):
+            blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype)
+            PLAIN_DATA.__set__(handle, blank.to(shard.mesh.device).expand(shard.shape))
+        vars(handle)["binding"], handle.__class__, self.is_open = self, WholeParameter, False
+
+    def open(self) -> None:
+        """Make the script's object an ordinary parameter, with gathered copies of the values and the gradient."""
+        handle, values, gradient = self.shard.handle, self.values.gather(), self.gradient
+        whole_gradient = None if gradient is None else gradient.source.gather()
+        handle.__class__, self.is_open = self._class, True
+        del vars(handle)["binding"]
+        PLAIN_DATA.__set__(handle, values)
+        handle.requires_grad, handle.grad = self.shard.parameter.requires_grad, whole_gradient
+
+    # Assignments ------------------------------------------------------------------------------------------------------
+
+    def assign(self, value: Tensor) -> None:
+        """Carry out `parameter.data = value`. Earlier views keep the old values, as they do in one process."""
+        if not self._is_view_of(self.values, value, ".data"):
+            old, self.values = self.values, SplitValues(self.shard.name, self.shard, self.shard.parameter)
+            old.detach()
+            WholeTensor(self.values).copy_(value.detach())
+
+    @property
+    def gradient(self) -> WholeGradient | None:
+        shard, own = self.shard, self.shard.parameter.grad
+        is_on_all_ranks = len(shard.holders) == shard.mesh.size
+        if self.has_gradient is None and not is_on_all_ranks:
+            self._gradients.find_gradients()
+        if not (own is not None if is_on_all_ranks else self.has_gradient):
+            return None
+        if own is not None and own.is_sparse:
+            own = shard.parameter.grad = own.to_dense()
+        if (known := self._gradient()) is None or known.source.tensor is not own:
+            known = WholeGradient(SplitValues(f"the gradient of {shard.name}", copy.copy(shard), own))
+            known.binding, self._gradient = self, weakref.ref(known)
+        return known
+
+    @gradient.setter
+    def gradient(self, value: Tensor | None) -> None:
+        known = self._gradient()
+        source = None if known is None else known.source
+        if value is not None and self._is_view_of(source, value, ".grad") and known is self.gradient:
+            return
+        self._gradient, self.has_gradient = lambda: None, value is not None
+        self.shard.gradient = None if value is None else torch.empty_like(self.shard.value)
+        if value is not None and (gradient := self.gradient) is not None:
+            gradient.copy_(value.detach())
+
+    def store_gradient(self, whole: Tensor | None) -> None:
+        """Replace the gradient by a plain tensor that all ranks have, without communication."""
+        self.gradient, region = None, self.shard.region
+        self.has_gradient = whole is not None
+        if whole is not None and region is not None:
+            self.shard.gradient = region.take(whole.detach().to_dense()).clone(memory_format=torch.contiguous_format)
+
+    def assign_gradient_data(self, view: WholeGradient, value: Tensor) -> None:
+        """Carry out `view.data = value`."""
+        if not self._is_view_of(old := view.source, value, ".grad.data"):
+            view.source = copy.copy(old)
+            old.detach()
+            view.copy_(value.detach())
+
+    def check_fits(self, value: Tensor, attribute: str) -> None:
+        """Raise ModelError unless the value has the parameter's shape and dtype."""
+        shard = self.shard
+        if value.shape != shard.shape or value.dtype != shard.dtype:
+            raise ModelError(
+                f"{shard.name}{attribute} is assigned a {value.dtype} tensor of shape {tuple(value.shape)}, but the "
+                f"parameter was split as {shard.dtype} of shape {shard.shape}",
+                BEFORE_PREPARE,
+            )
+
+    def _is_view_of(self, source: SplitValues | None, value: Tensor, attribute: str) -> bool:
+        """Check an assigned value, and return whether the assignment changes nothing."""
+        self.check_fits(value, attribute)
+        view = value.detach()
+        return isinstance(view, WholeTensor) and view.source is source and view.covers_source
+
+    # Autograd ---------------------------------------------------------------------------------------------------------
+
+    def operand(self) -> Tensor:
+        """Return the tensor on which an operation on the parameter runs."""
+        shard = self.shard
+        is_recorded = torch.is_grad_enabled() and shard.parameter.requires_grad
+        if is_using_shards() or (is_recorded and shard.is_replicated):
+            return shard.parameter
+        if not is_recorded:
+            return WholeTensor(self.values)
+        with plainly():
+            return _Differentiable.apply(Tensor.requires_grad_(shard.handle), self.values)
+
+    def hook_shard(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
+        """Call a gradient hook of the script for the gradients that the model's own layers compute."""
+        on_gradient = functools.partial(self._gradients.on_whole_gradient, self.shard, hook)
+        return _register(self.shard.parameter, Tensor.register_hook, on_gradient)
+
+    def hook_accumulation(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
+        """Call a hook of the script whenever the shard's gradient has grown."""
+        shard = self.shard
+        return _register(shard.parameter, Tensor.register_post_accumulate_grad_hook, lambda _: hook(shard.handle))
+
+    def _take_gradient(self, handle: Tensor) -> None:
+        """Add the gradient of a use outside the model's layers, such as a penalty, to the shard's."""
+        if self.is_open:
+            return
+        with plainly():
+            whole = torch._C.TensorBase.grad.__get__(handle)  # type: ignore[union-attr]
+            torch._C.TensorBase.grad.__set__(handle, None)  # type: ignore[union-attr]
+        shard, self.has_gradient = self.shard, True
+        if shard.region is None:
+            return
+        self._gradients.average_over_batch(shard.name, whole := whole.to_dense())
+        part, earlier = shard.region.take(whole), shard.gradient
+        if earlier is None or earlier.is_sparse:
+            shard.gradient = part.clone(memory_format=torch.contiguous_format) if earlier is None else part + earlier
+        else:
+            earlier.add_(part)
+        with using_shards():
+            for hook in list((shard.parameter._post_accumulate_grad_hooks or {}).values()):
+                hook(shard.parameter)
+
+
+class _Differentiable(torch.autograd.Function):
+    """Makes the script's object the leaf behind a `WholeTensor`."""
+
+    @staticmethod
+    def forward(ctx: Any, handle: Tensor, values: SplitValues) -> Tensor:
+        return WholeTensor(values)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        return gradients[0], None
+
+
+class WholeGradient(WholeTensor):
+    """The `.grad` of a `WholeParameter`."""
+
+    binding: Binding
+
+    @property
+    def data(self) -> Tensor:
+        return WholeTensor(self.source)
+
+    @data.setter
+    def data(self, value: Tensor) -> None:
+        self.binding.assign_gradient_data(self, value)
+
+
+class WholeParameter(nn.Parameter):
+    """A parameter of a split model. It has the whole shape but no memory, and computes through a `WholeTensor`."""
+
+    binding: Binding
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        if name in _METADATA and getattr(getattr(func, "__self__", None), "__name__", "") not in _VIEW_PROPERTIES:
+            with plainly():
+                return func(*args, **kwargs)
+        if func is torch.autograd.grad:
+            return _differentiate(*args, **kwargs)
+        if name in _EXPORTS:
+            return getattr(args[0].detach(), name)(*args[1:], **kwargs)
+        parameters: dict[int, tuple[Tensor, WholeParameter]] = {}
+
+        def operand(parameter: WholeParameter) -> Tensor:
+            found = parameter.binding.operand()
+            parameters[id(found)] = found, parameter
+            return found
+
+        args, kwargs = tree_map_only(cls, operand, (args, kwargs))
+        with contextlib.nullcontext() if parameters else plainly():  # It may be in a container that pytree lacks.
+            result = func(*args, **kwargs)
+        return parameters[id(result)][1] if id(result) in parameters else result
+
+    def detach(self) -> Tensor:
+        return self.binding.shard.parameter.detach() if is_using_shards() else WholeTensor(self.binding.values)
+
+    @property
+    def data(self) -> Tensor:
+        return self.binding.shard.parameter.data if is_using_shards() else WholeTensor(self.binding.values)
+
+    @data.setter
+    def data(self, value: Tensor) -> None:
+        self.binding.assign(value)
+
+    @property
+    def grad(self) -> Tensor | None:
+        return self.binding.shard.parameter.grad if is_using_shards() else self.binding.gradient
+
+    @grad.setter
+    def grad(self, value: Tensor | None) -> None:
+        self.binding.gradient = value
+
+    @grad.deleter
+    def grad(self) -> None:
+        self.binding.gradient = None
+
+    _grad = grad
+
+    @property
+    def requires_grad(self) -> bool:
+        return self.binding.shard.parameter.requires_grad
+
+    @requires_grad.setter
+    def requires_grad(self, value: bool) -> None:
+        self.requires_grad_(value)
+
+    def requires_grad_(self, requires_grad: bool = True) -> WholeParameter:
+        self.binding.shard.parameter.requires_grad_(requires_grad)
+        with plainly():
+            Tensor.requires_grad_(self, requires_grad)
+        return self
+
+    def register_hook(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
+        handle = self.binding.hook_shard(hook)
+        own: Any = _register(self, Tensor.register_hook, hook).hooks_dict_ref()
+        own[handle.id] = own.pop(next(reversed(own)))
+        handle.extra_dict_ref = (weakref.ref(own),)
+        return handle
+
+    def register_post_accumulate_grad_hook(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
+        return self.binding.hook_accumulation(hook)
+
+    def full_tensor(self) -> Tensor:
+        """Return a plain copy."""
+        return self.clone()
+
+    def to_local(self) -> Tensor:
+        """Return this rank's elements. The layers that `tensor` has split compute with them."""
+        parameter = self.binding.shard.parameter
+        return parameter.to_local() if isinstance(parameter, DTensor) else parameter
+
+    def __repr__(self) -> str:  # type: ignore[override]
+        shard = self.binding.shard  # Debuggers and error messages call this on one rank, so it must not gather.
+        return f"Parameter {shard.name} of a split model, with shape {shard.shape} and dtype {shard.dtype}"
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> nn.Parameter:
+        return nn.Parameter(self.detach().clone(), self.requires_grad)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.__deepcopy__({}).__reduce_ex__(protocol)
+
+
+_EXPORTS = frozenset(
+    {"numpy", "__array__", "tolist", "__format__", "item", "data_ptr", "untyped_storage", "storage", "share_memory_"}
+    | {"__dlpack__", "apply_", "map_"}
+)
+"""Methods that bypass the dispatcher, and that `WholeTensor` therefore overrides."""
+
+
+def _register(tensor: Tensor, register: Callable[..., RemovableHandle], hook: Callable[..., Any]) -> Any:
+    """Register a hook even on a frozen parameter, which the script may thaw. Integers never have a gradient."""
+    with plainly():
+        if not (tensor.is_floating_point() or tensor.is_complex()):
+            return None
+        requires_grad = tensor.requires_grad
+        tensor.requires_grad_()
+        handle = register(tensor, hook)
+        tensor.requires_grad_(requires_grad)
+        return handle
+
+
+def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | None, ...]:
+    """`torch.autograd.grad` for inputs that include the script's parameters, which the model's graph lacks."""
+    shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
+    for shard in shards.values():
+        is_in_graph = shard.is_replicated or shard.mesh.parallel.tensor == shard.mesh.size
+        if not is_in_graph or (options.get("create_graph") and not shard.is_replicated):
+            what = f"torch.autograd.grad() cannot differentiate a split model with respect to {shard.name}"
+            raise ModelError(what, "call backward() and read .grad; second derivatives need an unsplit model")
+    leaves = [shards[index].parameter if index in shards else each for index, each in enumerate(inputs)]
+    if shards:
+        options |= {"allow_unused": True}
+    with plainly():
+        found = list(torch.autograd.grad(outputs, [*leaves, *(each.handle for each in shards.values())], **options))
+    for (index, shard), direct in zip(shards.items(), found[len(leaves) :], strict=True):
+        if (own := found[index]) is not None and not shard.is_replicated:
+            own = SplitValues(f"the gradient of {shard.name}", shard, to_local(own)).gather()
+        found[index] = direct if own is None else own if direct is None else own + direct
+    return tuple(found[: len(leaves)])

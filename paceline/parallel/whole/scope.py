@@ -1,0 +1,24 @@
+"""The scope in which a split model's modules show this rank's shards, instead of the script's stand-ins."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+_depth = 0
+"""A rank is a process, and autograd may continue its work in another thread, so this is not thread-local."""
+
+
+@contextlib.contextmanager
+def using_shards() -> Iterator[None]:
+    """Run code that only some ranks may be in, such as a pipeline stage. It also serves as a decorator."""
+    global _depth
+    _depth += 1
+    try:
+        yield
+    finally:
+        _depth -= 1
+
+
+def is_using_shards() -> bool:
+    return _depth > 0
