@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import socket
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -99,3 +101,27 @@ def test_lost_workers_are_forked_again(tmp_path: Path) -> None:
     run = paceline.launch(trains.die, **settings(tmp_path, workers=3, when="ssp:2", on_loss="restart", args=args))
     spawned = [e for e in read(run.folder / "events" / "launcher.jsonl") if e["kind"] == "spawn"]
     assert [e["name"] for e in spawned].count("worker-1") == 2
+
+
+REUSED_IDS = """
+from pathlib import Path
+import paceline
+
+for last in (1000, 2000, 2000):
+    Path("/proc/sys/kernel/ns_last_pid").write_text(str(last))
+    assert paceline.launch("script.py:train", workers=1, runs="runs", progress=False).weights()
+"""
+
+
+def test_a_child_does_not_inherit_the_exit_code_of_its_process_id(tmp_path: Path) -> None:
+    isolated = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    if not shutil.which("unshare") or subprocess.run([*isolated, "true"], capture_output=True).returncode:
+        pytest.skip("choosing process ids needs root and a PID namespace")
+    script = tmp_path / "script.py"
+    script.write_text(
+        "import torch\n"
+        "def train(worker):\n"
+        "    model = torch.nn.Linear(1, 1)\n"
+        "    worker.prepare(model, torch.optim.SGD(model.parameters()))\n"
+    )
+    subprocess.run([*isolated, sys.executable, "-c", REUSED_IDS], cwd=tmp_path, check=True, timeout=200)

@@ -62,6 +62,7 @@ def serve(requests: socket.socket) -> tuple[str, list[Any], list[int]]:
             with contextlib.suppress(OSError):  # no memory, or too many processes
                 answer = os.fork()
                 alive.add(answer)
+                codes.pop(answer, None)  # An earlier child may have had this id.
             if answer == 0:
                 return name, arguments, files
             for file in files:
