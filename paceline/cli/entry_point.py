@@ -31,8 +31,8 @@ OWN_FLAGS = {
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command line and exit. A closed output pipe, as with `head`, ends it quietly."""
     if argv is None:
-        _use_utf8()
         argv = sys.argv[1:]
+        _restart_if_needed(argv)
         warnings.formatwarning = _format_warning  # type: ignore[assignment]
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -79,11 +79,18 @@ def run(argv: Sequence[str]) -> int:
         return 130
 
 
-def _use_utf8() -> None:
-    """Restart Python in UTF-8 mode if the locale has another encoding."""
-    if codecs.lookup(sys.getfilesystemencoding()).name != "utf-8":
-        os.environ["PYTHONUTF8"] = "1"
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+def _restart_if_needed(argv: Sequence[str]) -> None:
+    """Restart Python in UTF-8 mode if the locale has another encoding, and with the common hash seed if this process
+    will be a worker."""
+    needed = {} if codecs.lookup(sys.getfilesystemencoding()).name == "utf-8" else {"PYTHONUTF8": "1"}
+    if {"join", "train"} & set(argv[:1]):
+        from paceline.runtime.cluster import launcher_environment
+        from paceline.runtime.process.interpreter import hash_seed_variables
+
+        is_worker = argv[0] == "join" or not launcher_environment.is_standalone(os.environ)
+        needed |= hash_seed_variables() if is_worker else {}
+    if not needed.items() <= os.environ.items():
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | needed)
 
 
 def _canonical_flags(argv: Sequence[str]) -> list[str]:

@@ -24,6 +24,7 @@ from paceline.runtime.api.serve import Serving, serve
 from paceline.runtime.launch import joined_ranks
 from paceline.runtime.launch.joined_worker import Slot
 from paceline.runtime.launch.script_restart import wait_for_slot
+from paceline.runtime.process.interpreter import hash_seed_variables
 from paceline.split_worker.ranks.group import RankGroup
 
 logger = logging.getLogger(__name__)
@@ -70,7 +71,8 @@ def launch(
     if not ray.is_initialized():
         ray.init()
     needs = dict(resources or {})
-    options = {"num_cpus": needs.pop("CPU", 1), "num_gpus": needs.pop("GPU", 0), "resources": needs}
+    options: dict[str, Any] = {"num_cpus": needs.pop("CPU", 1), "num_gpus": needs.pop("GPU", 0), "resources": needs}
+    options["runtime_env"] = {"env_vars": hash_seed_variables()}
     work = ray.remote(
         **options,
         max_calls=1,  # one process per worker

@@ -36,14 +36,19 @@ def set_state(generator: Any, state: Any) -> None:
     GENERATORS[kind_of(generator) or type(generator)][1](generator, state)
 
 
-def find(thing: Any, seen: set[int] | None = None, depth: int = 8) -> Iterator[Any]:
-    """Yield the generators in an object's attributes, small containers and functions, in a repeatable order."""
+def find(
+    thing: Any, seen: set[int] | None = None, depth: int = 8, is_wanted: Callable[[Any], object] = kind_of
+) -> Iterator[Any]:
+    """Yield the generators in an object's attributes, small containers and functions, in a repeatable order.
+
+    With `is_wanted`, yield the objects that it selects instead.
+    """
     seen = set() if seen is None else seen
     if id(thing) in seen or not depth or isinstance(thing, ModuleType | type | torch.Tensor | random.SystemRandom):
         return
     seen.add(id(thing))
     members: list[Any] = []
-    if kind_of(thing) is not None:
+    if is_wanted(thing):
         yield thing
     elif isinstance(thing, FunctionType):
         members = [thing.__globals__.get(name) for name in thing.__code__.co_names]
@@ -55,4 +60,4 @@ def find(thing: Any, seen: set[int] | None = None, depth: int = 8) -> Iterator[A
         methods = (getattr(type(thing), name, None) for name in ("__getitem__", "__iter__", "__call__"))
         members = [*vars(thing).values(), *methods]
     for member in members:
-        yield from find(member, seen, depth - 1)
+        yield from find(member, seen, depth - 1, is_wanted)

@@ -26,6 +26,7 @@ from paceline.parallel.precision import apply_autocast, widen
 from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
 from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.train.checks.process_setup import describe_setup
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.checks.unpatched_torch import UnpatchedChecks
 from paceline.train.context import WorkerContext
@@ -118,9 +119,24 @@ class Preparation:
             )
         return source
 
+    def _describe_setup(self) -> None:
+        """Take the data's fingerprint if anything will be compared with it, and tell the client what to register."""
+        job, state = self._context.job, self._context.state
+        has_peers = job.on_mismatch != "ignore" and job.max_workers * job.parallel.ranks > 1
+        is_shared = has_peers and self._shares_data()
+        is_needed = is_shared or any(job.saves) or state.position is not None
+        self._fingerprint = DataFingerprint(self._loader if is_needed else None, self._data_owner, is_shared)
+        if has_peers:
+            self._context.client.setup = describe_setup(self._fingerprint.sample if self._shard else None)
+
+    def _shares_data(self) -> bool:
+        """Return whether another process must have the same dataset."""
+        return self._shard
+
     def join(self) -> JoinResult:
         """Wait for the other workers, load the common weights, and set up the stepper."""
         self._source = self._make_source() if self._has_loader else None
+        self._describe_setup()
         self._set_up_model()
         context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
         data = self._source.spec if self._source is not None else m.DataSpec(in_lockstep=context.in_lockstep)
@@ -190,7 +206,7 @@ class Preparation:
         if self._source is not None:
             wrapped[id(self._loader)] = self._wrap_loader(self._source)
         self._add_hooks(optimizers)
-        _guard_resume(self._context, self._loader, self._data_owner)
+        _guard_resume(self._context, self._fingerprint)
         return tuple(wrapped.get(id(each), each) for each in self._objects)
 
     def _wrap_optimizer(self, optimizer: Optimizer) -> PreparedOptimizer:
@@ -232,10 +248,10 @@ class Preparation:
                     cleanup.enter_context(optimizer.register_step_pre_hook(guards.check_step))
 
 
-def _guard_resume(context: WorkerContext, loader: Any, owner: str) -> None:
+def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
     """Set up the guards of a resumed run: the data fingerprint, and the protection of the script's files.
 
-    Call this at the end of `prepare`. `owner` is that of `DataFingerprint`.
+    Call this at the end of `prepare`.
     """
     job, state = context.job, context.state
 
@@ -245,7 +261,7 @@ def _guard_resume(context: WorkerContext, loader: Any, owner: str) -> None:
         return state.is_replaying and (in_loop or not is_text) and not is_of_run
 
     if any(job.saves) or (state.position is not None and not state.is_joining):
-        state.data = DataFingerprint(loader, owner)
+        state.data = fingerprint
     if state.is_replaying and job.patch_torch:
         guard = FileGuard(is_protected, "while completed epochs replay")
         state.on_replay_end = lambda: guard.close(continues=True)

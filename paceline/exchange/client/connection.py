@@ -35,6 +35,7 @@ from paceline.errors import (
 )
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, UNREACHABLE, Reconnector, RestartRequired
+from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.protocol.worker.requests import Await, Command, Coroutine, LeaseExpired, Reconnect, Send, WorkerProtocol
@@ -96,6 +97,8 @@ class Client:
         """Whether a server failure raises RestartRequired, because the run restarts from a checkpoint."""
         self.reconnector: Reconnector | None = None
         """Set for a worker that survives a dropped link."""
+        self.setup: m.Setup | None = None
+        """What this worker runs, for the coordinator to compare when it registers."""
         self.abort_group: Callable[[], object] = lambda: None
         self.request_handlers: dict[type[m.Message], Callable[[Any], object]] = {}
         self.interrupts = interrupts
@@ -335,7 +338,7 @@ class Client:
         """Send a message to the coordinator. It is dropped if the run has ended without this worker."""
         if isinstance(message, m.Register):  # Every backend builds its own, including custom ones.
             message = msgspec.structs.replace(
-                message, reconnect_s=self.reconnect_s, training_stage=self.protocol.training_stage
+                message, reconnect_s=self.reconnect_s, training_stage=self.protocol.training_stage, setup=self.setup
             )
         if self._links:
             self._loop.call(self._links[0].send, message)
@@ -466,6 +469,8 @@ class Client:
                     self.session = message.session
                     self._coordinator_liveness = transport.LivenessProbe(pid, host)
                     self.protocol.is_remote = self.is_remote(0)
+            case m.Mismatch(text):
+                notice(text)
             case m.Shutdown():
                 self._closing.add(link)
             case m.Abort(error, what, fix):

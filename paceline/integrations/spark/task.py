@@ -20,6 +20,7 @@ from pyspark import AccumulatorParam, TaskContext
 
 from paceline.errors import DataError, WorkerLost
 from paceline.integrations.spark import columns
+from paceline.runtime.process.interpreter import hash_seed_variables
 
 
 class Outcomes(AccumulatorParam):
@@ -70,7 +71,7 @@ def spill(batches: Iterator[Any], file: IO[bytes]) -> dict[str, Any]:
 
 
 def _run_worker(order: dict[str, Any], file: IO[bytes]) -> Any:
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)} | hash_seed_variables()
     if gpus := TaskContext.get().resources().get("gpu"):
         visible = environment.get("CUDA_VISIBLE_DEVICES", "").split(",")
         if len(visible) != len(gpus.addresses) or not visible[0]:  # Otherwise the cluster has isolated them.

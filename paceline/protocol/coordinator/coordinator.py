@@ -129,15 +129,14 @@ class Coordinator:
                     return self._from_shard(index, message)
         except PacelineError as error:
             if role == "worker" and run.is_optional(index):
-                abort = SendTo(member, m.Abort(type(error).__name__, error.what, error.fix))
-                return [*self.departures.remove_optional(index, incarnation, error.what, now_s), abort]
+                return self.departures.refuse(index, error, now_s)
             return run.abort(type(error).__name__, error.what, error.fix)
 
     def _from_worker(self, rank: int, incarnation: int, message: m.Message, now_s: float) -> list[Action]:
         run = self.run
         match message:
             case m.Register():
-                return self.startup.register(rank, message)
+                return self.departures.refuse_early_guests(rank, message, now_s) + self.startup.register(rank, message)
             case m.ArchiveWritten(problem) if rank == run.initial.writer:
                 return run.initial.archive_written(problem) + self.startup.set_up_if_ready()
             case m.Interrupted():

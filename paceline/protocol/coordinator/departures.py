@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from paceline.errors import WorkerLost
+from paceline.errors import PacelineError, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
@@ -54,7 +54,8 @@ class Departures:
                 run.standby.add(rank)
                 return run.retire(rank, "finished") + run.training.end_turn()
         elif is_optional:
-            return [*self.remove_optional(rank, incarnation, UNPREPARED, now_s), self._goodbye(rank)]
+            reason = "it left" if early else UNPREPARED
+            return [*self.remove_optional(rank, incarnation, reason, now_s), self._goodbye(rank)]
         out = [] if rank in run.registered else [self._warn_unprepared(rank, has_others)]
         out += [*run.remove(rank, incarnation, "finished"), self._goodbye(rank)]
         if not has_others:
@@ -169,6 +170,8 @@ class Departures:
             out = run.remove(index, lost.incarnation, reason)
             if run.on_loss == "restart":
                 run.expected.add(index)
+            elif not run.interrupted:
+                out.append(notice(f'worker {index} was lost ({reason}); on_failure = "continue" starts without it'))
             if run.expected or run.registered:
                 return out + self.startup.set_up_if_ready()
             return out + run.abort("WorkerLost", f"no worker is left; the last, worker {index}: {reason}", see_log)
@@ -181,6 +184,22 @@ class Departures:
             return run.abort("WorkerLost", f"worker {index} was lost: {reason}", fix)
         return run.remove(index, lost.incarnation, reason) + self._check_remaining(index, reason, now_s)
 
+    def refuse(self, rank: int, error: PacelineError, now_s: float) -> list[Action]:
+        """Send an optional worker away with an error, and continue without it."""
+        abort = SendTo(("worker", rank), m.Abort(type(error).__name__, error.what, error.fix))
+        return [*self.remove_optional(rank, self.run.membership.incarnations["worker", rank], error.what, now_s), abort]
+
+    def refuse_early_guests(self, rank: int, register: m.Register, now_s: float) -> list[Action]:
+        """Compare the optional workers that came first with a launched one, which defines the run."""
+        run, out = self.run, list[Action]()
+        if run.phase == "gathering" and not run.is_optional(rank) and all(map(run.is_optional, run.registered)):
+            for guest, registered in sorted(run.registered.items()):
+                try:
+                    self.startup.compare({rank: register}, guest, registered)
+                except PacelineError as error:
+                    out += self.refuse(guest, error, now_s)
+        return out
+
     def remove_optional(self, rank: int, incarnation: int, reason: str, now_s: float) -> list[Action]:
         """Remove an optional worker, and hand its duties in start-up or shutdown to another worker."""
         run, out = self.run, list[Action]()
@@ -189,6 +208,8 @@ class Departures:
         if run.phase != "saving" and rank not in run.registered and rank not in run.standby:
             out.append(notice(f"worker {rank} left before it started training: {reason}"))
         out += run.remove(rank, incarnation, reason)
+        if reason != UNPREPARED:
+            out += self.startup.await_replacement(rank, reason)
         if run.phase == "initialising" and rank == self.startup.provider:
             out += self.startup.restart()
         elif run.phase == "saving" and rank == self.shutdown.saver:

@@ -14,6 +14,7 @@ from paceline.model.spec import ModelSpec, difference
 from paceline.policies import ASP
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo, notice
+from paceline.protocol.agreement import setups
 from paceline.protocol.backends.allreduce import AllReduceBackend
 from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
@@ -39,6 +40,8 @@ class Startup:
         self._reference: dict[int, m.Register] = {}  # checks joiners even after all initial workers have left
         self._awaited_shards: set[int] = set()
         self._digest = ""
+        self._failed: dict[int, str] = {}  # why each worker that the start still waits for has left
+        self._short_since_s: float | None = None
 
     def register(self, rank: int, message: m.Register) -> list[Action]:
         """Handle a worker's `prepare()`. Raise ModelError or DataError if it does not match the other workers."""
@@ -52,8 +55,9 @@ class Startup:
                 f"{run.training_stage + 1}",
                 "workers can join or restart only in the first stage; start a new run from the last saved weights",
             )
-        check_same_model_and_data(run.registered or self._reference, rank, message)
+        warnings = self.compare(run.registered or self._reference, rank, message)
         run.registered[rank] = message
+        self._failed.pop(rank, None)
         run.reconnect_s.pop(rank, None)
         if message.reconnect_s:
             run.reconnect_s[rank] = message.reconnect_s
@@ -62,7 +66,27 @@ class Startup:
         self._expect_any_ranks()
         run.empty_since_s = None
         out = run.missing.on_register(rank, run.membership.incarnations["worker", rank])
-        return out + self._admit([rank]) if run.phase == "running" else self.set_up_if_ready()
+        return warnings + (out + self._admit([rank]) if run.phase == "running" else self.set_up_if_ready())
+
+    def compare(self, registered: Mapping[int, m.Register], rank: int, message: m.Register) -> list[Action]:
+        """Warn of how a worker differs from the lowest registered rank. Raise the error if it cannot train with it."""
+        check_same_model_and_data(registered, rank, message)
+        first = min(registered, default=rank)
+        if not registered or (ours := registered[first].setup) is None or message.setup is None:
+            return []
+        found = setups.differences(ours, message.setup, (first, rank))
+        return [action for each in found for action in each.report(self.run.on_mismatch)]
+
+    def await_replacement(self, rank: int, reason: str) -> list[Action]:
+        """Keep a served run from starting without a worker that has failed."""
+        run = self.run
+        if run.phase != "gathering" or run.admission.launched or run.training_stage or run.interrupted:
+            return []
+        self._failed[rank], self._short_since_s = reason, None
+        self._expect_any_ranks()
+        if not run.expected or not run.connected:
+            return []
+        return [notice(f"the run needs {run.workers} workers, and waits for worker {rank} to join again")]
 
     def set_up_if_ready(self) -> list[Action]:
         """Set up training and the shards, once all expected workers have registered and all servers have connected."""
@@ -138,6 +162,8 @@ class Startup:
             self._began_s = self._all_connected_s = now_s
         if run.phase != "gathering" or not run.expected:
             return []
+        if ended := self._check_replacement(now_s):
+            return ended
         loading = run.loading & run.expected if run.admission.launched else run.loading
         if len(loading) < len(run.expected):
             if now_s - self._all_connected_s <= wait_s:
@@ -148,6 +174,26 @@ class Startup:
         if now_s - self._began_s > run.admission.loading_s:
             return self._time_out(sorted(loading), f"call prepare() within {run.admission.loading_s:g} s")
         return run.name_loading(loading) if now_s - self._began_s > wait_s else []
+
+    def _check_replacement(self, now_s: float) -> list[Action]:
+        """Abort the run if its workers have waited too long for nothing but a failed one, or would wait forever."""
+        run = self.run
+        if run.registered and (behind := sorted(self._failed.keys() & run.gathers.keys())):
+            what = f"worker {behind[0]} has joined again, but the others are past its {run.gathers[behind[0]].name!r}"
+            return run.abort("WorkerLost", what, "start the run and all its workers again")
+        absent = sorted(self._failed.keys() - run.connected)
+        if not run.connected or not 0 < run.workers - len(run.connected) <= len(absent):
+            self._short_since_s = None
+        elif self._short_since_s is None:
+            self._short_since_s = now_s
+        elif now_s - self._short_since_s > run.missing.wait_s:
+            return run.abort(
+                "TimedOut",
+                f"the run needs {run.workers} workers, but worker {absent[0]} left before training began "
+                f"({self._failed[absent[0]]}) and did not join again within {run.missing.wait_s:g} s",
+                f'allow more time with start_s, or let fewer start with workers = "{len(run.connected)}:{run.workers}"',
+            )
+        return []
 
     def _time_out(self, ranks: list[int], task: str) -> list[Action]:
         fix = f"see {self.run.logs.of(('worker', ranks[0]))}; raise start_s if starting takes longer"
@@ -182,6 +228,7 @@ class Startup:
 
     def _start_training(self) -> list[Action]:
         self.run.phase = "running"
+        self._failed.clear()
         return self.run.review_missing() + self._admit(sorted(self.run.registered))
 
     def _admit(self, ranks: Iterable[int]) -> list[Action]:

@@ -41,6 +41,7 @@ class RunState:
     piece_bytes: int
     complete: Complete = "staged"
     autotune: bool = False
+    on_mismatch: str = "auto"
     logs: LogLocations = field(default_factory=LogLocations)
     admission: Admission = CLOSED
     checkpoints: CheckpointTracker = field(default_factory=CheckpointTracker)

@@ -4,6 +4,7 @@
 
 import msgspec
 
+from paceline.protocol.messages.agreement import *
 from paceline.protocol.messages.autotune import *
 from paceline.protocol.messages.base import *
 from paceline.protocol.messages.connection import *
@@ -30,6 +31,7 @@ MESSAGES = (
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
+    | Mismatch
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

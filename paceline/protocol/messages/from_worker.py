@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from paceline.model.spec import ModelSpec
+from paceline.protocol.messages.agreement import Setup
 from paceline.protocol.messages.autotune import LinkSpeed
 from paceline.protocol.messages.base import Message
 
@@ -54,6 +55,7 @@ class Register(Message, frozen=True, tag="Register"):
     """With a `split`, the address, host and GPU of each rank."""
     training_stage: int = 0
     """The number of this worker's earlier calls of `prepare()`."""
+    setup: Setup | None = None
 
 
 class ArchiveWritten(Message, frozen=True, tag="ArchiveWritten"):

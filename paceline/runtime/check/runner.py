@@ -32,8 +32,8 @@ from paceline.train.worker import Worker
 Role = Callable[[TrainFunction, Worker], None]
 
 KEPT = (
-    "script", "argv", "args", "seed", "accumulate", "batch_size", "patch_torch", "on_nan", "start_s", "lease_s",
-    "piece_bytes", "recompute", "parallel",
+    "script", "argv", "args", "seed", "accumulate", "batch_size", "patch_torch", "on_nan", "on_mismatch", "start_s",
+    "lease_s", "piece_bytes", "recompute", "parallel",
 )  # fmt: skip
 APPROXIMATE = ("when", "via", "every", "outer", "merge", "codec", "codec_down", "autotune", "precision")
 """Settings that are meant to change the result."""

@@ -77,7 +77,8 @@ class _Threads:
         combinations.require("debug = True" if debug else "launch_threads", job)
         check_process_count(job.workers, job.shards)
         check_throttling(job, "the workers are threads of one process")
-        self._job = job
+        # Threads draw from one generator, so even a seeded script gives each of them other random data.
+        self._job = jobs.job(job, on_mismatch="warn") if job.on_mismatch == "auto" and job.workers > 1 else job
         self._train = train
         self._debug = debug
         self._resume = resume

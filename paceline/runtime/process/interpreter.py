@@ -21,13 +21,21 @@ def command(module: str, *arguments: str) -> list[str]:
     return [sys.executable, *flags, "-u", "-P", "-m", module, *arguments]
 
 
+def hash_seed_variables() -> dict[str, str]:
+    """Return the variables that give a worker the common hash seed: the user's, or else 0.
+
+    A vocabulary built from a set of strings must have the same order on all workers.
+    """
+    seed = os.environ.get("PYTHONHASHSEED", "")
+    return {"PYTHONHASHSEED": seed if seed.isdigit() else "0"}
+
+
 def environment(threads: int) -> dict[bytes, bytes]:
     home = str(Path(paceline.__file__).parent.parent)
     path = os.pathsep.join(filter(None, [home, os.environ.get("PYTHONPATH", "")]))
     ours = {LAUNCHED: "1", "PYTHONUNBUFFERED": "1", "PYTHONPATH": path} | dict.fromkeys(THREADS, str(threads))
     ours |= {"PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
-    if not os.environ.get("PYTHONHASHSEED", "random").isdigit():
-        ours["PYTHONHASHSEED"] = "0"  # A vocabulary built from a set must have the same order on all workers.
+    ours |= hash_seed_variables()
     if "JE_ARROW_MALLOC_CONF" not in os.environ:
         # PyArrow, which pandas and scikit-learn import, would start a thread, and rule out forking after those imports.
         ours["JE_ARROW_MALLOC_CONF"] = "background_thread:false"

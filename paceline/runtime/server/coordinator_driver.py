@@ -14,6 +14,7 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.comm.transport import Link
 from paceline.errors import PacelineError, SaveError, by_name
 from paceline.job import Job
+from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, CommitCheckpoint, DiscardCheckpoint, EndRun, LogEvent, SendTo, SetTimer
 from paceline.protocol.coordinator.checkpoints import CheckpointTracker
@@ -73,6 +74,7 @@ class CoordinatorDriver:
             start_s=job.start_s,
             on_loss=job.when_lost,
             piece_bytes=job.piece_bytes,
+            on_mismatch=job.on_mismatch,
             complete=job.exchange.complete,
             autotune=job.autotune,
             logs=logs,
@@ -127,6 +129,8 @@ class CoordinatorDriver:
                         self._log.flush()
                     elif kind == "missing_data":  # Unlike a notice, this is shown without the progress display too.
                         logger.warning(fields["text"])
+                    elif kind == "mismatch":
+                        notice(fields["text"])
                 case SendTo(("server", 0), message):
                     self._enqueue(None, message)
                 case SendTo(member, message):

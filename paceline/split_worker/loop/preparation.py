@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -17,9 +18,11 @@ from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
+from paceline.split_worker.loop.agreement import compare_setups
 from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
 from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
 from paceline.split_worker.loop.step import SplitStepper
+from paceline.split_worker.machines.group import MachineRefused
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_sources import END, BatchSource, FsdpSlice
 from paceline.train.optim.accumulation import Window
@@ -62,6 +65,22 @@ class SplitPreparation(Preparation):
     def _make_source(self) -> BatchSource:
         source = super()._make_source()
         return PerRankSource(source.loader, self._mesh) if self._per_rank else source
+
+    def _shares_data(self) -> bool:
+        return not self._per_rank
+
+    def _describe_setup(self) -> None:
+        super()._describe_setup()
+        context = self._context
+        if context.client.setup is None:
+            return
+        if context.job.machines > 1 and context.job.when_lost != "stop":
+            try:  # The checkpoint tells which of two machines has the run's data.
+                self._fingerprint.load_state_dict(context.state.saved_data)
+            except DataError as error:
+                raise MachineRefused(error.what, error.fix) from None
+        data = self._fingerprint.sample if self._shares_data() else None
+        compare_setups(self._mesh, context.job, replace(context.client.setup, data=data))
 
     def _set_up_model(self) -> None:
         """In a later training stage, the model is split already."""

@@ -15,7 +15,7 @@ import msgspec
 
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
-from paceline.errors import PacelineError, ServerLost, TimedOut, by_name
+from paceline.errors import DataError, PacelineError, ServerLost, TimedOut, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired
 from paceline.job import Job
 from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
@@ -31,6 +31,10 @@ FAILED, PREEMPTED, INTERRUPTED, LEAVING = "failed", "preempted", "interrupted", 
 
 LEAVE_S = 5.0
 """A machine that has failed waits this long for the others to confirm its last messages."""
+
+
+class MachineRefused(DataError):
+    """This machine has other data than the rest of its worker, who join again and wait for another machine."""
 
 
 class MachineGroup(GroupLifetime):
@@ -145,6 +149,8 @@ class MachineGroup(GroupLifetime):
     def _spread(self, error: PacelineError) -> None:
         if error is not self._heard:
             name = next(kind for kind in type(error).__mro__ if kind in (RestartRequired, by_name(kind.__name__)))
+            if isinstance(error, MachineRefused) and not self._is_launched:
+                name = RestartRequired
             failed = m.Failed(name.__name__, error.what.encode(errors="backslashreplace").decode(), error.fix)
             self.links.loop.call_soon(self._tell_peers, FAILED, msgspec.msgpack.encode(failed))
 

@@ -1,11 +1,18 @@
-"""Detect a changed dataset on resume from a few examples. Reading each twice measures the noise of augmentation."""
+"""Summarize a dataset's contents and order, to compare it between workers and with that of a resumed run.
+
+A fingerprint reads a few examples twice, which measures the noise of augmentation. It leaves random generators, the
+dataset's attributes and its files as they were.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import copy
+import io
 import logging
 import os
+import queue
+import time
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -16,92 +23,141 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from paceline.errors import DataError
 from paceline.log import notice
+from paceline.protocol import messages as m
+from paceline.protocol.agreement.data_samples import SPACED_EXAMPLES, differences, sampled_indices
 from paceline.train import generators
 from paceline.train.data.epoch_order import IsolatedRng, shallow_copy
 
 logger = logging.getLogger(__name__)
 
-EXAMPLES = 16
 MAX_FIELDS = 16
 MAX_ELEMENTS = 4096
-NOISE_FACTOR = 4
-"""A field has changed if it is this many times further from the saved one than two reads are from each other."""
-ROUNDING = 1e-5
-MIN_CHANGED = 4
-"""Fewer changed examples only warn, because a rare augmentation can hit both reads of one."""
+READING_S = 0.25
+"""No further examples are read after this time. Two fingerprints are compared as far as both go."""
+BLOCKS = 16
+MAX_BLOCK_ELEMENTS = 1 << 18
+STREAM_DEPTH = 4
 
 
 class DataFingerprint:
-    """Summaries of evenly spaced examples. `owner` names the share of a worker that has its own data, or is ""."""
+    """The `sample` of a loader's dataset, which is None for a stream.
 
-    def __init__(self, loader: Any, owner: str) -> None:
-        self._state: dict[str, Any] = {}
+    Args:
+        owner: Names the share of a worker that has its own data, or is "".
+        is_thorough: Whether to read more than checkpoints store.
+    """
+
+    def __init__(self, loader: Any, owner: str = "", is_thorough: bool = False) -> None:
+        self.sample: m.DataSample | None = None
+        self._owner = owner
         data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
-        self._is_stored = type(data) in (TensorDataset, list, tuple, torch.Tensor, np.ndarray)
         is_indexed = isinstance(loader, DataLoader | list | tuple | torch.Tensor | np.ndarray)
         if is_indexed and not isinstance(data, IterableDataset):
             try:
-                self._state = {"owner": owner, "length": len(data), "fields": _sample(data)}
+                self.sample = _sample(data, is_thorough)
             except Exception as error:  # A dataset may accept only the keys of its own sampler.
                 logger.debug("the dataset has no fingerprint: %r", error)
 
     def state_dict(self) -> dict[str, Any]:
-        return self._state
+        if self.sample is None:
+            return {}
+        fields = {
+            field: [[list(summary) for summary in read[:SPACED_EXAMPLES]] for read in reads]
+            for field, reads in self.sample.fields.items()
+        }
+        return {"owner": self._owner, "length": self.sample.length, "fields": fields}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Raise DataError if the saved fingerprint is of other data."""
-        now = self._state
-        if not now or not saved or now["owner"] != saved["owner"]:
+        now = self.sample
+        if now is None or not saved or self._owner != saved["owner"]:
             return
-        if now["length"] != saved["length"]:
-            notice(f"the training data has {now['length']} items, but the run was saved with {saved['length']}")
+        if now.length != saved["length"]:
+            notice(f"the training data has {now.length} items, but the run was saved with {saved['length']}")
             return
-        for field in sorted(now["fields"].keys() & saved["fields"].keys()):
-            old, new = np.array(saved["fields"][field]), np.array(now["fields"][field])  # [read, example, 2]
-            rounding = ROUNDING * old[..., 1].max(0)
-            old, new = old[..., 0], new[..., 0]
-            noise = max(np.abs(old[0] - old[1]).mean(), np.abs(new[0] - new[1]).mean())
-            distance = (np.abs(old[:, None] - new[None]).min((0, 1)) - rounding).clip(0)
-            if distance.mean() > NOISE_FACTOR * noise:
-                index = _indices(now["length"])[distance.argmax()]
-                if np.count_nonzero(distance) < MIN_CHANGED and not self._is_stored:
-                    notice(f"dataset[{index}]{field} may have changed since the run was saved")
-                    continue
+        for place, is_certain in differences(m.DataSample(now.length, saved["fields"], {}, now.is_stored), now):
+            if is_certain:
                 raise DataError(
-                    f"the training data has changed since the run was saved: dataset[{index}]{field} differs",
+                    f"the training data has changed since the run was saved: {place} differs",
                     "use the same examples in the same order (sort file listings, and seed random splits), or start a "
                     "new run from the weights that `paceline export` writes",
                 )
+            notice(f"{place} may have changed since the run was saved")
 
 
-def _indices(length: int) -> list[int]:
-    return [(length - 1) * i // (EXAMPLES - 1) for i in range(EXAMPLES)]
+def _sample(data: Any, is_thorough: bool) -> m.DataSample | None:
+    is_stored = type(data) in (TensorDataset, list, tuple, torch.Tensor, np.ndarray)
+    blocks = {field: _block_summaries(rows) for field, rows in _stored_tensors(data).items()} if is_thorough else {}
+    indices = sampled_indices(len(data))[: None if is_thorough and not blocks else SPACED_EXAMPLES]
+    with contextlib.ExitStack() as undo:
+        if not is_stored:
+            for stream in generators.find(data, depth=STREAM_DEPTH, is_wanted=_is_stream):
+                if not (isinstance(stream, io.IOBase) and stream.seekable()):
+                    return None  # An example that was taken from it could not be put back.
+                undo.callback(stream.seek, stream.tell())
+            undo.enter_context(IsolatedRng(0))
+            for generator in generators.find(data):
+                undo.callback(generators.set_state, generator, generators.get_state(generator))
+            data = _detached(data)
+        return m.DataSample(len(data), _read_twice(data, indices), blocks, is_stored)
 
 
-def _sample(data: Any) -> dict[str, Any]:
-    """Return the summaries [read, example] of each field that all examples have."""
-    with IsolatedRng(0), contextlib.ExitStack() as undo:
-        for generator in generators.find(data):
-            undo.callback(generators.set_state, generator, generators.get_state(generator))
-        data = _detached(data)
-        reads = [[dict(_summaries(data[index])) for index in _indices(len(data))] for _ in range(2)]
-    common = [field for field in reads[0][0] if all(field in example for read in reads for example in read)]
-    return {field: [[example[field] for example in read] for read in reads] for field in common[:MAX_FIELDS]}
+def _is_stream(thing: Any) -> bool:
+    if isinstance(thing, io.IOBase):
+        return not thing.closed and thing.readable()
+    return isinstance(thing, Iterator | queue.Queue | queue.SimpleQueue)
 
 
-def _summaries(value: Any, path: str = "") -> Iterator[tuple[str, list[float]]]:
+def _read_twice(data: Any, indices: list[int]) -> dict[str, tuple[list[m.Summary], list[m.Summary]]]:
+    """Return the summaries of each field that all examples have."""
+    first: list[dict[str, m.Summary]] = []
+    second: list[dict[str, m.Summary]] = []
+    deadline_s = time.monotonic() + READING_S
+    for start in range(0, len(indices), SPACED_EXAMPLES):
+        for read in (first, second):
+            read += [dict(_summaries(data[index])) for index in indices[start : start + SPACED_EXAMPLES]]
+        if time.monotonic() > deadline_s:
+            break
+    common = [field for field in first[0] if all(field in example for example in (*first, *second))][:MAX_FIELDS]
+    return {field: ([each[field] for each in first], [each[field] for each in second]) for field in common}
+
+
+def _stored_tensors(data: Any) -> dict[str, torch.Tensor]:
+    """Return the fields of a dataset that is nothing but dense tensors with a row for each example."""
+    tensors = {"": data} if type(data) is torch.Tensor else {}
+    if type(data) is TensorDataset:
+        tensors = {f"[{index}]": tensor for index, tensor in enumerate(data.tensors[:MAX_FIELDS])}
+    is_dense = all(type(each) is torch.Tensor and each.layout is torch.strided for each in tensors.values())
+    return tensors if is_dense else {}
+
+
+def _block_summaries(rows: torch.Tensor) -> list[m.Summary]:
+    """Sum each block with weights of both signs, so that rounding errors cancel and one changed element shows."""
+    summaries, weights = [], torch.empty(0, device="cpu")
+    coarseness = max(1.0, 1e6 * torch.finfo(rows.dtype).eps) if rows.is_floating_point() else 1e-6
+    for block in range(BLOCKS):
+        part = rows.detach()[len(rows) * block // BLOCKS : len(rows) * (block + 1) // BLOCKS]
+        flat = part[:: part.numel() // MAX_BLOCK_ELEMENTS + 1].reshape(-1)[:MAX_BLOCK_ELEMENTS]
+        if len(weights) < len(flat):
+            weights = torch.arange(1, len(flat) + 1, dtype=torch.float64, device="cpu").sin()
+        terms = flat.cpu().real.double().nan_to_num(0, 0, 0) * weights[: len(flat)]
+        summaries.append((terms.sum().item(), coarseness * terms.norm().item()))
+    return summaries
+
+
+def _summaries(value: Any, path: str = "") -> Iterator[tuple[str, m.Summary]]:
     """Yield each field's weighted sum, and the magnitude that its rounding errors are relative to."""
     if isinstance(value, str):
         value = (os.path.basename(value) if os.path.isabs(value) else value).encode()  # Data may move to another disk.
     is_tokens = isinstance(value, list) and all(isinstance(item, int | float) for item in value)
     if isinstance(value, bytes):
-        yield path, [float(zlib.crc32(value)), 0.0]
+        yield path, (float(zlib.crc32(value)), 0.0)
     elif is_tokens or isinstance(value, torch.Tensor | int | float) or hasattr(value, "__array_interface__"):
         with contextlib.suppress(TypeError, RuntimeError):  # not numeric, or sparse
             flat = (value.detach() if isinstance(value, torch.Tensor) else torch.tensor(np.array(value))).reshape(-1)
             numbers = flat[:: len(flat) // MAX_ELEMENTS + 1].cpu().real.double().nan_to_num(0, 0, 0)
             terms = numbers * (1 + torch.arange(len(numbers), dtype=torch.float64, device="cpu").sin() / 2)
-            yield path, [terms.sum().item(), terms.abs().sum().item()]
+            yield path, (terms.sum().item(), terms.abs().sum().item())
     elif isinstance(value, Mapping | list | tuple):
         for key, item in list(value.items() if isinstance(value, Mapping) else enumerate(value))[:MAX_FIELDS]:
             yield from _summaries(item, f"{path}[{key!r}]")

@@ -12,8 +12,15 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from paceline.errors import SaveError, WorkerLost
+import msgspec
+
+from paceline.errors import DataError, SaveError, WorkerLost
+from paceline.log import notice
+from paceline.protocol import messages as m
+from paceline.protocol.agreement import setups
+from paceline.protocol.agreement.mismatch import Difference
 from paceline.train.base_worker import BaseWorker
+from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.lockstep.objects import decode, encode
 
 TIMEOUT_S = 1800.0
@@ -79,6 +86,25 @@ class Peers:
     def broadcast(self, name: str, value: Any, source: int = 0) -> Any:
         """Return the small, plain `value` of rank `source`."""
         return of_source(name, self.gather(name, value if self.rank == source else None), source)
+
+    def compare_data(self, loader: Any) -> None:
+        """Raise DataError on all ranks unless they have the same dataset, which they are about to divide."""
+        job = self.worker.job
+        if job.on_mismatch == "ignore" or self.world * job.machines == 1:
+            return
+        own = m.Setup(string_hash=hash("paceline"), data=DataFingerprint(loader, is_thorough=True).sample)
+        found = []
+        if job.machines > 1:
+            machines = msgspec.convert(self.loop.from_all_ranks(own), list[m.Setup])
+            for rank in range(1, len(machines)):
+                found += setups.differences(machines[0], machines[rank], (0, rank), "machine")
+        if first := self.gather("the training data", msgspec.to_builtins(own) if self.rank == 0 else None).get(0):
+            role = "worker" if job.parallel.fsdp == 1 else "data rank"
+            found += setups.differences(msgspec.convert(first, m.Setup), own, (0, self.rank), role)
+        verdict = [[each.error.what, each.error.fix, each.is_fatal] for each in found]
+        for rank, differences in self.gather("the differences in the training data", verdict).items():
+            for what, fix, is_fatal in differences:
+                notice(Difference(DataError(what, fix), (0, rank), is_fatal).warning(job.on_mismatch))
 
     @contextlib.contextmanager
     def writers_copy(self, path: str | os.PathLike[str], wanted: Callable[[str], bool] | None = None) -> Iterator[Path]:

@@ -72,7 +72,7 @@ class ShardedLoader(LoaderWrapper):
         self._peeks: list[int] = []
         self._backward_passes = -1
         """The worker's number of backward passes when the last pass began."""
-        self._window_spans_epochs = False
+        self._window_spans_epochs = self._is_compared = False
         self._sizes: deque[int | None] = deque()
         self._sampling: Sampling | None = None
         self._global_batch = world = lockstep.world
@@ -100,6 +100,9 @@ class ShardedLoader(LoaderWrapper):
     def read(self, first: int = 0) -> Iterator[Any]:
         """Yield the next epoch's batches. They begin with the batch of index `first`."""
         self._choose_seed()
+        if not self._is_compared:
+            self._is_compared = True
+            self._lockstep.compare_data(self.unsharded)
         self._peeks, self._backward_passes = self.peeks_so_far(), self._lockstep.backward_passes
         first, self.skipped = first or self.skipped, 0
         self.epoch, self._passes = self.epoch + 1, self._passes + 1

@@ -154,6 +154,12 @@ class WorkerState:
         return self._saves
 
     @property
+    def saved_data(self) -> dict[str, Any]:
+        """The data fingerprint of the checkpoint that is being resumed, if any."""
+        saved: dict[str, Any] = self._to_restore.get("data", {})
+        return saved
+
+    @property
     def is_replaying(self) -> bool:
         """Whether the script has yet to reach the run's position."""
         return bool(self._to_restore) or self.is_joining

@@ -1,0 +1,57 @@
+"""Compare the data, code, arguments and library versions of two processes that are about to train together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from paceline.errors import DataError, ScriptError
+from paceline.protocol import messages as m
+from paceline.protocol.agreement import data_samples
+from paceline.protocol.agreement.mismatch import Difference
+
+MAX_NAMED = 5
+
+SAME_DATA = (
+    "use the same examples in the same order everywhere: sort file listings and sets, and seed random splits alike. "
+    "Pass shard=False to prepare() if each worker has its own data"
+)
+HASH_SEED = "the two processes order sets of strings differently, so try PYTHONHASHSEED=0 in their environment, and "
+
+
+def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: str = "worker") -> list[Difference]:
+    """Return how `theirs`, the setup of `ranks[1]`, differs from that of `ranks[0]`. The data comes first."""
+    first, second = (f"{role} {rank}" for rank in ranks)
+    found = []
+    if (data := _data_difference(ours.data, theirs.data)) is not None:
+        place, is_certain = data
+        what = f"{second}'s training data {'differs' if is_certain else 'may differ'} from {first}'s: {place}"
+        fix = SAME_DATA if ours.string_hash == theirs.string_hash else HASH_SEED + SAME_DATA
+        found.append(Difference(DataError(what, fix), ranks, is_certain))
+    for subject, places, fix in _code_differences(ours, theirs):
+        more = f" and {len(places) - MAX_NAMED} more" if len(places) > MAX_NAMED else ""
+        what = f"{second}'s {subject} from {first}'s: {', '.join(places[:MAX_NAMED])}{more}"
+        found += [Difference(ScriptError(what, fix), ranks)] if places else []
+    return found
+
+
+def _data_difference(ours: m.DataSample | None, theirs: m.DataSample | None) -> tuple[str, bool] | None:
+    if ours is None or theirs is None:
+        return None
+    if ours.length != theirs.length:
+        return f"it has {theirs.length} items, not {ours.length}", True
+    found = max(data_samples.differences(ours, theirs), key=lambda each: each[1], default=None)
+    return found and (f"see {found[0]}", found[1])
+
+
+def _code_differences(ours: m.Setup, theirs: m.Setup) -> Iterator[tuple[str, list[str], str]]:
+    files = [file for name, (file, digest) in theirs.files.items() if ours.files.get(name, ("", digest))[1] != digest]
+    yield "code differs", list(dict.fromkeys(files)), "copy the same files to every machine"
+    if ours.arguments is not None and theirs.arguments is not None and ours.arguments != theirs.arguments:
+        shown = f"{' '.join(theirs.arguments)!r}, not {' '.join(ours.arguments)!r}"
+        yield "arguments differ", [shown], "start the script with the same arguments everywhere"
+    versions = [
+        f"{name} {version} (not {ours.versions[name]})"
+        for name, version in theirs.versions.items()
+        if ours.versions.get(name, version) != version
+    ]
+    yield "library versions differ", versions, "install the same versions on every machine"

@@ -1,0 +1,41 @@
+"""The summaries by which workers are compared. They travel inside other messages; see `protocol/agreement/`."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from paceline.protocol.messages.base import Message
+
+Summary = tuple[float, float]
+"""A weighted sum of some numbers, and the magnitude that its rounding error is relative to."""
+
+
+class DataSample(Struct, frozen=True):
+    """The fingerprint of a dataset's contents and order."""
+
+    length: int
+    fields: dict[str, tuple[list[Summary], list[Summary]]]
+    """Two reads of each field of the sampled examples. They differ by the noise of random augmentation."""
+    blocks: dict[str, list[Summary]] = {}
+    """For a dataset that consists of tensors, each tensor in equal blocks of examples."""
+    is_stored: bool = False
+    """Whether reading an example runs none of the script's code, so that it cannot be random."""
+
+
+class Setup(Struct, frozen=True):
+    """What a process runs. Only entries that two processes both have are compared."""
+
+    files: dict[str, tuple[str, str]] = {}
+    """The file name and content hash of the script and its local imports, by module name."""
+    arguments: list[str] | None = None
+    versions: dict[str, str] = {}
+    string_hash: int = 0
+    """The hash of a fixed string, which tells whether sets of strings have the same order."""
+    data: DataSample | None = None
+    """Set if the training data is divided, so that all must have the same."""
+
+
+class Mismatch(Message, frozen=True, tag="Mismatch"):
+    """A warning from the coordinator that this worker differs from another."""
+
+    text: str
