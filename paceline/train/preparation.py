@@ -26,6 +26,7 @@ from paceline.parallel.precision import apply_autocast, widen
 from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
 from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.process_setup import describe_setup
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.checks.unpatched_torch import UnpatchedChecks
@@ -161,6 +162,9 @@ class Preparation:
             }
             tables = [embeddings[table.name] for table in spec.tables if table.optimizer_index == optimizer_index]
             stepper.windows.append(self._make_window(trained, SparseGradients(tables)))
+        if context.job.max_workers > 1 and context.job.on_mismatch != "ignore":
+            pairs = enumerate(zip(optimizers, stepper.windows, strict=True))
+            stepper.recorders = [SettingsRecorder(context, model, each, i, window) for i, (each, window) in pairs]
         context.in_flight.watch([window.gradients for window in stepper.windows])
         stepper.clipper.watch(model, is_independent)
         if context.job.on_nan == "skip":

@@ -31,6 +31,8 @@ class SchedulerPace(threading.local):
 
     def __init__(self) -> None:
         self.on_uneven_epoch: Callable[[], None] = lambda: None
+        self.was_uneven = False
+        """Whether this worker's batches have ever differed from its share, so that its schedulers were corrected."""
         self._is_bypassed = False
         self._counts: WeakKeyDictionary[Any, Counts] = WeakKeyDictionary()
         self.reset()
@@ -45,11 +47,13 @@ class SchedulerPace(threading.local):
     def forget(self) -> None:
         """Drop the schedulers of an earlier run in this thread."""
         self._counts.clear()
+        self.was_uneven = False
 
     def on_batch(self, speed: float = 1.0) -> None:
         """Count a batch. `speed` is the global batch size, relative to the one that the share was computed for."""
         self.batches += 1
         self.seen += 1
+        self.was_uneven |= speed != 1
         self.position = min(self.share, self.position + speed)
 
     @contextlib.contextmanager
@@ -71,6 +75,7 @@ class SchedulerPace(threading.local):
 
     def skip_batches(self, batches: int, speed: float = 1.0) -> None:
         """Make the steps for batches that the run has trained on without this worker."""
+        self.was_uneven |= batches > 0
         rates = {each: self._rate(counts) for each, counts in self._counts.items()}
         within_share = max(0, min(batches, self.share - self.batches))
         if any(rates.values()):  # otherwise the end of the epoch makes up for them
@@ -84,6 +89,7 @@ class SchedulerPace(threading.local):
         """Add the steps for the rest of this worker's share."""
         missing, self.position = self.share - self.batches, self.share
         if self.share and missing:
+            self.was_uneven = True
             self.on_uneven_epoch()
         for scheduler, counts in list(self._counts.items()) if self.share else ():
             counts.rate = self._rate(counts)

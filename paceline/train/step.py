@@ -15,6 +15,7 @@ from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.context import WorkerContext
 from paceline.train.optim.accumulation import Window
@@ -42,6 +43,7 @@ class Stepper:
             is_active=self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
         )
         self.schedule_checks: list[ScheduleLengthCheck] = []
+        self.recorders: list[SettingsRecorder] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
         """Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`."""
         self._examples: dict[int, float] = {}
@@ -102,6 +104,8 @@ class Stepper:
         if (contribution := self._build_contribution(optimizer_index, weight)) is None:
             context.meter.ready()
             return
+        if self.recorders and contribution.weight > 0:
+            self.recorders[optimizer_index].on_step()
         if (joint := window.joint) is not None and contribution.weight > 0:
             on_bad = functools.partial(check_finite, self._job, context.rank, self.count)
             others = joint.gather(window, contribution.gradients, weight, on_bad)
@@ -230,6 +234,11 @@ class Stepper:
         self.drop_reassigned()
         if (result := self._context.exchange.rejoin()) is not None:
             self._in_flight.stopped = result.stop
+
+    def finish_recording(self) -> None:
+        """Let the message that ends this training stage carry the settings of its last steps."""
+        while self.recorders:
+            self.recorders.pop().finish()
 
     def begin_stage(self) -> None:
         """Forget the optimizers and the loader of the training stage that has ended."""

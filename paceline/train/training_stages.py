@@ -29,6 +29,7 @@ def end_stage(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
     context.state.check_resumed()
     exchange, client = context.exchange, context.client
     stepper.end_epoch()
+    stepper.finish_recording()
     exchange.wait()
     updates = _barrier(context, has_loaded=False)
     if exchange.version != updates or exchange.steps_locally:

@@ -290,6 +290,7 @@ class Worker(BaseWorker):
                 self._stepper.loader_check.on_finish()
         if failed is None and context.model is not None:
             self._stepper.flush()
+            self._stepper.finish_recording()
         context.meter.set_activity("finished", self._stepper.count)
         context.state.wait_for_write()
         message = m.Finished(early) if failed is None else m.Failed(type(failed).__name__, failed.what, failed.fix)

@@ -48,7 +48,7 @@ class Update:
     `present` counts the gradients for each parameter, and is None if no member contributed. `groups` overrides the
     hyperparameters. `buffers` pairs each buffer with its new value. `norm` is the average's, if it was clipped by norm.
     `weight`, `is_finite` and `sent_s` describe this worker's own contribution. `limits` are the clipping norm and
-    value, for a step that clips by itself.
+    value, for a step that clips by itself. `sample` is for the comparison of replicas, if one is due.
     """
 
     weight: float
@@ -59,6 +59,7 @@ class Update:
     sent_s: float
     norm: float | None = None
     limits: tuple[float | None, float | None] = None, None
+    sample: m.WeightSample | None = None
 
 
 class TensorOperations(ABC):

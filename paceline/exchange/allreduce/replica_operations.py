@@ -33,6 +33,7 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import restore_replica
 from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.exchange.common.optimizer_control import step_optimizer
+from paceline.exchange.common.weight_sampler import WeightSampler
 from paceline.exchange.groups.base import Group, GroupBroken
 from paceline.exchange.groups.factory import GroupFactory
 from paceline.exchange.groups.state_broadcast import broadcast_bytes, broadcast_state
@@ -59,7 +60,7 @@ from paceline.model.spec import FROZEN
 from paceline.protocol import messages as m
 
 COMPARE_EVERY = 1000
-"""Replicas are compared at this interval of updates, because different processors may round differently."""
+"""Replicas are made identical at this interval of updates, because different processors may round differently."""
 
 
 @dataclass(slots=True)
@@ -100,6 +101,7 @@ class ReplicaOperations(TensorOperations):
         self._is_open = False
         self._published_digest = 0.0
         self._reductions: list[Reduction] = []
+        self._sampler = WeightSampler(job.max_workers > 1 and job.on_mismatch != "ignore", is_stepped_here=True)
 
     @property
     def replica(self) -> Replica:
@@ -248,7 +250,15 @@ class ReplicaOperations(TensorOperations):
         if differ(rows, "settings"):
             groups = msgspec.msgpack.decode(broadcast_bytes(group, first, encode_settings(reduction.optimizer)))
         buffers = self._buffers.reduce(group, rows, moved_by)
-        return Update(weight, is_finite, present, groups, buffers, sent_s, norm, limits)
+        is_due = self._sampler.is_due(sum(self.progress.versions)) and not differ(rows, "edits")
+        sample = self._sample_weights(reduction.optimizer) if is_due else None
+        return Update(weight, is_finite, present, groups, buffers, sent_s, norm, limits, sample)
+
+    def _sample_weights(self, optimizer: Optimizer) -> m.WeightSample:
+        tensors, versions = list(map(self._replica.parameter, range(len(self.spec.tensors)))), self.progress.versions
+        states = (optimizer.state.get(each) for each in tensors) if is_standard(optimizer) else ()
+        steps = next((float(state["step"]) for state in states if state and "step" in state), 0.0)
+        return msgspec.structs.replace(self._sampler.take(sum(versions), tensors, versions), optimizer_steps=steps)
 
     def _check_same_optimizer(self, optimizer_index: int, group: Group) -> None:
         """Raise GroupBroken if members step different optimizers. The coordinator then ends the run."""

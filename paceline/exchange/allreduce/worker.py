@@ -161,6 +161,7 @@ class AllReduceExchange(Exchange):
                     given=contribution.given,
                     generation=self._progress.generation,
                     examples=contribution.examples,
+                    sample=update.sample if contribution.weight else None,
                 )
             )
             answer = client.wait_for(m.Release, m.Group, *((m.Goodbye,) if step < 0 else ()))

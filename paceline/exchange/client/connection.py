@@ -42,6 +42,8 @@ from paceline.protocol.worker.requests import Await, Command, Coroutine, LeaseEx
 
 logger = logging.getLogger(__name__)
 
+MAX_SPANS = 64
+
 ShardFrame = tuple[int, int, m.Message, Sequence[memoryview]]
 """Shard index, chunk index, message and payload."""
 
@@ -99,6 +101,8 @@ class Client:
         """Set for a worker that survives a dropped link."""
         self.setup: m.Setup | None = None
         """What this worker runs, for the coordinator to compare when it registers."""
+        self.spans: list[m.Span] = []
+        """The history of this worker's settings, which travels with its next step or its last message."""
         self.abort_group: Callable[[], object] = lambda: None
         self.request_handlers: dict[type[m.Message], Callable[[Any], object]] = {}
         self.interrupts = interrupts
@@ -340,6 +344,8 @@ class Client:
             message = msgspec.structs.replace(
                 message, reconnect_s=self.reconnect_s, training_stage=self.protocol.training_stage, setup=self.setup
             )
+        elif self.spans and isinstance(message, m.Announce | m.EndStage | m.Finished):
+            message, self.spans = msgspec.structs.replace(message, spans=tuple(self.spans[-MAX_SPANS:])), []
         if self._links:
             self._loop.call(self._links[0].send, message)
 

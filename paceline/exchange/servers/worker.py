@@ -20,6 +20,7 @@ from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client, ShardFrame
 from paceline.exchange.common.frozen_archive import FrozenArchive
+from paceline.exchange.common.weight_sampler import WeightSampler
 from paceline.exchange.groups.relayed import RelayedGroupFactory
 from paceline.exchange.interfaces import (
     Contribution,
@@ -51,6 +52,7 @@ from paceline.model.replica.cpu import Replica
 from paceline.model.replica.device import DeviceReplica, replica_of
 from paceline.model.replica.device_transfer import can_overlap
 from paceline.model.sparse.embedding import find_embeddings
+from paceline.model.spec import FROZEN
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Command, LeaseExpired
 from paceline.protocol.worker.servers import ChunkArrivals, HashWeights, SendEdits, ServerProtocol
@@ -74,6 +76,7 @@ class ServerExchange(SwitchableExchange):
         self._segment: GradientSegment | None = None
         self._is_ready = False
         self._delta_codec = "none"
+        self._sampler = WeightSampler(job.max_workers > 1 and job.on_mismatch != "ignore", is_stepped_here=False)
 
     @property
     def version(self) -> int:
@@ -250,6 +253,7 @@ class ServerExchange(SwitchableExchange):
         pushed = weight > 0 and bad is None
         if pushed:
             send_co_clipped(self._client, optimizer_index, step, contribution.co_clipped)
+        changed = self._edits.send()
         return m.Announce(
             step=step,
             version=self._arrived.versions[optimizer_index],
@@ -262,11 +266,22 @@ class ServerExchange(SwitchableExchange):
             pushed=pushed,
             redone=pusher.resend_counts(optimizer_index) if pushed else {},
             table_lrs=self._tables.lrs,
-            changed=self._edits.send(),
+            changed=changed,
             total=pusher.total(optimizer_index) if pushed else 0.0,
             given=contribution.given,
             examples=contribution.examples,
+            sample=self._sample_weights() if pushed and not changed and self._sampler.is_due(self.version) else None,
         )
+
+    def _sample_weights(self) -> m.WeightSample:
+        """Trained weights are comparable only if all workers receive each version, and without loss."""
+        job, replica = self._job, self._replica
+        is_exact = job.when.in_step and job.codec_down == self._delta_codec == "none"
+        tensors = [
+            replica.parameter(index) if is_exact or tensor.group == FROZEN else None
+            for index, tensor in enumerate(self.spec.tensors)
+        ]
+        return self._sampler.take(self.version, tensors, self._arrived.versions if is_exact else ())
 
     def discard(self, optimizer_index: int) -> None:
         self._pusher.reset(optimizer_index)

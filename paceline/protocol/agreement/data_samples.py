@@ -36,9 +36,9 @@ def differences(one: m.DataSample, other: m.DataSample) -> Iterator[tuple[str, b
     """Yield the places at which two datasets of one length differ, and whether each difference is certain."""
     indices = sampled_indices(one.length)
     for field in sorted(one.fields.keys() & other.fields.keys()):
-        rows = list(zip(indices, *one.fields[field], *other.fields[field], strict=False))
-        distances = [_distance(row[1:3], row[3:]) for row in rows]
-        noise = max(sum(abs(row[read][0] - row[read + 1][0]) for row in rows) for read in (1, 3))
+        rows = list(zip(*one.fields[field], *other.fields[field], strict=False))[: len(indices)]
+        distances = [_distance(row[:2], row[2:]) for row in rows]
+        noise = max(sum(abs(row[read][0] - row[read + 1][0]) for row in rows) for read in (0, 2))
         if sum(distances) > NOISE_FACTOR * noise:
             is_repeatable = one.is_stored or (not noise and len(rows) >= MIN_NOISELESS)
             is_certain = is_repeatable or sum(map(bool, distances)) >= MIN_CHANGED

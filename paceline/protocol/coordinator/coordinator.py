@@ -123,6 +123,11 @@ class Coordinator:
                 case m.Failed(error, what, fix):
                     what = what if what.startswith(name(member)) else f"{name(member)}: {what}"
                     return self.departures.on_error(member, incarnation, m.Failed(error, what, fix), now_s)
+                case m.Announce() | m.EndStage() | m.Finished() if role == "worker" and (
+                    message.spans or (isinstance(message, m.Announce) and message.sample)
+                ):
+                    out = self._compare(index, message)
+                    return out if self._has_ended else out + self._from_worker(index, incarnation, message, now_s)
                 case _ if role == "worker":
                     return self._from_worker(index, incarnation, message, now_s)
                 case _:
@@ -130,6 +135,21 @@ class Coordinator:
         except PacelineError as error:
             if role == "worker" and run.is_optional(index):
                 return self.departures.refuse(index, error, now_s)
+            return run.abort(type(error).__name__, error.what, error.fix)
+
+    @property
+    def _has_ended(self) -> bool:
+        return self.run.phase == "ended"
+
+    def _compare(self, rank: int, message: m.Announce | m.EndStage | m.Finished) -> list[Action]:
+        """Report differences during training. An error ends the whole run, because either worker may be at fault."""
+        run = self.run
+        if run.training is None or rank not in run.registered:
+            return []
+        try:
+            found = run.training.compare(rank, message, run.registered[rank].spec)
+            return [action for each in found for action in each.report(run.on_mismatch)]
+        except PacelineError as error:
             return run.abort(type(error).__name__, error.what, error.fix)
 
     def _from_worker(self, rank: int, incarnation: int, message: m.Message, now_s: float) -> list[Action]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
 from paceline.errors import SaveError, Suspended
+from paceline.model.spec import ModelSpec
 from paceline.policies import core
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
@@ -21,6 +22,9 @@ from paceline.protocol.actions import (
     broadcast,
     notice,
 )
+from paceline.protocol.agreement.mismatch import Difference
+from paceline.protocol.agreement.settings import SettingComparison
+from paceline.protocol.agreement.weights import WeightComparison
 from paceline.protocol.coordinator.optimizer_deadlock import DeadlockBreaker
 from paceline.protocol.coordinator.updates import UpdateLoop
 from paceline.protocol.dispatch import batch_dispatcher as batches
@@ -44,6 +48,7 @@ class Training:
         self._was_resumed = False
         self._deadlocks = DeadlockBreaker(updates)
         self._duplicates = DuplicateDataDetector()
+        self._weights, self._settings = WeightComparison(), SettingComparison()
         self._joining: dict[int, int] = {}  # batch sizes of the workers that the backend has yet to admit
         self._blocked: list[tuple[int, int, m.Announce]] = []  # announcements that wait for a checkpoint
         self._resumed: Manifest | None = None
@@ -185,6 +190,19 @@ class Training:
             case m.FetchOptimizerState():
                 return self.backend.command(m.SendOptimizerState(rank))
         return []
+
+    def compare(
+        self, rank: int, message: m.Announce | m.EndStage | m.Finished, spec: ModelSpec
+    ) -> Iterator[Difference]:
+        """Yield how the summaries that travel with a message differ from those of other workers."""
+        if message.spans:
+            yield from self._settings.add(rank, message.spans)
+        edits = self.updates.edits
+        if isinstance(message, m.Announce) and message.sample is not None:
+            if message.sample.hardware:  # All-reduce members have reconciled their edits among themselves.
+                yield from self._weights.add(rank, message.step, message.sample, 0, spec.tensors)
+            elif rank not in edits.stale:
+                yield from self._weights.add(rank, message.step, message.sample, edits.accepted, spec.tensors)
 
     def grace_expired(self, timer: m.GraceExpired) -> list[Action]:
         if self.checkpoints.blocks_updates:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec import Struct
 
 from paceline.protocol.messages.base import Message
@@ -33,6 +35,36 @@ class Setup(Struct, frozen=True):
     """The hash of a fixed string, which tells whether sets of strings have the same order."""
     data: DataSample | None = None
     """Set if the training data is divided, so that all must have the same."""
+
+
+class WeightSample(Struct, frozen=True):
+    """The digests of a process's parameters at one check. A digest is 0 if its tensor is not compared."""
+
+    number: int
+    versions: tuple[int, ...]
+    """The updates in these weights. It is empty if the sample has only tensors that no update changes."""
+    sampled: list[int]
+    """A digest of some elements of each tensor."""
+    whole: list[int] = []
+    """At some checks, a digest of all elements of each tensor that `sampled` does not cover."""
+    norms: list[float] = []
+    """The norms of the sampled elements, for a comparison with other `hardware`."""
+    hardware: str = ""
+    """What has computed the weights, unless they are copies."""
+    optimizer_steps: float = 0.0
+    """The step count in the state of an optimizer that every worker steps."""
+
+
+Clocks = tuple[int, int, float]
+"""A worker's own steps, the run's updates, and the worker's position in the data in epochs."""
+
+
+class Span(Struct, frozen=True):
+    """Settings that had these `values` at each of a worker's steps from `first` to `last`."""
+
+    values: dict[str, Any]
+    first: Clocks
+    last: Clocks
 
 
 class Mismatch(Message, frozen=True, tag="Mismatch"):

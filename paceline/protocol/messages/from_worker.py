@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from paceline.model.spec import ModelSpec
-from paceline.protocol.messages.agreement import Setup
+from paceline.protocol.messages.agreement import Setup, Span, WeightSample
 from paceline.protocol.messages.autotune import LinkSpeed
 from paceline.protocol.messages.base import Message
 
@@ -150,6 +150,9 @@ class Announce(Message, frozen=True, tag="Announce"):
     """The generation of the all-reduce group that summed the gradient."""
     examples: float | None = None
     """The rows of the dataset behind the gradient, for reports. None means that the weight counts them."""
+    sample: WeightSample | None = None
+    """At a check, the weights from which the gradient was computed."""
+    spans: tuple[Span, ...] = ()
 
 
 class ModelEdited(Message, frozen=True, tag="Changed"):
@@ -201,6 +204,7 @@ class Finished(Message, frozen=True, tag="Finished"):
 
     early: bool = False
     """The worker leaves before the end of its script, and the others continue."""
+    spans: tuple[Span, ...] = ()
 
 
 class Interrupted(Message, frozen=True, tag="Interrupted"):

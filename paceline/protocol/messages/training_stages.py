@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from paceline.protocol.messages.agreement import Span
 from paceline.protocol.messages.base import Message
 
 
@@ -9,6 +10,7 @@ class EndStage(Message, frozen=True, tag="EndStage"):
     """The worker makes no more steps in this stage. It repeats the message once it `has_loaded` the stage's result."""
 
     has_loaded: bool = False
+    spans: tuple[Span, ...] = ()
 
 
 class StageEnded(Message, frozen=True, tag="StageEnded"):

@@ -60,6 +60,15 @@ class LeadersEditFilter(RepeatedEditFilter):
         return
 
 
+def _combined(samples: Sequence[m.WeightSample]) -> m.WeightSample:
+    """Add up the samples of a worker's ranks. Digests of all elements remain only if every rank had time for them."""
+    sums: dict[str, list[Any]] = {
+        field: list(map(sum, zip(*(getattr(each, field) for each in samples), strict=False)))
+        for field in ("sampled", "whole", "norms")
+    }
+    return msgspec.structs.replace(samples[0], hardware=", ".join(each.hardware for each in samples), **sums)
+
+
 class SplitAllReduce(ShardedOperations):
     """Turns each operation into a command, whose handler runs the unsplit operation on every rank's shards."""
 
@@ -111,12 +120,15 @@ class SplitAllReduce(ShardedOperations):
             self._repeats.record_edit(sum(progress.steps))
         shared = progress.steps, progress.versions, progress.is_late, self._repeats.last_new_edit
         limits = contribution.max_norm, contribution.max_value
-        has_average = self._sum_all(contribution.part, contribution.weight, *limits, shared)
+        results = self._sum_all(contribution.part, contribution.weight, *limits, shared)
+        has_average, samples = zip(*results, strict=True)
         if None in has_average:
             raise GroupBroken("a rank's group has broken")
         if any(has_average) and not all(has_average):  # The sum overflowed on some ranks.
             return dataclasses.replace(self._update, weight=0.0, is_finite=False, present=None)
-        return self._update
+        if None in samples:
+            return dataclasses.replace(self._update, sample=None)
+        return dataclasses.replace(self._update, sample=_combined(msgspec.convert(samples, list[m.WeightSample])))
 
     def apply(self, optimizer_index: int, update: Update) -> float | None:
         return self._apply_all(optimizer_index, update.present is not None)[0]
@@ -158,15 +170,15 @@ class SplitAllReduce(ShardedOperations):
 
     def _on_sum(
         self, optimizer_index: int, weight: float, norm: float | None, value: float | None, shared: Any
-    ) -> bool | None:
-        """Return whether there is an average to apply, or None if a group has broken."""
+    ) -> tuple[bool | None, m.WeightSample | None]:
+        """Return whether there is an average to apply, or None if a group has broken, and this rank's sample."""
         self.progress.steps[:], self.progress.versions, self.progress.is_late, self._repeats.last_new_edit = shared
         contribution = Contribution(optimizer_index, weight, (), max_norm=norm, max_value=value)
 
         def reduce() -> None:
             self._update = self._local.reduce(contribution)
 
-        return self._update.present is not None if self._together(reduce) else None
+        return (self._update.present is not None, self._update.sample) if self._together(reduce) else (None, None)
 
     def _on_apply(self, optimizer_index: int, has_average: bool) -> float | None:
         update = self._update if has_average else dataclasses.replace(self._update, present=None)

@@ -202,7 +202,8 @@ class SplitExchange(Exchange):
             found = found or self._commands.agree("optimizer.step()", lambda: self._inspect(contribution.part))
             if len({settings for settings, _ in found}) > 1:
                 raise OptimizerError(
-                    f"the ranks of worker {self._client.rank} have different learning rates or other settings",
+                    f"the ranks of worker {self._client.rank} have different learning rates or other settings at step "
+                    f"{self.steps[contribution.part]}{self._name_other_setting(contribution.part)}",
                     "derive them from values that all ranks share, such as a validation loss, not from a rank's batch",
                 )
             bad = next((name for _, name in found if name is not None and contribution.weight > 0), None)
@@ -210,6 +211,17 @@ class SplitExchange(Exchange):
             counted = contribution if bad is None else dataclasses.replace(contribution, weight=0.0)
             result = self._commands.lead(lambda: self._contribute(counted), StepResult, "optimizer.step()")
         return result if bad is None else dataclasses.replace(result, discarded=True)
+
+    def _name_other_setting(self, optimizer_index: int) -> str:
+        """Describe the first hyperparameter in which the ranks differ. All ranks call this."""
+        optimizer = self._shards.optimizers[optimizer_index]
+        ranks = self._commands.mesh.all_gather("the hyperparameters", list(map(_scalars, optimizer.param_groups)))
+        for rank, groups in enumerate(ranks):
+            for index, (first, group) in enumerate(zip(ranks[0], groups, strict=False)):
+                for key in (key for key in first if first[key] != group.get(key)):
+                    values = f"{first[key]} on rank 0 and {group.get(key)} on rank {rank}"
+                    return f": the {key} of param group {index} is {values}"
+        return ""
 
     def inspect(self, optimizer_index: int) -> Inspection:
         """Do this rank's check of the next step early, so that the result can travel with another message."""
@@ -318,6 +330,10 @@ class SplitExchange(Exchange):
 
     def finish_replay(self) -> None:
         self._lead("finish replay", self._inner.finish_replay)
+
+
+def _scalars(group: Mapping[str, Any]) -> dict[str, str]:
+    return {key: str(value) for key, value in group.items() if key != "params"}
 
 
 def steps_on_servers(job: Job, split: SplitModel) -> bool:

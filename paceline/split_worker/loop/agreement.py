@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 import msgspec
 
-from paceline.errors import DataError
+from paceline.errors import DataError, ModelError
+from paceline.exchange.common.weight_sampler import WeightSampler
 from paceline.job import Job
 from paceline.log import notice
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.shards import ParameterShard
+from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
-from paceline.protocol.agreement import setups
+from paceline.protocol.agreement import setups, weights
 from paceline.protocol.agreement.mismatch import Difference
 from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.machines.group import MachineRefused
+
+OWN_EDIT = (
+    "each rank has a copy of it, and probably the script has changed that copy or its gradient with a value that "
+    "depends on the rank, its batch or its random numbers. Make the same change on all ranks"
+)
 
 
 def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
@@ -43,3 +54,38 @@ def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
             raise MachineRefused(error.what, error.fix) from None
     for difference in found:
         notice(difference.warning(job.on_mismatch))
+
+
+class ReplicatedTensors:
+    """Compares the parameters, or parts of them, that several ranks hold. Each is reported once."""
+
+    def __init__(self, job: Job, worker: int) -> None:
+        self._job, self._worker = job, worker
+        self._sampler = WeightSampler(job.on_mismatch != "ignore", is_stepped_here=True)
+        self._reported: set[str] = set()
+
+    def sample(self, split: SplitModel, step: int) -> m.WeightSample | None:
+        """Return what this rank must share for `compare`, if a check is due."""
+        if not self._sampler.is_due(step):
+            return None
+        return self._sampler.take(step, [each.value if each.is_held else None for each in _replicated(split)])
+
+    def compare(self, split: SplitModel, step: int, shared: Sequence[Any]) -> None:
+        """Warn if the ranks' samples differ, or raise ModelError on all ranks."""
+        if None in shared:
+            return
+        samples, shards = msgspec.convert(shared, list[m.WeightSample]), _replicated(split)
+        for rank, sample in enumerate(samples):
+            primaries = [each.regions.index(each.regions[rank]) for each in shards]
+            for first in sorted(set(primaries) - {rank}):
+                found = [shards[i].name for i in weights.differing(samples[first], sample) if primaries[i] == first]
+                if names := [name for name in found if name not in self._reported]:
+                    self._reported.update(names)
+                    ranks = f"{'machines' if self._job.machines > 1 else 'ranks'} {first} and {rank}"
+                    what = f"parameter {weights.listed(names)} differs between {ranks} of worker {self._worker}"
+                    error = ModelError(f"{what} at step {step}", OWN_EDIT)
+                    notice(Difference(error, (first, rank)).warning(self._job.on_mismatch))
+
+
+def _replicated(split: SplitModel) -> list[ParameterShard]:
+    return [each for each in split.shards if len(each.holders) > len(each.primaries)]

@@ -13,7 +13,9 @@ from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import Span
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
+from paceline.split_worker.loop.agreement import ReplicatedTensors
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
+from paceline.train.context import WorkerContext
 from paceline.train.step import Stepper
 
 SAMPLE_EVERY = 256
@@ -26,6 +28,10 @@ class SplitStepper(Stepper):
     split: SplitModel
     _in_flight: SplitInFlightBatches
 
+    def __init__(self, context: WorkerContext) -> None:
+        super().__init__(context)
+        self._copies = ReplicatedTensors(context.job, context.rank)
+
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         calls = self._in_flight.model_calls
         place = f"step() of optimizer {optimizer_index}" if optimizer_index else "optimizer.step()"
@@ -35,9 +41,10 @@ class SplitStepper(Stepper):
             self.split.finish_gradients()
             inspection = exchange.inspect(optimizer_index)
         whole = self.split.whole
-        own = [calls.inputs, skipped, inspection, whole.own_gradients()]
-        inputs, skips, inspections, gradients = zip(*self._in_flight.pool(place, own), strict=True)
+        own = [calls.inputs, skipped, inspection, whole.own_gradients(), self._copies.sample(self.split, self.count)]
+        inputs, skips, inspections, gradients, samples = zip(*self._in_flight.pool(place, own), strict=True)
         whole.learn_gradients(gradients)  # This saves `model.zero_grad()` a round trip in a pipeline.
+        self._copies.compare(self.split, self.count, samples)
         exchange.inspections = () if inspection is None else inspections
         calls.on_step(inputs)
         self.split.finish_gradients()
