@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import multiprocessing
 import shutil
 import signal
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.faults import cluster
-from benchmarks.faults.trial import Plan, Trial
+from benchmarks.faults.trial import BACKENDS, Plan, run_trial
 from benchmarks.harness import Unavailable, row
 from paceline.comm.emulation import namespaces
 from paceline.config.cpu_count import cores
@@ -27,8 +28,8 @@ TRIALS, LONG = 100, 400
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Kill, preempt and disconnect processes in separate network namespaces, also during saves: each run finishes, uses
-    every example once at its scheduled learning rate, and loses no committed checkpoint."""
+    """Kill, preempt and disconnect processes in separate network namespaces, also during saves: each run finishes with the
+    right weights, and loses no committed checkpoint."""
     count, began_s = LONG if long else TRIALS, time.monotonic()
     failed = campaign(range(count))
     yield row(
@@ -37,7 +38,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         1.0,
         "runs",
         cases=("survived", "all"),
-        how=f"2 or 3 workers and two faults a run; {time.monotonic() - began_s:.0f} s for all trials",
+        how=f"{len(BACKENDS)} kinds of run, with two faults in each; {time.monotonic() - began_s:.0f} s for all trials",
         higher_is_better=True,
     )
 
@@ -46,8 +47,11 @@ def campaign(seeds: Iterable[int]) -> list[int]:
     """Run trials side by side, since they mostly wait, and return the seeds that failed."""
     if reason := namespaces.why_unavailable():
         raise Unavailable(reason)
-    cluster.warm_up()
     waiting, running, failed = list(seeds), dict[int, BaseProcess](), []
+    needs_trainer = any(BACKENDS[Plan.of(seed).backend].script == "fit_with_trainer" for seed in waiting)
+    if needs_trainer and importlib.util.find_spec("transformers") is None:
+        raise Unavailable('the trials with Trainer need `pip install ".[huggingface]"`')
+    cluster.warm_up(needs_trainer)
     while waiting or running:
         while waiting and len(running) < 2 * cores():
             seed = waiting.pop(0)
@@ -64,11 +68,8 @@ def _run_trial(seed: int) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Unwinding deletes the namespaces.
     plan, folder, began_s = Plan.of(seed), Path(tempfile.mkdtemp(prefix=f"paceline-faults-{seed}-")), time.monotonic()
     try:
-        with cluster.Cluster(folder, plan.settings) as hosts:
-            offset = Trial(plan, hosts).run()
+        deviation = run_trial(plan, folder)
     except AssertionError as error:
         sys.exit(f"seed {seed} FAILED ({plan}): {error}; see {folder}")
-    print(
-        f"seed {seed} passed in {time.monotonic() - began_s:.0f} s ({plan}), {offset:.2f} epochs off", file=sys.stderr
-    )
+    print(f"seed {seed} passed in {time.monotonic() - began_s:.0f} s ({plan}), {deviation}", file=sys.stderr)
     shutil.rmtree(folder, ignore_errors=True)

@@ -10,26 +10,30 @@ import contextlib
 import gc
 import importlib
 import json
+import multiprocessing
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
+import time
 import traceback
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 from benchmarks.faults import workload
 from paceline import cli
 from paceline.comm.emulation import namespaces
-from paceline.errors import AddressError, Suspended
+from paceline.config.parallel import DIMENSIONS
+from paceline.errors import AddressError, Suspended, WorkerLost
 from paceline.runtime.cluster import invitation
+from paceline.runtime.launch import follower_processes
 from paceline.runtime.process import fork_client, fork_server, setup
 from tests.support.raw_events import stream
-
-SCRIPT = f"{workload.__file__}:train"
 
 STARTED = "--- started ---"
 
@@ -37,20 +41,23 @@ EXEC = 99
 """The exit code of a process that asks to be replaced by a new interpreter."""
 
 
-def warm_up() -> None:
+def warm_up(needs_trainer: bool) -> None:
     setup.use_threads(1)
     fork_server.warm_up()
     for name in ("join", "launch", "serve"):
         importlib.import_module(f"paceline.runtime.api.{name}")
     for name in ("allreduce", "servers", "shared"):
         importlib.import_module(f"paceline.exchange.{name}.worker")
+    importlib.import_module("paceline.parallel.split_model")
+    if needs_trainer:
+        importlib.import_module("paceline.integrations.huggingface.trainer")
     gc.freeze()
 
 
 class Cluster(contextlib.ExitStack):
-    """Host 0 runs the launcher and the servers. Each worker has its own host, unless the workers share memory."""
+    """Host 0 runs the launcher and the servers. Each worker or machine has its own, unless they share memory."""
 
-    def __init__(self, folder: Path, settings: Mapping[str, Any]) -> None:
+    def __init__(self, folder: Path, script: str, settings: Mapping[str, Any], delay_s: float) -> None:
         super().__init__()
         self.folder, self.run = folder, folder / "runs" / "run"
         self.pids: dict[int, int] = {}
@@ -60,7 +67,13 @@ class Cluster(contextlib.ExitStack):
         if self._is_served:
             self._settings["listen"] = f"{namespaces.address(0)}:7000"
         self._invitation = ""
-        self._hosts = self.enter_context(namespaces.star(1 + settings["workers"] * self._is_served, 1e9))
+        self._bereft: set[int] = set()
+        self._script = f"{workload.__file__}:{script}"
+        self._is_pooled = "machines" in settings
+        self._has_follower = not settings.keys().isdisjoint(DIMENSIONS)
+        self.worker_hosts: int = settings["workers"] * settings.get("machines", 1) * self._is_served
+        count = 1 + self.worker_hosts
+        self._hosts = self.enter_context(namespaces.star(count, 1e9, [delay_s] * count))
         self.callback(self._stop)
         self._start(0)
 
@@ -76,9 +89,13 @@ class Cluster(contextlib.ExitStack):
             if not has_ended:
                 continue
             del self.pids[host]
+            for path in self.folder.glob(f"follower-{host}.*"):
+                path.unlink()
+            expected = -signal.SIGKILL, Suspended.exit_code, WorkerLost.exit_code if host in self._bereft else None
+            self._bereft.discard(host)
             if (code := os.waitstatus_to_exitcode(status)) == EXEC:
                 self._start(host, json.loads((self.folder / f"exec-{host}").read_text()))
-            elif code in (-signal.SIGKILL, Suspended.exit_code) or self._came_too_early(host, code):
+            elif code in expected or self._came_too_early(host, code):
                 self._start(host)
             else:
                 ended[host] = code
@@ -91,11 +108,23 @@ class Cluster(contextlib.ExitStack):
         return "joined" not in (self.folder / f"host-{host}.log").read_text().rpartition(STARTED)[2]
 
     def processes(self, role: str) -> list[int]:
-        """Return the process ids of the launcher, the servers or the workers."""
+        """Return the process ids of the launcher, the servers or all ranks of the workers."""
         if role == "launcher" or (role == "worker" and self._is_served):
-            return [pid for host, pid in sorted(self.pids.items()) if bool(host) == (role == "worker")]
+            pids = [pid for host, pid in sorted(self.pids.items()) if bool(host) == (role == "worker")]
+            return pids + list(self._followers() if role == "worker" else ())
         spawned = {event["name"]: event["pid"] for event in stream(self.run / "events" / "launcher.jsonl", "spawn")}
         return [pid for name, pid in sorted(spawned.items()) if name.startswith(role)]
+
+    def send_signal(self, pid: int, number: signal.Signals) -> None:
+        """Signal one of the `processes`. The command whose follower this kills may then exit with WorkerLost."""
+        if number == signal.SIGKILL and (host := self._followers().get(pid)):
+            self._bereft.add(host)
+        with contextlib.suppress(ProcessLookupError):  # It has died with its launcher.
+            os.kill(pid, number)
+
+    def _followers(self) -> dict[int, int]:
+        """Return the host of each split worker's second rank, by process id."""
+        return {int(path.suffix[1:]): host for host in self.pids for path in self.folder.glob(f"follower-{host}.*")}
 
     def set_link(self, host: int, state: str) -> None:
         subprocess.run(["ip", "-n", self._hosts[host], "link", "set", "eth0", state], check=True, timeout=30)
@@ -128,8 +157,14 @@ class Cluster(contextlib.ExitStack):
             os._exit(EXEC)
 
         os.environ.update({invitation.VARIABLE: self._invitation, **variables})
-        with mock.patch("os.execve", restart):
-            return cli.run(["join", SCRIPT])
+        words = ["join", self._script, *(["--stage-folder", f"stages-{host}"] if self._is_pooled else [])]
+        with mock.patch("os.execve", restart), contextlib.ExitStack() as patches:
+            if self._has_follower:
+                follower = _Follower(words)
+                (self.folder / f"follower-{host}.{follower.pid}").touch()
+                starter = SimpleNamespace(**vars(subprocess) | {"Popen": follower.start})
+                patches.enter_context(mock.patch.object(follower_processes, "subprocess", starter))
+            return cli.run(words)
 
     def _launch(self) -> int:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -142,20 +177,57 @@ class Cluster(contextlib.ExitStack):
         with theirs:
             _fork(serve_forks)
         settings = [f"--set={key}={value}" for key, value in self._settings.items()]
-        words = ["--resume", str(self.run)] if self.run.exists() else [SCRIPT, *settings]
+        words = ["--resume", str(self.run)] if self.run.exists() else [self._script, *settings]
         with mock.patch.object(fork_client, "_start", return_value=fork_client.ForkServer(ours)):
             return cli.run(["serve" if self._is_served else "train", *words])
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.rename" and "/cuts/" in (path := str(arguments[0])) and path.endswith(".part"):
+        if event == "os.rename" and re.search(r"/(cuts|stages-\d)/.*\.part$", str(arguments[0])):
+            kind = Path(arguments[1]).stem.partition("-")[0].replace("pending", "manifest")
             with contextlib.suppress(FileNotFoundError):
-                (self.folder / f"kill-{Path(arguments[1]).stem.partition('-')[0]}").unlink()
+                (self.folder / f"kill-{kind}").unlink()
                 os.kill(os.getpid(), signal.SIGKILL)
 
     def _stop(self) -> None:
         for pid in self.pids.values():
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
+
+
+class _Follower:
+    """The second rank of a split worker. It is forked before its leader has threads or sockets, and waits for `start`."""
+
+    def __init__(self, words: list[str]) -> None:
+        theirs, self._pipe = multiprocessing.Pipe(duplex=False)
+
+        def main() -> int:
+            os.environ.pop(invitation.VARIABLE)
+            os.environ.update(theirs.recv())
+            return cli.run(words)
+
+        self.pid = _fork(main)
+        self.returncode: int | None = None
+
+    def start(self, _command: list[str], env: Mapping[str, str], **_: Any) -> _Follower:
+        """Take the place of `subprocess.Popen`."""
+        self._pipe.send(env)
+        return self
+
+    def poll(self) -> int | None:
+        if self.returncode is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self.returncode = os.waitstatus_to_exitcode(ended[1])
+        return self.returncode
+
+    def wait(self, timeout_s: float) -> None:
+        until_s = time.monotonic() + timeout_s
+        while self.poll() is None:
+            if time.monotonic() > until_s:
+                raise subprocess.TimeoutExpired("a follower", timeout_s)
+            time.sleep(0.02)
+
+    def kill(self) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGKILL)
 
 
 def _fork(main: Callable[[], int]) -> int:

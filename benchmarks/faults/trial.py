@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import random
 import signal
 import time
-from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
-import torch
-
+from benchmarks.faults import oracles, workload
 from benchmarks.faults.cluster import Cluster
-from benchmarks.faults.workload import EPOCHS, EXAMPLES, RECOVERED
-from benchmarks.kills import examples
+from benchmarks.faults.workload import RECOVERED
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.run import Run
 from tests.support.raw_events import stream
@@ -24,17 +20,48 @@ from tests.support.raw_events import stream
 LEASE_S = 3.0
 HANGS_S = 40.0
 
-BACKENDS: dict[str, dict[str, Any]] = {
-    "servers": {"servers": 2},
-    "all-reduce": {"via": "allreduce"},
-    "ssp": {"when": "ssp:2"},
-    "custom optimizer": {"args.optimizer": "custom"},
-    "shared memory": {"via": "shared", "args.optimizer": "sgd"},
-    "local steps": {"every": 2, "outer": "sgd:1.0"},
-    "replicas": {"replicas": 1},
-}
 
-SYNCHRONOUS = ("servers", "all-reduce", "custom optimizer", "replicas")
+@dataclass(frozen=True)
+class Backend:
+    """One kind of run.
+
+    Attributes:
+        oracle: Checks the final weights. None compares them bitwise with those of the same run without faults.
+        script: A function of `workload.py`.
+        workers: The numbers of workers to draw from.
+        delay_s: The latency between hosts.
+    """
+
+    settings: dict[str, Any]
+    oracle: Callable[[Path], str] | None = oracles.used_once
+    script: str = "train"
+    workers: tuple[int, ...] = (2, 2, 3)
+    delay_s: float = 0.0
+
+
+_PLAIN, _TRAINER = map(oracles.equal_to_one_process, (workload.fit, workload.fit_with_trainer))
+_AUTO = {"preset": "auto", "save_every": 1}  # Local steps make few updates.
+
+BACKENDS = {
+    "servers": Backend({"servers": 2}),
+    "all-reduce": Backend({"via": "allreduce"}),
+    "ssp": Backend({"when": "ssp:2"}, oracles.used),
+    "custom optimizer": Backend({"args.optimizer": "custom"}),
+    "shared memory": Backend({"via": "shared", "args.optimizer": "sgd"}, oracles.used),
+    "local steps": Backend({"every": 2, "outer": "sgd:1.0"}, oracles.used),
+    "replicas": Backend({"replicas": 1}),
+    "auto": Backend(_AUTO, oracles.as_tuned),
+    "auto on a slow link": Backend(_AUTO, oracles.switched_to_local_steps, delay_s=0.02),
+    "int8": Backend({"codec": "int8", "codec_down": "int8", "args.optimizer": "sgd"}, oracles.within_quantization),
+    "fsdp with all-reduce": Backend({"fsdp": 2, "via": "allreduce"}, workers=(2,)),
+    "pipeline with servers": Backend({"pipeline": 2}, workers=(2,)),
+    "one tensor worker": Backend({"tensor": 2}, _PLAIN, "fit", (1,)),
+    "machines": Backend({"machines": 2}, _PLAIN, "fit", (1,)),
+    "Trainer": Backend({}, _TRAINER, "fit_with_trainer"),
+    "Trainer with int4": Backend({"codec": "int4", "codec_down": "int8"}, None, "fit_with_trainer", (2,)),
+    "Trainer with fsdp": Backend({"fsdp": 2}, _TRAINER, "fit_with_trainer", (1,)),
+}
+"""Their number is odd, so that each meets every kind of first fault."""
 
 TARGETS = {
     "SIGKILL": ("worker", "server", "launcher", "all", "all workers"),
@@ -59,12 +86,12 @@ class Plan:
         rng, backend = random.Random(seed), list(BACKENDS)[seed % len(BACKENDS)]
         kinds = [kind for kind in TARGETS if (backend, kind) != ("shared memory", "link down")]
         faults = tuple((kind, rng.choice(TARGETS[kind])) for kind in (kinds[seed % len(kinds)], rng.choice(kinds)))
-        return cls(seed, backend, rng.choice((2, 2, 3)), faults)
+        return cls(seed, backend, rng.choice(BACKENDS[backend].workers), faults)
 
     @property
     def settings(self) -> dict[str, Any]:
         common = {"save_every": 4, "lease_s": LEASE_S, "on_failure": "restart", "threads": 1, "args.optimizer": "adam"}
-        return common | {"workers": self.workers, "servers": 1} | BACKENDS[self.backend]
+        return common | {"workers": self.workers, "servers": 1} | BACKENDS[self.backend].settings
 
     def __str__(self) -> str:
         return "; ".join([f"{self.backend}, {self.workers} workers", *map(": ".join, self.faults)])
@@ -80,8 +107,8 @@ class Trial:
         self._committed: dict[int, float] = {}
         """The time at which each committed checkpoint began, by number."""
 
-    def run(self) -> float:
-        """Return how far the learning rate strayed from its schedule, in epochs."""
+    def run(self) -> None:
+        """Inject the faults, and let the run finish."""
         self._wait_until_healthy("the start")
         for kind, target in self._plan.faults:
             self._pause(self._rng.uniform(0, 0.3))
@@ -90,18 +117,17 @@ class Trial:
         (self._cluster.folder / RECOVERED).touch()
         self._wait(lambda: not self._cluster.pids, "all processes to exit")
         self._check_logs()
-        return self._check_weights()
 
     def _inject(self, kind: str, target: str) -> None:
         cluster, rng = self._cluster, self._rng
         if kind == "link down":
-            host = rng.randint(1, self._plan.workers) if target == "worker" else 0
+            host = rng.randint(1, cluster.worker_hosts) if target == "worker" else 0
             cluster.set_link(host, "down")
             self._pause(rng.uniform(0.3, 3) * LEASE_S)
             cluster.set_link(host, "up")
         elif kind == "death while saving":
             assert self._newest is not None
-            model = self._newest.model_files[0].name.partition("-")[0]
+            model = self._newest.model_files[-1].name.partition("-")[0]
             marker = cluster.kill_next_writer(model if target == "model" else target)
             self._wait(lambda: not marker.exists(), "a save")
         else:
@@ -109,8 +135,7 @@ class Trial:
             pids = [pid for role in roles for pid in cluster.processes(role)]
             pids = rng.sample(pids, len(pids) if target.startswith("all") else 1)
             for pid in pids:
-                with contextlib.suppress(ProcessLookupError):  # It has died with its launcher.
-                    os.kill(pid, signal.Signals[kind])
+                cluster.send_signal(pid, signal.Signals[kind])
             self._wait(
                 lambda: not any(pid in pids for role in roles for pid in cluster.processes(role)),
                 f"a restart after {kind}: {target}",
@@ -157,19 +182,21 @@ class Trial:
     def _check_logs(self) -> None:
         lost = dict(self._committed.items() - self._history().items())
         assert not lost, f"the committed checkpoints {sorted(lost)} were lost"
-        expected = {epoch: Counter(range(EXAMPLES)) for epoch in range(EPOCHS)}
-        assert examples(self._cluster.run) == expected, "the updates do not list every example once"
         for log in self._cluster.folder.glob("*.log"):
             assert "Traceback" not in log.read_text(), f"{log.name} has a traceback"
 
-    def _check_weights(self) -> float:
-        weights = Run(self._cluster.run).weights()
-        uses, is_synchronous = weights["uses"], self._plan.backend in SYNCHRONOUS
-        # The other backends scale or average steps, so their weights show only whether an example was used.
-        wrong = (uses - 1).abs() > 1e-4 if is_synchronous else uses < 1e-2
-        assert not wrong.any(), f"the examples {wrong.nonzero().tolist()} were used {uses[wrong].tolist()} times"
-        rates = (weights["rates"] / uses).sort(descending=True).values.flatten()
-        offsets = (rates - torch.linspace(1, 0, len(rates))).abs() * EPOCHS
-        offset, epoch = float(offsets.max()), int(offsets.argmax()) // EXAMPLES
-        assert offset <= 0.5, f"in epoch {epoch}, the learning rate was {offset:.2f} epochs off its schedule"
-        return offset
+
+def run_trial(plan: Plan, folder: Path) -> str:
+    """Run a plan in an empty folder, and describe how close its result was. Raises AssertionError."""
+    backend = BACKENDS[plan.backend]
+
+    def finished_run(plan: Plan, folder: Path) -> Path:
+        folder.mkdir(exist_ok=True)
+        with Cluster(folder, backend.script, plan.settings, backend.delay_s) as cluster:
+            Trial(plan, cluster).run()
+        return cluster.run
+
+    run = finished_run(plan, folder)
+    if backend.oracle is not None:
+        return backend.oracle(run)
+    return oracles.compare(run, Run(finished_run(replace(plan, faults=()), folder / "undisturbed")).weights(), 0.0)
