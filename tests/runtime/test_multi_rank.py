@@ -67,7 +67,7 @@ def test_the_original_error_is_reported(tmp_path, args):
 
 @pytest.mark.parametrize(("fault", "lease_s"), [("SIGKILL", 1000), ("SIGSTOP", 3)])
 def test_a_lost_rank_stops_the_run(tmp_path, fault, lease_s):
-    with pytest.raises(WorkerLost, match=r"worker 0 was lost.*its rank"):
+    with pytest.raises(WorkerLost, match=r"worker 0 was lost.*its rank.*to replace a lost worker$"):
         paceline.launch(TRAIN, **settings(tmp_path, {"fault": fault}, fsdp=2, lease_s=lease_s))
 
 
@@ -99,6 +99,18 @@ def test_ctrl_c_saves_the_whole_model(tmp_path):
     with pytest.raises(KeyboardInterrupt, match="the weights so far"):
         paceline.launch(TRAIN, **settings(tmp_path, {"epochs": 10**6}, fsdp=2))
     assert paceline.Run(tmp_path / "run").weights()["0.weight"].shape == (7, 5)
+
+
+def test_a_worker_joins_again_if_the_server_restarts_while_its_ranks_start(tmp_path):
+    gate = tmp_path / "gate"
+    with paceline.serve(**settings(tmp_path, save_every=1000, on_failure="restart")) as served:
+        joiner = python("tests.scripts.multi_rank", PACELINE_INVITATION=served.invitation, STALL_FOLLOWER=str(gate))
+        wait_for(gate.exists)
+        os.kill(events(tmp_path, "launcher", "spawn")[0]["pid"], signal.SIGKILL)
+        code, printed = end(joiner)
+        assert code == 0, printed
+        assert "while the ranks of this worker were starting; restarting" in printed
+        multi_rank.check_weights(served.wait().folder, data_ranks=2)
 
 
 def test_a_joining_script_starts_its_own_ranks(tmp_path):

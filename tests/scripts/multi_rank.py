@@ -73,4 +73,7 @@ def running(marks: Path) -> list[str]:
 
 
 if __name__ == "__main__":
+    if "PACELINE_FOLLOWER" in os.environ and not (gate := Path(os.environ.get("STALL_FOLLOWER", "."))).exists():
+        gate.touch()
+        time.sleep(120)
     train(paceline.join(*sys.argv[1:], fsdp=2))

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import hmac
 import os
 import secrets
+import select
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -21,6 +24,7 @@ from paceline import job as jobs
 from paceline.comm import transport
 from paceline.errors import AddressError, AuthError, JobError, TimedOut
 from paceline.exchange.client.join_handshake import find_leader, holding_slot
+from paceline.exchange.client.reconnection import RESTART_FIX, RestartRequired
 from paceline.exchange.client.run_files import RunFolder
 from paceline.job import Job
 from paceline.parallel.failure import RankLost
@@ -97,7 +101,11 @@ def lead(
     place: RankInfo | None = None,
     may_span_hosts: bool = False,
 ) -> JoinedRank:
-    """Form the slot's worker with the followers that ask for `key`. A one-rank worker is complete already."""
+    """Form the slot's worker with the followers that ask for `key`. A one-rank worker is complete already.
+
+    Raises:
+        RestartRequired: The server closed the slot's link before all followers had arrived.
+    """
     spec, job = slot.spec, slot.spec.to_job()
     if job.parallel.ranks == 1:
         return JoinedRank(slot)
@@ -110,9 +118,18 @@ def lead(
             listener, address = transport.bind(transport.network_address(host, 0, job.tls))
             with holding_slot(slot.link, m.Leader(key, address, spec.index, spec.job), job.lease_s / 4):
                 check = start_followers(key, group) if start_followers is not None else lambda: None
-                group.lead(listener, _token(spec.token, key), check)
+                group.lead(listener, _token(spec.token, key), functools.partial(_check_start, slot.link, check))
                 spec = share_spec(group, spec, spec.token, place)
     return JoinedRank(slot._replace(spec=spec), group)
+
+
+def _check_start(link: socket.socket, check_followers: Callable[[], object]) -> None:
+    """A restarted server does not know this leader, so its followers would ask for it in vain."""
+    poller = select.poll()
+    poller.register(link, getattr(select, "POLLRDHUP", 0))  # Elsewhere, the next heartbeat causes POLLHUP.
+    if poller.poll(0):
+        raise RestartRequired("server 0 closed the link while the ranks of this worker were starting", RESTART_FIX)
+    check_followers()
 
 
 def follow(invited: str, key: str, rank: int, place: RankInfo | None = None) -> JoinedRank:

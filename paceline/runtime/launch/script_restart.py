@@ -8,7 +8,7 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
@@ -16,7 +16,7 @@ from paceline import job as jobs
 from paceline.comm import transport
 from paceline.errors import Interrupted, JobError, NoPlace, Suspended
 from paceline.exchange.client.join_handshake import request_slot
-from paceline.exchange.client.reconnection import UNREACHABLE, Backoff, RankTaken, RestartRequired
+from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import joined_ranks
@@ -69,6 +69,8 @@ class RestartableJoin:
                 return joined_ranks.lead(acquire(), FollowerProcesses(invited, self._environment).start)
             except MachinesRequired:
                 return self._join_machine(rank, split, wait_s)
+            except RestartRequired as error:
+                self._restart(error, max(wait_s, REFUSED_S))
         host = transport.host() if place.local_world == place.world else place.host
         return joined_ranks.join_launched(invited, place, job, acquire, f"{host}:{place.port}:{place.run}")
 
@@ -105,12 +107,15 @@ class RestartableJoin:
             return
         if isinstance(error, RankTaken) and self._has_fixed_rank:
             return  # It would evict its own replacement.
+        job = self.joined.slot.spec.to_job()
+        self._restart(error, job.reconnect_s or job.start_s)
+
+    def _restart(self, error: RestartRequired, wait_s: float) -> NoReturn:
         logger.warning("%s; restarting this worker to rejoin the run", error.what)
         for child in multiprocessing.active_children():  # Loader processes would not notice an exec.
             child.terminate()
         sys.stdout.flush()
-        job = self.joined.slot.spec.to_job()
-        passed = {REJOINING: str(job.reconnect_s or job.start_s), invitation.VARIABLE: self._invitation}
+        passed = {REJOINING: str(wait_s), invitation.VARIABLE: self._invitation}
         os.chdir(self._folder)
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], self._environment | passed)
 
