@@ -28,8 +28,8 @@ TRIALS, LONG = 100, 400
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Kill, preempt and disconnect processes in separate network namespaces, also during saves: each run finishes with the
-    right weights, and loses no committed checkpoint."""
+    """Kill, preempt and disconnect processes in separate network namespaces, also during saves: each run finishes
+    with the right weights, and loses no committed checkpoint."""
     count, began_s = LONG if long else TRIALS, time.monotonic()
     failed = campaign(range(count))
     yield row(

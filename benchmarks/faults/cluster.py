@@ -195,7 +195,7 @@ class Cluster(contextlib.ExitStack):
 
 
 class _Follower:
-    """The second rank of a split worker. It is forked before its leader has threads or sockets, and waits for `start`."""
+    """A split worker's second rank. It is forked before its leader has threads or sockets, and waits for `start`."""
 
     def __init__(self, words: list[str]) -> None:
         theirs, self._pipe = multiprocessing.Pipe(duplex=False)

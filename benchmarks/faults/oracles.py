@@ -1,4 +1,4 @@
-"""Decide whether a finished run has the right weights. Each oracle raises AssertionError, or describes the deviation."""
+"""Check the weights of a finished run. Each oracle raises AssertionError, or describes the deviation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from benchmarks.faults.workload import EPOCHS, EXAMPLES, magnitudes
+from benchmarks.faults.workload import BATCH, EPOCHS, EXAMPLES, magnitudes
 from benchmarks.kills import examples
 from paceline.artifacts.run import Run
 from tests.support.raw_events import stream
@@ -24,22 +24,23 @@ def used_once(run: Path) -> str:
     return _check_schedule(rates / uses)
 
 
-def used(run: Path) -> str:
+def used(run: Path, interval: int = 0) -> str:
     """For backends that scale or average steps, whose weights show only whether an example was used."""
     uses, rates = _read_ledger(run)
     _check_uses(uses, uses < 1e-2)
-    return _check_schedule(rates / uses)
+    # A worker that enters a run learns the others' position as of their last exchange, `interval` steps ago.
+    return _check_schedule(rates / uses, 0.5 + interval * 2 * BATCH / EXAMPLES)
 
 
 def as_tuned(run: Path) -> str:
     """Under `auto`, the oracle depends on what the run has chosen."""
-    return used(run) if _took_local_steps(run) else used_once(run)
+    return used(run, interval) if (interval := _longest_interval(run)) > 1 else used_once(run)
 
 
 def switched_to_local_steps(run: Path) -> str:
     """Like `as_tuned`, for a link on which the run must choose local steps."""
-    assert _took_local_steps(run), "the run stayed synchronous on a slow link"
-    return used(run)
+    assert _longest_interval(run) > 1, "the run stayed synchronous on a slow link"
+    return as_tuned(run)
 
 
 def within_quantization(run: Path) -> str:
@@ -75,8 +76,8 @@ def compare(run: Path, expected: Mapping[str, Tensor], tolerance: float) -> str:
     return f"weights within {difference:.1g}"
 
 
-def _took_local_steps(run: Path) -> bool:
-    return any(event["every"] != 1 for event in stream(run / "events" / "server-0.jsonl", "plan"))
+def _longest_interval(run: Path) -> int:
+    return max(event["every"] for event in stream(run / "events" / "server-0.jsonl", "plan"))
 
 
 def _read_ledger(run: Path) -> tuple[Tensor, Tensor]:
@@ -95,9 +96,9 @@ def _check_uses(uses: Tensor, is_wrong: Tensor) -> None:
     assert not is_wrong.any(), f"the examples {is_wrong.nonzero().tolist()} were used {uses[is_wrong].tolist()} times"
 
 
-def _check_schedule(rates: Tensor) -> str:
+def _check_schedule(rates: Tensor, limit_epochs: float = 0.5) -> str:
     ordered = rates.view(EPOCHS, EXAMPLES).sort(descending=True).values.flatten()
     offsets = (ordered - torch.linspace(1, 0, len(ordered))).abs() * EPOCHS
     offset, epoch = float(offsets.max()), int(offsets.argmax()) // EXAMPLES
-    assert offset <= 0.5, f"in epoch {epoch}, the learning rate was {offset:.2f} epochs off its schedule"
+    assert offset <= limit_epochs, f"in epoch {epoch}, the learning rate was {offset:.2f} epochs off its schedule"
     return f"{offset:.2f} epochs off"

@@ -1,12 +1,14 @@
 """One seed of the fault campaign for each backend. Together they include every kind of fault."""
 
+import importlib.util
 import subprocess
 import sys
 from pathlib import Path
 
 from benchmarks.faults.trial import BACKENDS, TARGETS, Plan
 
-SEEDS = range(len(BACKENDS))
+HAS_TRAINER = importlib.util.find_spec("transformers") is not None
+SEEDS = [seed for seed, name in enumerate(BACKENDS) if HAS_TRAINER or "Trainer" not in name]
 
 
 def test_runs_survive_seeded_faults() -> None:

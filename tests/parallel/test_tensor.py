@@ -149,11 +149,14 @@ def test_an_automatic_plan_falls_back_to_an_exact_one_and_says_so_once(monkeypat
 
     def train(mesh):
         torch.manual_seed(0)
+        pruned = mlp(nn.Tanh())
+        nn.utils.parametrizations.weight_norm(pruned[0])
         deep = nn.Sequential(nn.Linear(8, 7), nn.Tanh(), nn.Linear(7, 5), nn.Tanh(), nn.Linear(5, 4), nn.Linear(4, 3))
         for model, loss, reason, layers in [
             (width_from_input(), square_loss, "breaks 0,", ["2.0.c_attn", "2.0.c_proj", "2.1.up"]),
             (deep, square_loss, "no built-in rule", ["0", "4", "5"]),
             (gpt(heads=3), gpt_loss, "heads = 3", ["blocks.1.qkv", "blocks.1.out", "blocks.1.mlp.0"]),
+            (pruned, square_loss, "cannot split 0", ["2"]),
             (mlp(nn.Softmax(-1)), square_loss, "changes Sequential", ["0", "2"]),
             (GatedMlp(skip_dropout=0.5), square_loss, "in training mode", ["gate", "down"]),
             (mlp(), lambda model: square_loss(model[0]) + square_loss(model), "outside a call", ["0", "1"]),

@@ -63,6 +63,11 @@ BOTH = {
     "batch norm": (lambda: Net(block=lambda: nn.BatchNorm1d(WIDTH)), square, "batch norm"),
     "batch norm in the stem": (lambda: Net(stem=nn.BatchNorm1d(WIDTH)), square, "stem.running_mean"),
     "batch statistics": (lambda: Net(lambda net, x: chain(net, x - x.mean(0))), square, "micro-batches"),
+    "patches of the whole batch": (
+        lambda: Net(lambda net, x: chain(net, x + torch.ones(7 * WIDTH).view(x.shape))),
+        square,
+        "vision-language batch, set parallel.micro_batches = 1",
+    ),
     "penalty": (Net, penalty, "weight_decay"),
     "hook": (hooked, square, "blocks.1 is collected through a hook"),
     "attribute in the loss": (lambda: Net(block=Stashing), lambda model, x: stashed(model, model(x)), "attribute"),
