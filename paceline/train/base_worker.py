@@ -275,6 +275,18 @@ class BaseWorker(ABC):
         """
         nn.utils.clip_grad_value_(parameters, clip_value)
 
+    def average_gradients(self) -> None:
+        """Make each `.grad` the average over all workers now, so that the script can read or change it as a whole.
+
+        Call it on every worker, after `backward()` and before a GradScaler's `unscale_()`. The gradients cross the
+        network once more. It does nothing under a policy other than `bsp` or during local steps, where no update is
+        the average of all workers' gradients.
+
+        Raises:
+            ModelError: The model is not prepared yet or has sparse gradients, or the call is inside `accumulate()`.
+        """
+        self._prepared_model("average_gradients")
+
     def without_gradient(self) -> list[str]:
         """Return the names of the trained parameters that have no gradient, and so count as zero in this step.
 

@@ -48,7 +48,7 @@ from paceline.train.optim.custom_methods import following_weights
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.optim.sparse_gradients import SparseGradients
 from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer, PreparedScheduler
-from paceline.train.patches import clipping, guards, loss_scaling
+from paceline.train.patches import backward_passes, clipping, guards, loss_scaling
 from paceline.train.patches.file_writes import FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
@@ -95,6 +95,7 @@ class Preparation:
         # These read the state dict, which a split model would have to gather.
         context.state.names = spec_names(self._model)
         context.pretrained = describe_pretrained(self._model) if context.rank == 0 else None
+        self._stepper.watch_hooks(self._model)
         self._transform_model()
 
     def _transform_model(self) -> None:
@@ -234,13 +235,16 @@ class Preparation:
                 stepper.schedule_checks = [ScheduleLengthCheck(each, whole, len(source)) for each in self._optimizers]
         return wrapped
 
-    def _add_hooks(self, prepared: Sequence[Optimizer]) -> None:
+    def _add_hooks(self, prepared: Sequence[PreparedOptimizer]) -> None:
         """Connect the model to the patches and checks until the training stage ends."""
         stepper, job, cleanup = self._stepper, self._context.job, self._context.stage_cleanup
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
+        if job.max_workers * job.accumulate * job.parallel.fsdp > 1:
+            cleanup.enter_context(backward_passes.observing(stepper.before_backward, stepper.after_backward))
         if job.max_workers > 1:
+            self._watch_gradients(prepared)
             cleanup.enter_context(clipping.watching(list(self._model.parameters()), stepper.clipper))
             if self._source is None or not self._source.spec.examples:
                 stepper.fingerprint = InputFingerprint(self._models, stepper.padding_check.on_batch, job.patch_torch)
@@ -250,6 +254,13 @@ class Preparation:
             for optimizer in self._optimizers:
                 if "_optimizer_step_pre_hooks" in vars(optimizer):  # some wrappers never call Optimizer.__init__
                     cleanup.enter_context(optimizer.register_step_pre_hook(guards.check_step))
+
+    def _watch_gradients(self, prepared: Sequence[PreparedOptimizer]) -> None:
+        check = self._stepper.gradient_check
+        check.watch([window.parameters for window in self._stepper.windows])
+        for index, optimizer in enumerate(prepared):
+            optimizer.step_checks.append(before_step := functools.partial(check.before_step, index, optimizer))
+            self._context.stage_cleanup.callback(optimizer.step_checks.remove, before_step)
 
 
 def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:

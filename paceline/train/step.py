@@ -8,6 +8,8 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from torch import nn
+
 from paceline.errors import ModelError, Stopped
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
 from paceline.log import notice
@@ -16,6 +18,8 @@ from paceline.protocol import messages as m
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
+from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks
+from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.context import WorkerContext
 from paceline.train.optim.accumulation import Window
@@ -39,9 +43,9 @@ class Stepper:
         self.stats_guard: RunningStatsGuard | None = None
         self.fingerprint: InputFingerprint | None = None
         self.loader_check = LoaderCheck()
-        self.padding_check = PaddingCheck(
-            is_active=self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
-        )
+        is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
+        self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged)
+        self.gradient_check = LocalGradientCheck(lambda: self.count)
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
@@ -49,7 +53,7 @@ class Stepper:
         self._examples: dict[int, float] = {}
         """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
         self._micro_batches = self._overflows = self._attempts = 0
-        self._is_accumulating = False
+        self.is_accumulating = False
         self._final_steps: set[int] = set()
         """The optimizers that may step once more after training stopped at another optimizer's step."""
 
@@ -97,7 +101,7 @@ class Stepper:
         context.meter.computed(self._job.slow.get(context.rank, 1.0))
         weight = self._in_flight.take_weight(optimizer_index)
         weight = 0.0 if skipped else weight
-        earlier = self._examples.get(optimizer_index, 0.0) if self._is_accumulating and window.weight else 0.0
+        earlier = self._examples.get(optimizer_index, 0.0) if self.is_accumulating and window.weight else 0.0
         self._examples[optimizer_index] = earlier + (self._in_flight.examples if weight else 0.0)
         for observe in self.observers:
             observe(optimizer_index, weight, skipped)
@@ -118,6 +122,7 @@ class Stepper:
         result = context.exchange.contribute(contribution)
         if joint is not None:
             joint.finish(window, result.norm)
+            self.gradient_check.forget()
         if self.stats_guard is not None:
             self.stats_guard.snapshot()
         if result.stop and not was_stopped:
@@ -127,7 +132,7 @@ class Stepper:
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
         """Return None if the gradients only go into the accumulation window."""
         window, gradients = self.windows[optimizer_index], None
-        if self._is_accumulating and (not self.is_due or window.weight):
+        if self.is_accumulating and (not self.is_due or window.weight):
             window.accumulate(weight)
             if not self.is_due:
                 return None
@@ -145,6 +150,7 @@ class Stepper:
     def _record(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
         context = self._context
         self.windows[optimizer_index].clear(result.norm)
+        self.clipper.is_immediate = False
         if self.schedule_checks:
             self.schedule_checks[optimizer_index].on_step(max(self._job.accumulate, len(self._in_flight.grants)))
         self._in_flight.clear()
@@ -164,6 +170,7 @@ class Stepper:
             optimizer_index=optimizer_index,
         )
         self.padding_check.on_step()
+        self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
         self.count += 1
@@ -174,7 +181,7 @@ class Stepper:
         """See `Worker.accumulate`."""
         self._micro_batches += 1
         self.is_due = self._micro_batches >= self._job.accumulate or self._in_flight.is_last
-        self._is_accumulating = True
+        self.is_accumulating = True
         try:
             yield
             if self.is_due:
@@ -183,14 +190,37 @@ class Stepper:
             if self.is_due:
                 self._micro_batches = 0
             self._in_flight.is_in_window = not self.is_due
-            self._is_accumulating, self.is_due = False, True
+            self.is_accumulating, self.is_due = False, True
 
     def _close_windows(self) -> None:
-        self._is_accumulating = self.is_due = True
+        self.is_accumulating = self.is_due = True
         for optimizer_index, window in enumerate(self.windows):
             if window.weight:
                 self.step(optimizer_index)
-        self._is_accumulating, self._micro_batches, self._in_flight.is_in_window = False, 0, False
+        self.is_accumulating, self._micro_batches, self._in_flight.is_in_window = False, 0, False
+
+    @property
+    def shares_steps(self) -> bool:
+        """Whether each update is currently the average of all workers' gradients."""
+        exchange = self._context.exchange
+        is_shared = self._job.max_workers > 1 and self._job.when.in_step
+        return is_shared and exchange.optimizer_home != "independent" and not exchange.steps_locally
+
+    def watch_hooks(self, model: nn.Module) -> None:
+        """Warn if a hook of the script changes a gradient that is averaged afterwards."""
+        job = self._job
+        if job.parallel.fsdp > 1 or (job.max_workers > 1 and job.when.in_step and not job.uses_local_steps):
+            watch_hooks(model)
+
+    def before_backward(self, loss: Any) -> None:
+        if not self.count and self._job.parallel.ranks == 1:  # The script may have added hooks since `prepare`.
+            self.watch_hooks(self._context.prepared_model("backward"))
+        self.reduction_check.before_backward(loss)
+        self.clipper.is_immediate = False
+
+    def after_backward(self) -> None:
+        if self.gradient_check.is_active and self.shares_steps:
+            self.gradient_check.after_backward()
 
     def add_weight(self, amount: float) -> None:
         self.padding_check.is_active = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -28,6 +29,7 @@ from paceline.train.base_worker import BaseWorker, Kept
 from paceline.train.context import WorkerContext
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.library_loop import LibraryLoop, RunLoop
+from paceline.train.optim.gradient_averaging import average_gradients
 from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer
 from paceline.train.patches import table, torch_save
 from paceline.train.preparation import Preparation, apply_batch_size
@@ -203,6 +205,23 @@ class Worker(BaseWorker):
     def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
         self._stepper.clipper.by_value(parameters, clip_value)
 
+    def average_gradients(self) -> None:
+        model, stepper = self._prepared_model("average_gradients"), self._stepper
+        if stepper.is_accumulating or any(window.tables for window in stepper.windows):
+            what = "average_gradients() cannot reach the gradients of worker.accumulate() or of sparse tables"
+            raise ModelError(what, "accumulate in .grad, and call it before the step; use nn.Embedding")
+        stepper.gradient_check.is_active, stepper.clipper.is_immediate = False, True
+        if not stepper.shares_steps:
+            return
+        self._context.in_flight.pool("worker.average_gradients()")
+        weight = self._context.in_flight.pending_weight()
+        gather = functools.partial(self._gather, "average_gradients()", timeout_s=1800, per_rank=False, is_of_step=True)
+        with self.whole_parameters():
+            named = {name: each for name, each in model.named_parameters() if each.requires_grad}
+            if stepper.scaler and not all(p.grad.isfinite().all() for p in named.values() if p.grad is not None):
+                weight = 0.0  # The step leaves this batch out too.
+            average_gradients(named, weight, self.job.max_workers, gather)
+
     def prefetch(self, embedding: Embedding, ids: Callable[[Any], Any]) -> None:
         self._stepper.prefetch(embedding, ids)
 
@@ -221,8 +240,10 @@ class Worker(BaseWorker):
             found = {rank + i * self.job.max_workers: each for rank in found for i, each in enumerate(found[rank])}
         return dict(sorted(found.items()))
 
-    def _gather(self, name: str, value: Any, timeout_s: float, per_rank: bool) -> dict[int, Any]:
-        return all_gather(self._context.client, name, [value] if per_rank else value, timeout_s)
+    def _gather(
+        self, name: str, value: Any, timeout_s: float, per_rank: bool, is_of_step: bool = False
+    ) -> dict[int, Any]:
+        return all_gather(self._context.client, name, [value] if per_rank else value, timeout_s, is_of_step)
 
     @contextlib.contextmanager
     def _evaluating(self) -> Iterator[None]:

@@ -57,8 +57,8 @@ class Idiom:
     EXCLUSIVE = ("optimizer", "scheduler", "loader", "unpack", "epochs", "loss", "update")
     is_rewording = False
     """It is another way to write the basic script, with the same result."""
-    only_plain_loop = False
-    """The libraries have their own way to do this."""
+    loops = ("plain", "with_accelerate", "with_trainer", "with_lightning")
+    """The loops in which one process can do this."""
 
     def __init_subclass__(cls):
         IDIOMS[cls.__name__] = cls
@@ -122,7 +122,7 @@ class Script:
     def __init__(self, worker):
         self.worker, self.folder = worker, Path(worker.args["folder"])
         self.idioms = [IDIOMS[name]() for name in worker.args["idioms"]]
-        self.step = self.epoch = 0
+        self.step = self.epoch = self.index = 0
         self.is_done = self._has_ended = False
         self.batch_size = GLOBAL_BATCH // worker.data_world
         tokens, labels = examples(EXAMPLES, seed=1)

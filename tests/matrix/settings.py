@@ -46,7 +46,7 @@ class Setting:
         return importlib.import_module(f"tests.matrix.loops.{self.loop}").train
 
     def applies_to(self, idiom):
-        return not any(map(idiom.overrides, self.owns)) and (self.loop == "plain" or not idiom.only_plain_loop)
+        return self.loop in idiom.loops and not any(map(idiom.overrides, self.owns))
 
 
 TWO, ONE, LOOP = {"workers": 2}, {"workers": 1}, ("update", "epochs")
@@ -69,4 +69,12 @@ SETTINGS = {
     "accelerate": Setting("two workers in an accelerate loop", TWO, loop="with_accelerate"),
     "trainer": Setting("two workers under Hugging Face's Trainer", TWO, loop="with_trainer", owns=LOOP),
     "lightning": Setting("two workers under Lightning", TWO, loop="with_lightning", owns=LOOP),
+    "trainer_machines": Setting("Trainer with `machines = 2`", ONE | {"machines": 2}, loop="with_trainer", owns=LOOP),
+    "trainer_resume": Setting(
+        "two workers under Trainer that are killed, and resume within an epoch",
+        TWO | {"save_every": 5},
+        kill_and_resume,
+        loop="with_trainer",
+        owns=LOOP,
+    ),
 }

@@ -10,6 +10,9 @@ from paceline.errors import ScriptError, TimedOut, WorkerLost
 from paceline.exchange.client.connection import Client
 from paceline.protocol import messages as m
 
+ROUND_BYTES = 8 << 20
+"""All workers together should send at most this much in one call, so that the coordinator stays responsive."""
+
 SAME_CALLS = "make this call on every worker at the same step; to end training from one worker, call worker.stop()"
 
 
@@ -23,12 +26,12 @@ def check_plain(name: str, value: Any) -> None:
         ) from None
 
 
-def all_gather(client: Client, name: str, value: Any, timeout_s: float) -> dict[int, Any]:
-    """Implement `Worker.all_gather`."""
+def all_gather(client: Client, name: str, value: Any, timeout_s: float, is_of_step: bool = False) -> dict[int, Any]:
+    """Implement `Worker.all_gather`. With `is_of_step`, workers that have no batch take no part."""
     check_plain(name, value)
 
     def request() -> dict[int, m.Gather]:
-        client.send(m.Gather(name, value))
+        client.send(m.Gather(name, value, is_of_step))
         return client.wait_for(m.Gathered, others=True, timeout_s=timeout_s).requests
 
     try:

@@ -114,7 +114,7 @@ class Accelerator(WorkerAccelerator):
             register_missed_schedulers(self._watched_optimizers)
             self._watch_schedulers()
             self.start_training(models, wrappers)
-            wrappers[0].optimizer.register_step_pre_hook(self._check_step)
+            wrappers[0].optimizer.step_checks.append(self._check_step)
         return prepared
 
     def _watch_schedulers(self) -> None:
@@ -168,7 +168,7 @@ class Accelerator(WorkerAccelerator):
         if factor and self.sync_gradients:
             self.worker.log(loss=loss.detach().mean())
 
-    def _check_step(self, *_: Any) -> None:
+    def _check_step(self) -> None:
         if not self._has_run_backward:
             fix = "replace loss.backward() by accelerator.backward(loss), which weights the batch"
             raise ScriptError("optimizer.step() was called without accelerator.backward()", fix)

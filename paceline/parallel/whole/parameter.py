@@ -54,12 +54,13 @@ class Binding:
     Attributes:
         has_gradient: Whether the parameter's pipeline stage has a gradient, or None if the ranks have yet to ask it.
         is_open: Whether the script's object is an ordinary parameter for now, with a gathered copy.
+        is_gradient_edited: Is set whenever the script writes to this rank's part of the gradient.
     """
 
     def __init__(self, shard: ParameterShard, gradients: Gradients) -> None:
         self.shard, self._gradients = shard, gradients
         self.has_gradient: bool | None = None
-        self.is_open = False
+        self.is_open = self.is_gradient_edited = False
         self.values = SplitValues(shard.name, shard, shard.parameter)
         self._gradient: Callable[[], WholeGradient | None] = lambda: None
         handle, self._class = shard.handle, type(shard.handle)
@@ -116,6 +117,7 @@ class Binding:
         if (known := self._gradient()) is None or known.source.tensor is not own:
             known = WholeGradient(SplitValues(f"the gradient of {shard.name}", copy.copy(shard), own))
             known.binding, self._gradient = self, weakref.ref(known)
+            known.source.on_write = functools.partial(setattr, self, "is_gradient_edited", True)
         return known
 
     @gradient.setter
@@ -132,7 +134,7 @@ class Binding:
     def store_gradient(self, whole: Tensor | None) -> None:
         """Replace the gradient by a plain tensor that all ranks have, without communication."""
         self.gradient, region = None, self.shard.region
-        self.has_gradient = whole is not None
+        self.has_gradient = self.is_gradient_edited = whole is not None
         if whole is not None and region is not None:
             self.shard.gradient = region.take(whole.detach().to_dense()).clone(memory_format=torch.contiguous_format)
 

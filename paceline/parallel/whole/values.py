@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ class SplitValues:
 
     def __init__(self, name: str, layout: TensorShard, tensor: Tensor | None) -> None:
         self.name, self.layout, self.tensor = name, layout, tensor
+        self.on_write: Callable[[], None] = lambda: None
 
     @property
     def local(self) -> Tensor | None:
@@ -66,6 +68,7 @@ class SplitValues:
 
     def mark_written(self) -> None:
         """Let autograd and the exchange notice a write to `local`."""
+        self.on_write()
         if self.tensor is not None and not self.tensor.is_inference():
             torch.autograd.graph.increment_version(self.tensor)
 

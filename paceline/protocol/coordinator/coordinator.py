@@ -179,7 +179,8 @@ class Coordinator:
             case m.WeightsDigest():
                 self.startup.verify_weights(rank, message)
             case _ if run.training is not None:
-                return run.training.receive(rank, incarnation, message)
+                out = run.training.receive(rank, incarnation, message)
+                return out + run.complete_gather() if any(each.is_of_step for each in run.gathers.values()) else out
         return []
 
     def _from_shard(self, index: int, message: m.Message) -> list[Action]:

@@ -112,6 +112,8 @@ class RunState:
         if alone := sorted(replaying & self.gathers.keys()):
             return [SendTo(("worker", rank), m.Gathered({rank: self.gathers.pop(rank)})) for rank in alone]
         ahead = self.training.progress.ahead_of(self.gathers) if self.training is not None and self.gathers else set()
+        if self.training is not None and (stepping := {rank for rank, each in self.gathers.items() if each.is_of_step}):
+            ahead |= self.training.updates.rounds[0].state.paused - stepping
         if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying - ahead - self.ending.keys():
             return []
         requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}

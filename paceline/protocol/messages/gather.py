@@ -8,10 +8,14 @@ from paceline.protocol.messages.base import Message
 
 
 class Gather(Message, frozen=True, tag="Gather"):
-    """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`."""
+    """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`.
+
+    One that `is_of_step` does not wait for workers without a batch, as an update does not.
+    """
 
     name: str
     value: Any = None
+    is_of_step: bool = False
 
 
 class Gathered(Message, frozen=True, tag="Gathered"):

@@ -12,6 +12,7 @@ from paceline import job as jobs
 from paceline.artifacts.run import Run
 from paceline.errors import ScriptError
 from paceline.job import Job
+from paceline.log import notice
 from paceline.runtime.cluster import launcher_environment
 from paceline.runtime.launch.launcher import Launcher
 from paceline.runtime.process.interpreter import LAUNCHED
@@ -55,6 +56,7 @@ def launch(
     if os.environ.get(LAUNCHED):
         fix = 'call it once, in the script, and put it under if __name__ == "__main__":'
         raise ScriptError("launch() was called in a process that launch() has started", fix)
+    notice.cache_clear()  # A second run in a notebook shows its warnings too.
     if isinstance(train, Job):
         return launch(train.script, train, progress=progress, debug=debug, resume=resume, **settings)
     ranks = launcher_environment.find(os.environ)

@@ -83,6 +83,9 @@ class SplitClipper(Clipper):
     def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
         _scale(self._shards(parameters), max_norm, norm)
 
+    def clamp(self, parameters: list[Tensor], clip_value: float) -> None:
+        clip_(_gradients(self._shards(parameters)), max_value=clip_value)
+
     def has_gradient(self, parameter: Tensor) -> bool:
         return id(parameter) in self._with_gradients
 
@@ -148,7 +151,7 @@ class ImmediateClipper(SplitClipper):
         return norm
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
-        clip_(_gradients(self._shards(parameters)), max_value=clip_value)
+        self.clamp(parameters, clip_value)
 
     def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
         self.scale(parameters, max_norm, self._common(total_norm))

@@ -15,11 +15,28 @@ from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.agreement import ReplicatedTensors
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
+from paceline.train.checks.local_gradients import LocalGradientCheck
 from paceline.train.context import WorkerContext
 from paceline.train.step import Stepper
 
 SAMPLE_EVERY = 256
 """Steps 0, 1, 2, 4, 8 and so on are recorded, and then every multiple of this. Other steps need no communication."""
+
+
+class SplitGradientCheck(LocalGradientCheck):
+    """Asks the script's parameter objects, because finishing a split model's gradients changes them too."""
+
+    def __init__(self, stepper: SplitStepper) -> None:
+        super().__init__(lambda: stepper.count)
+        self._stepper = stepper
+
+    def record_gradients(self) -> None:
+        for binding in self._stepper.split.whole.bindings.values():
+            binding.is_gradient_edited = False
+
+    def edited_gradient(self, optimizer_index: int, is_scaled: bool) -> str | None:
+        bindings, trained = self._stepper.split.whole.bindings, self._stepper.windows[optimizer_index].parameters
+        return next((s.name for s, each in bindings.items() if each.is_gradient_edited and s.name in trained), None)
 
 
 class SplitStepper(Stepper):
@@ -31,13 +48,14 @@ class SplitStepper(Stepper):
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
         self._copies = ReplicatedTensors(context.job, context.rank)
+        self.gradient_check = SplitGradientCheck(self)
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         calls = self._in_flight.model_calls
         place = f"step() of optimizer {optimizer_index}" if optimizer_index else "optimizer.step()"
         exchange, inspection = self._context.exchange, None
         assert isinstance(exchange, SplitExchange)
-        if self._job.machines > 1 and not self._is_accumulating:  # The gradients are final, and this saves a wait.
+        if self._job.machines > 1 and not self.is_accumulating:  # The gradients are final, and this saves a wait.
             self.split.finish_gradients()
             inspection = exchange.inspect(optimizer_index)
         whole = self.split.whole
@@ -51,7 +69,7 @@ class SplitStepper(Stepper):
         if self.split.pipeline is not None:
             record_timeline(self.split.pipeline.take_spans(), self.split.mesh, self._context.log, self.count)
         super().step(optimizer_index, any(skips))
-        if self._is_accumulating:
+        if self.is_accumulating:
             whole.forget_gradients()
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:

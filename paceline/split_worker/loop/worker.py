@@ -93,7 +93,9 @@ class SplitWorker(Worker):
     def _new_average(self, name: str, decay: float | None) -> WeightAverage:
         return SplitWeightAverage(self._stepper.split, decay, self._commands, name)
 
-    def _gather(self, name: str, value: Any, timeout_s: float, per_rank: bool) -> dict[int, Any]:
+    def _gather(
+        self, name: str, value: Any, timeout_s: float, per_rank: bool, is_of_step: bool = False
+    ) -> dict[int, Any]:
         check_plain(name, value)
         place = f"worker.all_gather({name!r})"
         of_ranks = self._mesh.all_gather(place, value)
@@ -101,7 +103,8 @@ class SplitWorker(Worker):
         if not per_rank and any(each != values[0] and repr(each) != repr(values[0]) for each in values):  # NaN != NaN
             what = f"the fsdp ranks of worker {self.rank} gave different values to {place}"
             raise ScriptError(what, "pass per_rank=True to get a value for each worker.data_rank")
-        gather = functools.partial(all_gather, self._context.client, name, values if per_rank else value, timeout_s)
+        sent = values if per_rank else value
+        gather = functools.partial(all_gather, self._context.client, name, sent, timeout_s, is_of_step)
         return self._commands.lead(gather, dict[int, Any], place)
 
     def _evaluating(self) -> Any:

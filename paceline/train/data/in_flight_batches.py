@@ -388,6 +388,11 @@ class InFlightBatches:
             [batch for batch in self._batches if optimizer_index in batch.reached or batch is self._batches[-1]]
         )
 
+    def pending_weight(self) -> float:
+        """After a backward pass, return the weight of the batches whose gradients wait for a step."""
+        self._poll_gradients()
+        return _weight([batch for batch in self._batches if batch.reached] or self._batches[-1:])
+
     def mark_lost(self) -> None:
         """Record that this worker timed out, and that its batches were reassigned."""
         self.release_grants()

@@ -161,7 +161,7 @@ class EpochIterator:
         (steps, read), self._unstepped_tail = self._unstepped_tail, (-1, 0)
         if steps != self._in_flight.steps:
             return
-        if not steps:
+        if not steps and self._state.position is None:
             notice(
                 "no optimizer.step() in a whole epoch: nothing was trained so far. Manual updates "
                 "of parameters are not averaged: use an optimizer"

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from paceline.errors import DataError, SaveError, WorkerLost
+from paceline.exchange.client.all_gather import ROUND_BYTES
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups
@@ -27,9 +28,6 @@ TIMEOUT_S = 1800.0
 
 SETUP_TIMEOUT_S = 86_400.0
 """Before training, a worker may download or tokenize for hours. Its heartbeats show that it is alive."""
-
-ROUND_BYTES = 8 << 20
-"""All ranks together send this much in one round, so that the coordinator stays responsive."""
 
 
 class Peers:

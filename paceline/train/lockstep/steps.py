@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from paceline.errors import DataError
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
-from paceline.train.lockstep.loss_weight import AccumulationDetector, count_targets
+from paceline.train.checks.loss_reduction import count_targets
+from paceline.train.lockstep.accumulation import AccumulationDetector
 from paceline.train.lockstep.peers import TIMEOUT_S, Peers
 from paceline.train.lockstep.process_group import provide_process_group
 from paceline.train.patches import clipping
@@ -66,7 +67,6 @@ class Lockstep(Peers):
         self._loss_parameters = nn.ParameterList()
         self._synchronized_at = 0
         self._stated: float | None = None
-        self._step_weight = 0.0
         self._is_counted = False
         self._detector = AccumulationDetector(0)
         self._ungathered_weight: float | None = None
@@ -107,7 +107,7 @@ class Lockstep(Peers):
     def _count_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if self._stated is not None:
             raise DataError("worker.weight() was called after the backward pass", "call it just before each one")
-        self.steps, self._step_weight = self.steps + 1, 0.0
+        self.steps += 1
         self._detector.on_step(self._prepared.index(optimizer))
 
     @property
@@ -151,11 +151,7 @@ class Lockstep(Peers):
         if not is_partial or self.world == 1 or self.worker.job.parallel.ranks > 1 or self.worker.steps_locally:
             return clipping.clip_grad_norm_(given, max_norm, norm_type)
         notice(PARTIAL_CLIPPING)  # An exchange clips all parameters of an optimizer, or none.
-        found = self.gather_state("the gradients", [self._step_weight, [each.grad for each in given]]).values()
-        total = sum(weight for weight, _ in found)
-        for index, parameter in enumerate(given):
-            terms = [each[index] * (weight / total) for weight, each in found if weight and each[index] is not None]
-            parameter.grad = sum(terms) if terms else None
+        self.worker.average_gradients()
         return clipping.plain_clip_grad_norm_(given, max_norm, norm_type)
 
     def clip_grad_value_(self, parameters: Iterable[Tensor], clip_value: float) -> None:
@@ -212,5 +208,5 @@ class Lockstep(Peers):
             elif not may_accumulate:
                 self._ungathered_weight = weight
         self.loop.record_batch(weight, 0 if self._is_counted else self.batch.examples, self.batch.length)
-        self._step_weight, self._is_counted = self._step_weight + weight, True
+        self._is_counted = True
         return factor, weight

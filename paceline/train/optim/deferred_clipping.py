@@ -8,13 +8,14 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils import clip_grads_with_norm_, get_total_norm
+from torch.nn.utils import clip_grad_value_, clip_grads_with_norm_, get_total_norm
 
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.joint_clipping import ClipTarget, JointClip
 
+OR_AVERAGE = "or call worker.average_gradients() before clipping"
 FREEZE = "freeze it with requires_grad_(False), or clip only the optimizer's parameters"
 
 
@@ -30,6 +31,8 @@ class Clipper:
         self._windows = windows
         self._accumulates = accumulates
         self.is_local = self.was_called = False
+        self.is_immediate = False
+        """Whether `.grad` already holds the gradient of the update, so that clipping need not wait for the step."""
         self._names: dict[Tensor, str] = {}
         self._joint: JointClip | None = None
         self._last_untrained: weakref.ref[Any] | None = None
@@ -42,8 +45,12 @@ class Clipper:
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
         """See `Worker.clip_grad_norm_`."""
         parameters = listed(parameters)
+        if self.is_immediate:
+            self.scale(parameters, max_norm, norm := self.measure(parameters, norm_type))
+            return norm
         if norm_type != 2:
-            raise ModelError(f"norm_type = {norm_type}", "the average is clipped by its L2 norm: leave norm_type out")
+            fix = f"the average is clipped by its L2 norm: leave norm_type out, {OR_AVERAGE}"
+            raise ModelError(f"norm_type = {norm_type}", fix)
         norm = self.measure(parameters)
         self._clip(parameters, parameters, max_norm, norm)
         return norm
@@ -55,7 +62,8 @@ class Clipper:
             ModelError: `total_norm` is the L2 norm neither of these gradients nor of the whole model's.
         """
         joint = self._joint
-        if self.is_local or (joint and joint.is_finished and any(total_norm is norm for norm in joint.norms)):
+        is_shared = joint and joint.is_finished and any(total_norm is norm for norm in joint.norms)
+        if self.is_local or self.is_immediate or is_shared:
             self.scale(parameters, max_norm, total_norm)  # this norm is already the one that counts
             return
         if not self._with_gradient(parameters):
@@ -76,6 +84,9 @@ class Clipper:
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
         """See `Worker.clip_grad_value_`."""
+        if self.is_immediate:
+            self.clamp(listed(parameters), clip_value)
+            return
         found = self._covered(listed(parameters))
         if not clip_value > 0:
             raise ModelError(f"clip_value = {clip_value}", "give a value above 0")
@@ -95,6 +106,10 @@ class Clipper:
     def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
         """Clip this worker's own gradients now."""
         clip_grads_with_norm_(parameters, max_norm, norm)
+
+    def clamp(self, parameters: list[Tensor], clip_value: float) -> None:
+        """Clamp this worker's own gradients now."""
+        clip_grad_value_(parameters, clip_value)
 
     def has_gradient(self, parameter: Tensor) -> bool:
         return parameter.grad is not None
@@ -166,7 +181,7 @@ class Clipper:
             elif ours & given or len(self._windows) == 1:
                 raise ModelError(
                     f"clipping {len(ours & given)} of the {len(ours)} parameters that an optimizer trains",
-                    "give model.parameters(): the averaged gradient is clipped as a whole",
+                    f"give model.parameters(), because the averaged gradient is clipped as a whole, {OR_AVERAGE}",
                 )
         if not found:
             raise ModelError("clipping parameters that no prepared optimizer trains", "give model.parameters()")

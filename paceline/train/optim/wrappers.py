@@ -28,6 +28,9 @@ class PreparedOptimizer(torch.optim.Optimizer):
     """An optimizer whose `step` exchanges gradients. It shares `inner`'s param groups, so schedulers work on either.
 
     Call `attach` for each training stage that it takes part in, and `detach` when that stage ends.
+
+    Attributes:
+        step_checks: Are called in each step. Unlike a pre-hook, they come after the closure.
     """
 
     is_prepared = True
@@ -38,6 +41,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
         super().__init__([dict(group) for group in inner.param_groups], getattr(inner, "defaults", {}))
         self.param_groups = inner.param_groups
         self._inner = inner
+        self.step_checks: list[Callable[[], None]] = []
         self._step_supports_amp_scaling = True
         for name in STEP_HOOKS:
             getattr(self, name).update(vars(inner).get(name, {}))
@@ -147,6 +151,8 @@ class PreparedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        for check in self.step_checks:
+            check()
         if self._is_custom:
             usage(self._inner).takes_closure = closure is not None
         self._exchange(hasattr(self, "found_inf") and not self._unscale())

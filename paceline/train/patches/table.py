@@ -14,6 +14,7 @@ from typing import Any
 from paceline.exchange.common.gradient_changes import forget_watched
 from paceline.model import dirty_tracking
 from paceline.train.patches import (
+    backward_passes,
     clipping,
     guards,
     loss_scaling,
@@ -81,7 +82,9 @@ PATCHES: dict[str, Patch] = {
     "torch.optim.swa_utils.AveragedModel.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler._unscale_grads_": _wrap(loss_scaling.unscaling_shards),
-    "torch.autograd.backward": _wrap(lambda plain: guards.rejecting_shards(loss_scaling.scaled_backward(plain))),
+    "torch.autograd.backward": _wrap(
+        lambda plain: backward_passes.observed(guards.rejecting_shards(loss_scaling.scaled_backward(plain)))
+    ),
     "torch.nn.parallel.DistributedDataParallel.forward": _wrap(guards.rejecting_prepared),
     "torch.optim.optimizer.register_optimizer_step_pre_hook": _hook(guards.check_step),
     "torch.nn.modules.module.register_module_forward_pre_hook": _on_demand,

@@ -22,6 +22,7 @@ class NamedTupleBatch(Idiom):
     """Collate into a named tuple, with the data in reverse order."""
 
     container = Pair
+    loops = ("plain", "with_accelerate", "with_lightning")
 
     def loader(self, run):
         data = Subset(run.data, range(EXAMPLES)[::-1])
@@ -35,7 +36,7 @@ class DataclassBatch(NamedTupleBatch):
     """Collate into a dataclass."""
 
     container = Batch
-    only_plain_loop = True
+    loops = ("plain",)
 
 
 class NestedBatchWithText(Idiom):
@@ -88,7 +89,8 @@ class SeededShuffle(Idiom):
     """Shuffle with the loader's own generator."""
 
     def loader(self, run):
-        return DataLoader(run.data, run.batch_size, shuffle=True, generator=torch.Generator().manual_seed(3))
+        data = Subset(run.data, range(30))  # With full batches, Lightning never exhausts the sampler's generator.
+        return DataLoader(data, run.batch_size, shuffle=True, generator=torch.Generator().manual_seed(3))
 
 
 class Rotation(torch.utils.data.Sampler):
@@ -133,7 +135,7 @@ class StreamedData(Idiom):
 class PeekAtBatch(Idiom):
     """Look at `next(iter(loader))` before the loop, and halve a bias at the end."""
 
-    only_plain_loop = True
+    loops = ("plain",)
 
     def start(self, run):
         assert run.ask("unpack", next(iter(run.loader)))[0].dim() == 2

@@ -37,7 +37,7 @@ class EvaluateWithGradients(Idiom):
 class EvaluateOnTrainingLoader(Idiom):
     """Pass over the training loader under `no_grad` at the end."""
 
-    only_plain_loop = True
+    loops = ("plain",)
 
     def finish(self, run):
         with torch.no_grad():

@@ -34,6 +34,14 @@ class ClipOneBlock(Idiom):
         nn.utils.clip_grad_norm_(run.model.blocks[1].parameters(), 0.05)
 
 
+class ClipOneAveragedBlock(Idiom):
+    """Call `worker.average_gradients()`, then clip one block by its largest element."""
+
+    def after_backward(self, run):
+        run.worker.average_gradients()
+        nn.utils.clip_grad_norm_(run.model.blocks[1].parameters(), 0.02, norm_type=float("inf"))
+
+
 class ClipByHand(Idiom):
     """Sum the squares of the gradients, and scale them by hand."""
 

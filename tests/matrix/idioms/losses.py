@@ -25,6 +25,14 @@ class ClassWeights(Idiom):
         return F.cross_entropy(output, labels, weight=torch.arange(1.0, output.shape[1] + 1))
 
 
+class StatedClassWeights(ClassWeights):
+    """Give `cross_entropy` a weight for each class, and their sum to `worker.weight`."""
+
+    def loss(self, run, tokens, labels):
+        run.worker.weight((labels + 1).sum())
+        return super().loss(run, tokens, labels)
+
+
 class SummedLoss(Idiom):
     """Use `reduction="sum"`."""
 

@@ -117,12 +117,12 @@ class RollBack(Idiom):
 
 
 class AddParameterGroup(Idiom):
-    """Start to train the blocks after the first epoch, with `add_param_group`."""
+    """Start to train the blocks after the first step, with `add_param_group`."""
 
     def optimizer(self, run):
         return adam(run.model.head.parameters())
 
     def after_step(self, run):
-        if run.step == 4:
+        if run.step == 1:
             run.model.zero_grad()
             run.optimizer.add_param_group({"params": list(run.model.blocks.parameters())})

@@ -49,6 +49,15 @@ class RateByHand(Idiom):
             group["lr"] = 0.02 * min(run.step + 1, 13 - run.step)
 
 
+class RateFromBatchIndex(Idiom):
+    """Set `group["lr"]` from the epoch and the index of `enumerate(loader)`."""
+
+    loops = ("plain", "with_accelerate")
+
+    def before_step(self, run):
+        run.optimizer.param_groups[0]["lr"] = 0.15 * (1 - (run.epoch + run.index / len(run.loader)) / EPOCHS)
+
+
 class HalveRateInPlace(Idiom):
     """Multiply `group["lr"]` by a factor after each epoch."""
 

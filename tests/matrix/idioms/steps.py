@@ -59,7 +59,7 @@ class WorkerBackward(Idiom):
     """Compute the gradient with `worker.backward`."""
 
     is_rewording = True
-    only_plain_loop = True
+    loops = ("plain",)
 
     def update(self, run, batch):
         run.worker.backward(lambda micro: Idiom().loss(run, *run.ask("unpack", micro)), batch)
@@ -122,7 +122,7 @@ class GradientsFromAutograd(Idiom):
     """Compute the gradients with `torch.autograd.grad`, and assign them to `.grad`."""
 
     is_rewording = True
-    only_plain_loop = True
+    loops = ("plain",)
 
     def update(self, run, batch):
         trained = [p for p in run.model.parameters() if p.requires_grad]
@@ -134,7 +134,7 @@ class GradientsFromAutograd(Idiom):
 class ScaledLoss(Idiom):
     """Scale the loss with a `GradScaler`, and unscale before the step."""
 
-    only_plain_loop = True
+    loops = ("plain",)
 
     def start(self, run):
         self.scaler = torch.amp.GradScaler("cpu", init_scale=1024, growth_interval=3)

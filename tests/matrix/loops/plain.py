@@ -16,7 +16,8 @@ def loop(run):
     for epoch in run.ask("epochs"):
         run.epoch = epoch
         run.call("before_epoch")
-        for batch in run.loader:
+        for index, batch in enumerate(run.loader):
+            run.index = index
             run.begin_step()
             run.ask("update", batch)
             if run.is_done:

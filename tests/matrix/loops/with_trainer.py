@@ -18,6 +18,7 @@ class Hooks(TrainerCallback):
         self.run.call("start")
 
     def on_epoch_begin(self, args, state, control, **_):
+        self.run.epoch = int(state.epoch)
         self.run.call("before_epoch")
 
     def on_step_begin(self, args, state, control, **_):
@@ -32,7 +33,6 @@ class Hooks(TrainerCallback):
 
     def on_epoch_end(self, args, state, control, **_):
         self.run.call("after_epoch")
-        self.run.epoch += 1
         control.should_training_stop |= self.run.is_done
 
 

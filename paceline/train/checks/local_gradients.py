@@ -1,0 +1,132 @@
+"""Warn when a script works on a gradient that covers only its own share of the batch.
+
+A mask or a constant factor commutes with the average, and clipping by hand does not. Nothing tells them apart from
+outside, and released scripts with the first kind are right, so these are warnings.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from paceline.log import notice
+from paceline.train.optim.loss_scaling import local
+
+FIRST_STEPS, THEN_EVERY = 10, 100
+"""The steps in which values are compared. All steps compare version counters, which miss writes through `.data`."""
+
+AVERAGE_FIRST = "call worker.average_gradients() after backward()"
+EDITED = (
+    "the script changes the gradient of {name} before optimizer.step(), where it covers only this worker's batch. A "
+    "mask or a constant factor gives one process's result. Before a change that depends on the values, such as "
+    f"clipping by hand, {AVERAGE_FIRST}"
+)
+HOOKED = (
+    "a hook changes the gradient of {name} during backward(), where it covers only a share of the batch. A mask or a "
+    f"constant factor gives one process's result. For a change that depends on the values, {AVERAGE_FIRST} and "
+    "change .grad there"
+)
+MOVED = (
+    "the script changes {name} between two backward passes of one step. If it follows the first gradient, as in "
+    f"sharpness-aware or adversarial training, each worker follows its own. For one process's result, {AVERAGE_FIRST}"
+)
+
+
+class Snapshot(NamedTuple):
+    """One optimizer's gradients after a backward pass. It holds no reference to them, so `zero_grad` frees them."""
+
+    stamps: dict[str, tuple[int, int]]
+    norms: dict[str, Tensor]
+
+
+class LocalGradientCheck:
+    """Follows backward passes and steps. `parameters` has those of each optimizer, and `step` counts the steps."""
+
+    def __init__(self, step: Callable[[], int]) -> None:
+        self.is_active = self._has_passed = False
+        self._step = step
+        self._parameters: Sequence[Mapping[str, nn.Parameter]] = ()
+        self._snapshots: dict[int, Snapshot] = {}
+        self._weight_norms: dict[str, Tensor] = {}
+
+    def watch(self, parameters: Sequence[Mapping[str, nn.Parameter]]) -> None:
+        self._parameters, self.is_active = parameters, True
+        self.forget()
+
+    def forget(self) -> None:
+        """Disregard the gradients so far, because paceline has changed them."""
+        self._has_passed = False
+
+    @property
+    def _compares_values(self) -> bool:
+        return (step := self._step()) < FIRST_STEPS or step % THEN_EVERY == 0
+
+    def after_backward(self) -> None:
+        self._has_passed = True
+        self.record_gradients()
+        if self._compares_values:
+            before = self._weight_norms
+            self._weight_norms = _norms({name: p for each in self._parameters for name, p in each.items()})
+            if name := _first_changed(before, self._weight_norms):
+                self._warn(MOVED, name)
+
+    def before_step(self, optimizer_index: int, optimizer: object) -> None:
+        self._weight_norms = {}
+        is_scaled = hasattr(optimizer, "found_inf")
+        if self.is_active and self._has_passed and (name := self.edited_gradient(optimizer_index, is_scaled)):
+            self._warn(EDITED, name)
+
+    def record_gradients(self) -> None:
+        self._snapshots = {index: self._snapshot(index) for index in range(len(self._parameters))}
+
+    def edited_gradient(self, optimizer_index: int, is_scaled: bool) -> str | None:
+        """Name a gradient that has changed since `record_gradients`. A GradScaler raises no version counter."""
+        if (before := self._snapshots.pop(optimizer_index, None)) is None:
+            return None
+        now = self._snapshot(optimizer_index)
+        changed = (name for name, stamp in now.stamps.items() if before.stamps.get(name, stamp) != stamp)
+        return next(changed, None) or (None if is_scaled else _first_changed(before.norms, now.norms))
+
+    def _snapshot(self, index: int) -> Snapshot:
+        gradients = {name: grad for name, p in self._parameters[index].items() if (grad := p.grad) is not None}
+        stamps = {name: (id(each), each._version) for name, each in gradients.items()}
+        return Snapshot(stamps, _norms(gradients) if self._compares_values else {})
+
+    def _warn(self, text: str, name: str) -> None:
+        self.is_active = False
+        notice(text.format(name=name))
+
+
+@torch.no_grad()
+def _norms(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: torch.linalg.vector_norm(local(each)) for name, each in tensors.items() if not each.is_sparse}
+
+
+def _first_changed(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> str | None:
+    differences = ((name, value - before[name]) for name, value in now.items() if name in before)
+    return next((name for name, difference in differences if difference.abs() > 0), None)
+
+
+class _WatchedHook(functools.partial[Tensor | None]):
+    """A script's hook, which warns if it returns another gradient."""
+
+
+def watch_hooks(model: nn.Module) -> None:
+    """Observe the hooks that the script has registered on parameters. Those that only read cause no warning."""
+    warned: list[str] = []
+
+    def run(hook: Callable[[Tensor], Tensor | None], name: str, gradient: Tensor) -> Tensor | None:
+        if (result := hook(gradient)) is not None and result is not gradient and not warned:
+            warned.append(name)
+            notice(HOOKED.format(name=name))
+        return result
+
+    for name, parameter in model.named_parameters():
+        hooks = parameter._backward_hooks or {}
+        for key, hook in hooks.items():
+            if not (isinstance(hook, _WatchedHook) or str(getattr(hook, "__module__", "")).startswith("paceline.")):
+                hooks[key] = _WatchedHook(run, hook, name)

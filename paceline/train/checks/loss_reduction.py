@@ -1,0 +1,109 @@
+"""Read from autograd's graph how a loss reduces its examples, and warn if the workers' average is not that loss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from paceline.log import notice
+
+ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCopyBackward", "CloneBackward")
+MEAN, SUM = 1, 2
+"""ATen's codes for `reduction`."""
+
+CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 3
+"""How many backward passes are read. Reading a divisor on a GPU stalls the host."""
+
+SUMMED = (
+    'the loss has reduction="sum", but gradients are averaged over the workers, so they are smaller than in one '
+    "process. Divide the loss by the batch's length. With SGD, then multiply the learning rate by the global batch size"
+)
+WEIGHTED = (
+    "the cross-entropy has class weights or ignored targets, so it is not a mean over examples, and the result differs "
+    "from one process. Call worker.weight(class_weights[labels].sum()) for each batch, or give the number of targets"
+)
+
+
+class Term(NamedTuple):
+    """A summand of a loss. `factor` is what it was multiplied by, or None if it was divided or that is no constant."""
+
+    node: Any
+    factor: float | None
+
+
+def _terms(loss: Tensor, reads_factors: bool) -> Iterator[Term]:
+    pending, visited = [Term(loss.grad_fn, 1.0 if reads_factors else None)], set()
+    while pending:
+        node, factor = term = pending.pop()
+        if node is None or node in visited:
+            continue
+        visited.add(node)
+        if not node.name().startswith(ARITHMETIC):
+            yield term
+            continue
+        parents = [parent for parent, _ in node.next_functions]
+        if factor is not None and node.name().startswith(("MulBackward", "DivBackward")):
+            factor = _scaled(factor, node, parents)
+        pending += [Term(parent, factor) for parent in parents]
+
+
+def _scaled(factor: float, node: Any, parents: list[Any]) -> float | None:
+    if len(parents) > 1 and all(parents):
+        return None
+    constant = float(node._saved_other if parents[0] else node._saved_self)
+    return factor * constant if node.name().startswith("Mul") or constant == 1 else None
+
+
+def _is_mean_cross_entropy(node: Any) -> bool:
+    return hasattr(type(node), "_saved_total_weight") and node._saved_reduction == MEAN
+
+
+def count_targets(loss: Tensor) -> float | None:
+    """Return the divisor of the mean cross-entropy terms in `loss`, or None if they have no common one.
+
+    Counting labels would need to know whether the model shifts them, which index it ignores, and whether classes have
+    weights. The divisor that autograd saves for the backward pass includes all three.
+
+    >>> import torch
+    >>> logits, labels = torch.zeros(3, 2, requires_grad=True), torch.tensor([0, 1, -100])
+    >>> count_targets(torch.nn.functional.cross_entropy(logits, labels, label_smoothing=0.1) / 4)
+    2.0
+    >>> count_targets(torch.nn.functional.cross_entropy(logits, labels, reduction="sum"))
+    """
+    divisors = {float(node._saved_total_weight) for node, _ in _terms(loss, False) if _is_mean_cross_entropy(node)}
+    return divisors.pop() if len(divisors) == 1 else None
+
+
+class ReductionCheck:
+    """Warns about a summed loss, and about a weighted mean whose weight the script has not stated."""
+
+    def __init__(self, is_active: bool) -> None:
+        self._is_active = is_active
+        self._passes = 0
+        self._summed: set[float] = set()
+        self._is_weighted = False
+
+    def before_backward(self, loss: Any) -> None:
+        if not (self._is_active and isinstance(loss, Tensor) and loss.numel() == 1):
+            return
+        self._passes += 1
+        self._is_active = self._passes < (CHECKED_ON_CPU if loss.is_cpu else CHECKED_ON_DEVICE)
+        for node, factor in _terms(loss, True):
+            if _is_mean_cross_entropy(node):
+                self._is_weighted |= float(node._saved_total_weight) != node._saved_target.numel()
+            elif factor and hasattr(type(node), "_saved_reduction") and node._saved_reduction == SUM:
+                self._summed.add(abs(factor))
+
+    def on_step(self, examples: float, needs_weight: bool) -> None:
+        """Warn now that the script has had its chance to state a weight. `examples` are those of one data rank."""
+        if self._is_weighted and needs_weight:
+            notice(WEIGHTED)
+        if examples and not all(factor < 1 and _is_whole(1 / (factor * examples)) for factor in self._summed):
+            notice(SUMMED)
+        self._summed, self._is_weighted = set(), False
+
+
+def _is_whole(number: float) -> bool:
+    return round(number) >= 1 and abs(number - round(number)) < 1e-3 * number
