@@ -26,6 +26,7 @@ BENCHMARKS = {
     "fusion": "dense",
     "sync_step": "dense",
     "real_model": "models",
+    "checks": "checks",
     "overlap": "models",
     "sparse": "sparse",
     "lazy_table": "sparse",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -33,7 +33,7 @@ class Flat(torch.nn.Module):
         self.parameters_ = torch.nn.ParameterList(torch.nn.Parameter(torch.zeros(each)) for _ in range(parts))
 
 
-def train(worker: Any) -> None:
+def prepare_step(worker: Any) -> Callable[[], None]:
     """Steps with constant gradients: only the exchange takes time."""
     model = Flat(worker.args["numel"], worker.args.get("parts", 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=worker.args.get("momentum", 0.0))
@@ -44,6 +44,12 @@ def train(worker: Any) -> None:
         for parameter, gradient in pairs:
             parameter.grad = gradient
         optimizer.step()
+
+    return step
+
+
+def train(worker: Any) -> None:
+    step = prepare_step(worker)
 
     def steps(count: int) -> float:
         return timed(lambda: [step() for _ in range(count)])

@@ -42,7 +42,7 @@ def build(rank: int, world: int) -> tuple[nn.Module, torch.optim.Optimizer, Call
     return model, torch.optim.AdamW(model.parameters(), lr=1e-3), drawn(rank)
 
 
-def train_gpt(worker: Any) -> None:
+def prepare_step(worker: Any) -> Callable[[], None]:
     model, optimizer, loss = build(worker.rank, worker.world)
     model, optimizer = worker.prepare(model, optimizer)
 
@@ -51,6 +51,11 @@ def train_gpt(worker: Any) -> None:
         optimizer.step()
         optimizer.zero_grad()
 
+    return step
+
+
+def train_gpt(worker: Any) -> None:
+    step = prepare_step(worker)
     answer(worker, steps=lambda count: timed(lambda: [step() for _ in range(count)]))
 
 

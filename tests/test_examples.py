@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from pathlib import Path
 from typing import Any
@@ -10,11 +11,14 @@ import pytest
 import torch
 
 import paceline
-from examples import amp, far_apart, gan, identifiers, movies
+from examples import amp, bytes_lm, digits, far_apart, gan, identifiers, movies
 from paceline.job import load
 from tests.support.models import logged
 
 FOLDER = Path(identifiers.__file__).parent
+
+launch = functools.partial(paceline.launch, progress=False, on_mismatch="stop")
+"""A false alarm of the comparison between workers fails the test."""
 
 
 @pytest.mark.parametrize(
@@ -39,7 +43,7 @@ def test_an_example_equals_one_process(
     printed = re.findall(r"epoch \d+: .*?([\d.]+)(?:%|$)", capsys.readouterr().out, re.MULTILINE)
     alone = float(printed[-1])
     assert low < alone < high
-    run = paceline.launch(job, args=job.args | args, runs=tmp_path, progress=False)
+    run = launch(job, args=job.args | args, runs=tmp_path)
     found = logged(run.folder, metric)[-1] * (100 if metric == "right" else 1)
     assert found == pytest.approx(alone, abs=tolerance)
 
@@ -49,7 +53,7 @@ def test_mixed_precision_equals_one_process(tmp_path: Path) -> None:
     job = load(FOLDER / "amp.toml")
     args = amp.DEFAULTS | {"epochs": 2}
     model = amp.alone(args, job.workers)
-    run = paceline.launch(job, args=args, runs=tmp_path, progress=False)
+    run = launch(job, args=args, runs=tmp_path)
     assert run.metrics["updates"] == 2 * 23  # no step was left out
     found = run.weights()
     for name, value in model.state_dict().items():
@@ -61,7 +65,7 @@ def test_gan_equals_one_process(tmp_path: Path) -> None:
     job = load(FOLDER / "gan.toml")
     args = gan.DEFAULTS | {"epochs": 3}
     models = gan.alone(args, job.workers)
-    run = paceline.launch(job, args=args, runs=tmp_path, progress=False)
+    run = launch(job, args=args, runs=tmp_path)
     assert run.metrics["updates"] == 2 * 3 * 32
     assert run.metrics["examples"] == 3 * gan.POINTS
     found = gan.mlp(gan.NOISE, 2), gan.mlp(2, 1)
@@ -71,10 +75,19 @@ def test_gan_equals_one_process(tmp_path: Path) -> None:
     assert logged(run.folder, "distance")[-1] < 0.15  # it begins at 0.6
 
 
+@pytest.mark.parametrize(
+    ("example", "args", "settings"),
+    [(digits, {"epochs": 4}, {"when": "asp"}), (bytes_lm, {"megabytes": 0.2, "epochs": 1}, {"via": "allreduce"})],
+)
+def test_the_other_examples_raise_no_alarm(example: Any, args: Any, settings: Any, tmp_path: Path) -> None:
+    job = load(Path(example.__file__).with_suffix(".toml"))
+    assert launch(job, args=job.args | args, runs=tmp_path, **settings).metrics["updates"] > 8
+
+
 def test_a_failed_worker_rejoins_during_local_steps(tmp_path: Path) -> None:
     settings = far_apart.METHODS["far apart"] | {"workers": 3, "on_failure": "restart", "threads": 1}
     args = {"away": str(tmp_path / "away"), "megabytes": 0.06}
-    run = paceline.launch(far_apart.train, args=args, runs=tmp_path, progress=False, **settings)
+    run = launch(far_apart.train, args=args, runs=tmp_path, **settings)
     assert (tmp_path / "away").exists()
     losses = logged(run.folder, "loss")
     assert sum(losses[-10:]) < 0.8 * sum(losses[:10])

@@ -127,7 +127,8 @@ class Preparation:
         has_peers = job.on_mismatch != "ignore" and job.max_workers * job.parallel.ranks > 1
         is_shared = has_peers and self._shares_data()
         is_needed = is_shared or any(job.saves) or state.position is not None
-        self._fingerprint = DataFingerprint(self._loader if is_needed else None, self._data_owner, is_shared)
+        loader = self._loader if is_needed else None
+        self._fingerprint = DataFingerprint(loader, self._data_owner, job if is_shared else None)
         if has_peers:
             self._context.client.setup = describe_setup(self._fingerprint.sample if self._shard else None)
 

@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 from paceline.errors import DataError
+from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups
 from paceline.runtime.launch.threads import launch_threads
@@ -27,7 +28,8 @@ Y = torch.arange(5000) % 10
 
 
 def fingerprint(data: Any) -> m.DataSample | None:
-    return DataFingerprint(DataLoader(data), is_thorough=True).sample
+    loader = data if isinstance(data, DataLoader) else DataLoader(data)
+    return DataFingerprint(loader, job=Job(listen="127.0.0.1:0")).sample
 
 
 def refusal(one: Any, other: Any) -> str:
@@ -44,6 +46,18 @@ def test_other_contents_and_order_are_refused() -> None:
     assert refusal(Subset(X, range(4000)), Subset(X, range(1000, 5000)))
     assert refusal(["a cat", "a dog"], ["a dog", "a cat"])
     assert "['label']" in refusal(Augmented(0, 5, 0.5), Augmented(1, 5, 0.5, labels=LABELS[::-1]))
+
+
+def test_labels_from_collate_fn_are_compared_without_a_hash_seed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def loader(labels: str) -> DataLoader[Any]:
+        examples: Any = [{"label": label} for label in "abc" * 10]
+        return DataLoader(examples, 4, collate_fn=lambda batch: [labels.index(each.pop("label")) for each in batch])
+
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    assert refusal(loader("abc"), loader("cab")).endswith("] after collate_fn")
+    assert not refusal(same := loader("abc"), same)
 
 
 def test_rounding_augmentation_and_moved_files_are_tolerated() -> None:

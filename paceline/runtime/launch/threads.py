@@ -77,8 +77,7 @@ class _Threads:
         combinations.require("debug = True" if debug else "launch_threads", job)
         check_process_count(job.workers, job.shards)
         check_throttling(job, "the workers are threads of one process")
-        # Threads draw from one generator, so even a seeded script gives each of them other random data.
-        self._job = jobs.job(job, on_mismatch="warn") if job.on_mismatch == "auto" and job.workers > 1 else job
+        self._job = job
         self._train = train
         self._debug = debug
         self._resume = resume
@@ -122,11 +121,13 @@ class _Threads:
         return threading.Thread(target=self._body, args=arguments, daemon=True)
 
     def _body(self, role: Any, index: int, listener: socket.socket | None = None) -> None:
+        # Threads draw from one generator, so even a seeded script gives each of them other random data.
+        lenient = {"on_mismatch": "warn"} if self._job.on_mismatch == "auto" else {}
         spec = ProcessSpec(
             role=role,
             index=index,
             incarnation=0,
-            job=jobs.to_table(self._job),
+            job=jobs.to_table(self._job) | lenient,
             addresses=self._addresses,
             token=self._token,
             folder=str(self._folder),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import io
 import logging
 import os
@@ -19,9 +20,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset, default_collate, default_convert
 
 from paceline.errors import DataError
+from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.data_samples import SPACED_EXAMPLES, differences, sampled_indices
@@ -37,6 +39,7 @@ READING_S = 0.25
 BLOCKS = 16
 MAX_BLOCK_ELEMENTS = 1 << 18
 STREAM_DEPTH = 4
+COLLATED = " after collate_fn"
 
 
 class DataFingerprint:
@@ -44,17 +47,19 @@ class DataFingerprint:
 
     Args:
         owner: Names the share of a worker that has its own data, or is "".
-        is_thorough: Whether to read more than checkpoints store.
+        job: The job, if other processes will be compared with this one. That takes more than checkpoints store.
     """
 
-    def __init__(self, loader: Any, owner: str = "", is_thorough: bool = False) -> None:
+    def __init__(self, loader: Any, owner: str = "", job: Job | None = None) -> None:
         self.sample: m.DataSample | None = None
         self._owner = owner
         data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         is_indexed = isinstance(loader, DataLoader | list | tuple | torch.Tensor | np.ndarray)
         if is_indexed and not isinstance(data, IterableDataset):
             try:
-                self.sample = _sample(data, is_thorough)
+                self.sample = _sample(data, is_thorough=job is not None)
+                if self.sample is not None and job is not None and _may_number_sets(loader, job):
+                    self.sample.fields.update(_collated_fields(loader))
             except Exception as error:  # A dataset may accept only the keys of its own sampler.
                 logger.debug("the dataset has no fingerprint: %r", error)
 
@@ -64,6 +69,7 @@ class DataFingerprint:
         fields = {
             field: [[list(summary) for summary in read[:SPACED_EXAMPLES]] for read in reads]
             for field, reads in self.sample.fields.items()
+            if not field.endswith(COLLATED)
         }
         return {"owner": self._owner, "length": self.sample.length, "fields": fields}
 
@@ -100,6 +106,34 @@ def _sample(data: Any, is_thorough: bool) -> m.DataSample | None:
                 undo.callback(generators.set_state, generator, generators.get_state(generator))
             data = _detached(data)
         return m.DataSample(len(data), _read_twice(data, indices), blocks, is_stored)
+
+
+def _may_number_sets(loader: Any, job: Job) -> bool:
+    """Return whether the script's own `collate_fn` might order a set of strings differently on other workers.
+
+    Only then is it called, because it is more likely than a dataset to count its calls.
+    """
+    has_own = isinstance(loader, DataLoader) and loader.collate_fn not in (default_collate, default_convert)
+    return has_own and job.is_open and not os.environ.get("PYTHONHASHSEED", "").isdigit()
+
+
+class _Collated(Dataset[Any]):
+    """Each example as a batch of its own."""
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.data: Any = loader.dataset
+        self.collate = loader.collate_fn if inspect.isroutine(loader.collate_fn) else copy.copy(loader.collate_fn)
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.collate([copy.deepcopy(self.data[index])])
+
+
+def _collated_fields(loader: DataLoader[Any]) -> dict[str, tuple[list[m.Summary], list[m.Summary]]]:
+    sample = _sample(_Collated(loader), is_thorough=False)
+    return {} if sample is None else {field + COLLATED: reads for field, reads in sample.fields.items()}
 
 
 def _is_stream(thing: Any) -> bool:

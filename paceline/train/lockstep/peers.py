@@ -90,7 +90,7 @@ class Peers:
         job = self.worker.job
         if job.on_mismatch == "ignore" or self.world * job.machines == 1:
             return
-        own = m.Setup(string_hash=hash("paceline"), data=DataFingerprint(loader, is_thorough=True).sample)
+        own = m.Setup(string_hash=hash("paceline"), data=DataFingerprint(loader, job=job).sample)
         found = []
         if job.machines > 1:
             machines = msgspec.convert(self.loop.from_all_ranks(own), list[m.Setup])
