@@ -4,7 +4,7 @@ READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test cluster ray spark integrations monitoring keras lint bench docs clean
+.PHONY: demo quick test cluster ray spark integrations matrix monitoring keras lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -40,6 +40,13 @@ integrations: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]' trl
 	$(BIN)/python -m pytest -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
 		--ignore=paceline/integrations/keras
+
+## make matrix: every loop idiom under every setting against one process, or a seeded sample with CELLS=100 SEED=1
+matrix: $(READY)
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]'
+	$(BIN)/python -m pytest -n 2 tests/matrix $(if $(CELLS),--cells $(CELLS)) --pairs $(or $(PAIRS),200) \
+		--seed $(or $(SEED),0)
+	$(BIN)/python -m docs.make
 
 ## make monitoring: `paceline watch` in headless Chromium, which it installs on Debian, Prometheus and trackers
 monitoring: $(READY)

@@ -27,6 +27,7 @@ from paceline.runtime.api.serve import Serving
 from paceline.runtime.compare.runner import Compared
 from paceline.train.base_worker import BaseWorker
 from paceline.train.worker import Joined
+from tests.matrix.page import page as conformance_page
 
 REFERENCE = Path(__file__).parent / "reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
@@ -322,6 +323,7 @@ PAGES = {
     "codecs.md": codecs_page,
     "presets.md": presets_page,
     "combinations.md": combinations_page,
+    "conformance.md": lambda: conformance_page(table),
 }
 
 

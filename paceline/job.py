@@ -188,9 +188,9 @@ class Job:
     machines: int = 1
     """The number of joined machines that form one worker, as the stages of a pipeline. The script sees one process."""
     on_mismatch: Literal["auto", "stop", "warn", "ignore"] = "auto"
-    """What happens when workers differ in their data, code, weights or hyperparameters. "auto" refuses a worker with
-    other data, and warns of the rest. "stop" makes every difference an error, "warn" none, and "ignore" skips the
-    comparisons."""
+    """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
+    changes to gradients may not average as in one process. "auto" refuses a worker with other data, and warns of the
+    rest. "stop" makes every finding an error, "warn" none, and "ignore" skips the checks."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.

@@ -10,11 +10,12 @@ from typing import Any
 
 from torch import nn
 
-from paceline.errors import ModelError, Stopped
+from paceline.errors import ModelError, ScriptError, Stopped
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
 from paceline.log import notice
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
+from paceline.protocol.agreement.mismatch import Difference
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
@@ -44,8 +45,8 @@ class Stepper:
         self.fingerprint: InputFingerprint | None = None
         self.loader_check = LoaderCheck()
         is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
-        self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged)
-        self.gradient_check = LocalGradientCheck(lambda: self.count)
+        self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
+        self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
@@ -206,11 +207,16 @@ class Stepper:
         is_shared = self._job.max_workers > 1 and self._job.when.in_step
         return is_shared and exchange.optimizer_home != "independent" and not exchange.steps_locally
 
+    def report(self, what: str, fix: str) -> None:
+        """Warn of something that may change one process's result, or raise if the job's `on_mismatch` says so."""
+        if (mode := self._job.on_mismatch) != "ignore":
+            notice(Difference(ScriptError(what, fix), (self._context.rank,) * 2).warning(mode))
+
     def watch_hooks(self, model: nn.Module) -> None:
         """Warn if a hook of the script changes a gradient that is averaged afterwards."""
         job = self._job
         if job.parallel.fsdp > 1 or (job.max_workers > 1 and job.when.in_step and not job.uses_local_steps):
-            watch_hooks(model)
+            watch_hooks(model, self.report)
 
     def before_backward(self, loss: Any) -> None:
         if not self.count and self._job.parallel.ranks == 1:  # The script may have added hooks since `prepare`.

@@ -31,10 +31,12 @@ def distance(got, wanted):
     return ((got - wanted).abs() / (1 + wanted.abs())).nan_to_num(float("inf")).max().item() if got.numel() else 0.0
 
 
-def differences(setting, idioms, folder, expected):
+def differences(setting, idioms, folder, expected, **job):
     """Run the script under a setting, and describe each way in which it differs from `expected`."""
     folder.mkdir()
-    weights = setting.start(setting.train, folder, {"idioms": list(idioms), "folder": str(folder)}, **setting.job)
+    weights = setting.start(
+        setting.train, folder, {"idioms": list(idioms), "folder": str(folder)}, **setting.job, **job
+    )
     weights = {name.removeprefix("model."): value for name, value in weights.items()}
     expected_weights, expected_observations = expected
     seen = list(observations(folder))

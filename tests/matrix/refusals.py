@@ -2,19 +2,118 @@
 
 import dataclasses
 
+from paceline.errors import DataError, JobError, ModelError, OptimizerError, ScriptError
+
 
 @dataclasses.dataclass(frozen=True)
 class Refusal:
-    """Under each of `settings`, each of `idioms` raises `error` with `says` in its text. Without an error, it warns."""
+    """Under each of `settings`, each of `idioms` raises `error`, and `says` is in its text.
+
+    One that `warns` prints that text and goes on. It raises its `error`, if it has one, with `on_mismatch = "stop"`.
+    """
 
     idioms: str
     settings: str
     error: type[Exception] | None
     says: str
     instead: str
+    warns: bool = False
 
 
-REFUSALS = []
+PLAIN_WORKERS = "servers allreduce resume"
+WORKERS = f"{PLAIN_WORKERS} accelerate trainer lightning trainer_resume"
+FSDP = "fsdp split_resume"
+PIPELINES = "pipeline machines trainer_machines"
+SPLITS = f"{FSDP} {PIPELINES} tensor"
+
+AVERAGE_FIRST = "Call `worker.average_gradients()` after `backward()`."
+
+REFUSALS = [
+    Refusal("ClipOneBlock", WORKERS, ModelError, "average_gradients() before clipping", AVERAGE_FIRST),
+    Refusal(
+        "AddParameterGroup",
+        f"{PLAIN_WORKERS} fsdp split_resume pipeline machines tensor",
+        OptimizerError,
+        "add_param_group() cannot continue the epochs",
+        "Call `prepare` again, or start with all groups and give the late ones `lr = 0`.",
+    ),
+    Refusal(
+        "AddParameterGroup",
+        "trainer_resume",
+        JobError,
+        "stage",
+        "Give a long later stage its own run, because a run resumes only from its first.",
+    ),
+    Refusal("PruneDuringTraining", WORKERS, ModelError, "was added after prepare()", "Multiply by a mask instead."),
+    Refusal("PruneDuringTraining", "federation", ModelError, "a layer was added", "Multiply by a mask instead."),
+    Refusal(
+        "RateFromGatheredLoss",
+        "federation",
+        ScriptError,
+        "in a federation",
+        "Use the client's own loss, because clients send each other nothing.",
+    ),
+    Refusal(
+        "SkipSomeBatches",
+        "accelerate",
+        DataError,
+        "had no backward pass",
+        "Call `worker.weight(0)`, and then `accelerator.backward`.",
+    ),
+    Refusal(
+        "RateFromTrainingLoss",
+        FSDP,
+        OptimizerError,
+        "different learning rates",
+        "Average the loss with `worker.all_gather`.",
+    ),
+    Refusal("TwoBackwardPasses", PIPELINES, ScriptError, "backward twice", "Add the losses, and call `backward` once."),
+    Refusal("FeatureFromHook", PIPELINES, ModelError, "through a hook", "Return the tensor from `forward`."),
+    Refusal(
+        "ClipByHand SignOfGradient SkipSpikes", WORKERS, ScriptError, "changes the gradient", AVERAGE_FIRST, warns=True
+    ),
+    Refusal(
+        "ClampInGradientHook",
+        f"{WORKERS} {FSDP}",
+        ScriptError,
+        "a hook changes the gradient",
+        f"{AVERAGE_FIRST} Then change `.grad`.",
+        warns=True,
+    ),
+    Refusal("SharpnessAware", WORKERS, ScriptError, "between two backward passes", AVERAGE_FIRST, warns=True),
+    Refusal(
+        "ClassWeights",
+        f"{PLAIN_WORKERS} {FSDP}",
+        ScriptError,
+        "has class weights",
+        "Call `worker.weight(class_weights[labels].sum())`.",
+        warns=True,
+    ),
+    Refusal(
+        "SummedLoss",
+        f"{WORKERS} {FSDP}",
+        ScriptError,
+        'reduction="sum"',
+        "Take the mean, and scale the learning rate.",
+        warns=True,
+    ),
+    Refusal(
+        "RateFromTrainingLoss",
+        WORKERS,
+        OptimizerError,
+        "lr of the optimizer differs",
+        "Average the loss with `worker.all_gather`.",
+        warns=True,
+    ),
+    Refusal(
+        "RateFromBatchIndex",
+        "resume",
+        None,
+        "after resuming",
+        "Count the batches in a variable of your own, or use a scheduler.",
+        warns=True,
+    ),
+]
 
 
 def declared(setting, idioms):

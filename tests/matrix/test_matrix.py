@@ -1,5 +1,7 @@
 """Each cell equals one plain process, or says what is declared for it."""
 
+import re
+
 import pytest
 
 from paceline.errors import PacelineError
@@ -22,14 +24,17 @@ def test_cell(cell, tmp_path, capfd, record_property):
     try:
         found = differences(SETTINGS[name], idioms, tmp_path / "run", expected)
     except PacelineError as error:
-        if not any(type(error) is each.error and each.says in str(error) for each in refusals):
+        if not any(type(error) is each.error and not each.warns and each.says in str(error) for each in refusals):
             raise
         record_property("outcome", "refused")
         return
     output = "".join(capfd.readouterr())
     print(output)
     if found:
-        assert any(each.error is None and each.says in output for each in refusals), f"silently wrong: {found[:3]}"
+        assert any(each.warns and each.says in output for each in refusals), f"silently wrong: {found[:3]}"
+        if len(idioms) == 1 and (error := refusals[0].error) is not None:
+            with pytest.raises(error, match=re.escape(refusals[0].says)):
+                differences(SETTINGS[name], idioms, tmp_path / "strict", expected, on_mismatch="stop")
     elif len(idioms) == 1:
         assert not refusals, "this cell equals one process now, so remove its refusal"
     record_property("outcome", "warned" if found else "equal")

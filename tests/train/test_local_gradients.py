@@ -7,18 +7,20 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.train.checks import local_gradients, loss_reduction
+from paceline.train.checks import loss_reduction
 from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks
 from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.optim import gradient_averaging
 
 
+class Said(list):
+    def __call__(self, what, fix):
+        self.append(what)
+
+
 @pytest.fixture
-def said(monkeypatch):
-    found = []
-    for module in (local_gradients, loss_reduction):
-        monkeypatch.setattr(module, "notice", found.append)
-    return found
+def said():
+    return Said()
 
 
 def fit(worker=None):
@@ -82,7 +84,7 @@ def test_a_run_warns_of_a_change_before_the_average(job, warns, tmp_path, capfd)
     ],
 )
 def test_edits_between_backward_and_step(step, edit, text, said):
-    model, check = nn.Linear(2, 2), LocalGradientCheck(lambda: step)
+    model, check = nn.Linear(2, 2), LocalGradientCheck(lambda: step, said)
     check.watch([dict(model.named_parameters())])
     model(torch.ones(2)).sum().backward()
     check.after_backward()
@@ -93,7 +95,7 @@ def test_edits_between_backward_and_step(step, edit, text, said):
 
 @pytest.mark.parametrize("factor", [1.0, 1.1])
 def test_weights_that_move_between_two_backward_passes(factor, said):
-    model, check = nn.Linear(2, 2), LocalGradientCheck(lambda: 0)
+    model, check = nn.Linear(2, 2), LocalGradientCheck(lambda: 0, said)
     check.watch([dict(model.named_parameters())])
     for _ in range(2):
         model(torch.ones(2)).sum().backward()
@@ -106,7 +108,7 @@ def test_only_a_hook_that_changes_the_gradient_warns(said):
     model, seen = nn.Linear(2, 2), []
     model.weight.register_hook(seen.append)
     handle = model.bias.register_hook(lambda gradient: gradient.clamp(max=0.5))
-    watch_hooks(model)
+    watch_hooks(model, said)
     model(torch.ones(2)).sum().backward()
     handle.remove()
     model(torch.ones(2)).sum().backward()
@@ -135,7 +137,7 @@ def summed(x, y):
     ],
 )
 def test_losses_that_are_no_mean_over_examples(loss, needs_weight, warning, said):
-    check = ReductionCheck(is_active=True)
+    check = ReductionCheck(True, said)
     check.before_backward(loss(torch.zeros(4, 2, requires_grad=True), torch.tensor([0, 1, 1, 0])))
     check.on_step(4, needs_weight)
-    assert said == ([warning] if warning else [])
+    assert said == ([warning[0]] if warning else [])

@@ -27,7 +27,7 @@ class SplitGradientCheck(LocalGradientCheck):
     """Asks the script's parameter objects, because finishing a split model's gradients changes them too."""
 
     def __init__(self, stepper: SplitStepper) -> None:
-        super().__init__(lambda: stepper.count)
+        super().__init__(lambda: stepper.count, stepper.report)
         self._stepper = stepper
 
     def record_gradients(self) -> None:

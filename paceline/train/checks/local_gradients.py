@@ -1,7 +1,7 @@
 """Warn when a script works on a gradient that covers only its own share of the batch.
 
 A mask or a constant factor commutes with the average, and clipping by hand does not. Nothing tells them apart from
-outside, and released scripts with the first kind are right, so these are warnings.
+outside, and released scripts with the first kind are right, so by default these are warnings.
 """
 
 from __future__ import annotations
@@ -13,27 +13,29 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from paceline.log import notice
 from paceline.train.optim.loss_scaling import local
 
 FIRST_STEPS, THEN_EVERY = 10, 100
 """The steps in which values are compared. All steps compare version counters, which miss writes through `.data`."""
 
 AVERAGE_FIRST = "call worker.average_gradients() after backward()"
+HARMLESS = "a mask or a constant factor gives one process's result. For a change that depends on the values"
 EDITED = (
-    "the script changes the gradient of {name} before optimizer.step(), where it covers only this worker's batch. A "
-    "mask or a constant factor gives one process's result. Before a change that depends on the values, such as "
-    f"clipping by hand, {AVERAGE_FIRST}"
+    "the script changes the gradient of {} before optimizer.step(), where it covers only this worker's batch",
+    f"{HARMLESS}, such as clipping by hand, {AVERAGE_FIRST}",
 )
 HOOKED = (
-    "a hook changes the gradient of {name} during backward(), where it covers only a share of the batch. A mask or a "
-    f"constant factor gives one process's result. For a change that depends on the values, {AVERAGE_FIRST} and "
-    "change .grad there"
+    "a hook changes the gradient of {} during backward(), where it covers only a share of the batch",
+    f"{HARMLESS}, {AVERAGE_FIRST} and change .grad there",
 )
 MOVED = (
-    "the script changes {name} between two backward passes of one step. If it follows the first gradient, as in "
-    f"sharpness-aware or adversarial training, each worker follows its own. For one process's result, {AVERAGE_FIRST}"
+    "the script changes {} between two backward passes of one step",
+    "if that follows the first gradient, as in sharpness-aware or adversarial training, each worker follows its own. "
+    f"For one process's result, {AVERAGE_FIRST}",
 )
+
+Report = Callable[[str, str], None]
+"""Takes what was found and its fix. It warns or raises, as the job's `on_mismatch` says."""
 
 
 class Snapshot(NamedTuple):
@@ -46,9 +48,9 @@ class Snapshot(NamedTuple):
 class LocalGradientCheck:
     """Follows backward passes and steps. `parameters` has those of each optimizer, and `step` counts the steps."""
 
-    def __init__(self, step: Callable[[], int]) -> None:
+    def __init__(self, step: Callable[[], int], report: Report) -> None:
         self.is_active = self._has_passed = False
-        self._step = step
+        self._step, self._report = step, report
         self._parameters: Sequence[Mapping[str, nn.Parameter]] = ()
         self._snapshots: dict[int, Snapshot] = {}
         self._weight_norms: dict[str, Tensor] = {}
@@ -96,9 +98,9 @@ class LocalGradientCheck:
         stamps = {name: (id(each), each._version) for name, each in gradients.items()}
         return Snapshot(stamps, _norms(gradients) if self._compares_values else {})
 
-    def _warn(self, text: str, name: str) -> None:
+    def _warn(self, text: tuple[str, str], name: str) -> None:
         self.is_active = False
-        notice(text.format(name=name))
+        self._report(text[0].format(name), text[1])
 
 
 @torch.no_grad()
@@ -115,14 +117,14 @@ class _WatchedHook(functools.partial[Tensor | None]):
     """A script's hook, which warns if it returns another gradient."""
 
 
-def watch_hooks(model: nn.Module) -> None:
+def watch_hooks(model: nn.Module, report: Report) -> None:
     """Observe the hooks that the script has registered on parameters. Those that only read cause no warning."""
     warned: list[str] = []
 
     def run(hook: Callable[[Tensor], Tensor | None], name: str, gradient: Tensor) -> Tensor | None:
         if (result := hook(gradient)) is not None and result is not gradient and not warned:
             warned.append(name)
-            notice(HOOKED.format(name=name))
+            report(HOOKED[0].format(name), HOOKED[1])
         return result
 
     for name, parameter in model.named_parameters():

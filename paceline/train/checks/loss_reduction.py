@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from paceline.log import notice
+from paceline.train.checks.local_gradients import Report
 
 ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCopyBackward", "CloneBackward")
 MEAN, SUM = 1, 2
@@ -17,12 +17,12 @@ CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 3
 """How many backward passes are read. Reading a divisor on a GPU stalls the host."""
 
 SUMMED = (
-    'the loss has reduction="sum", but gradients are averaged over the workers, so they are smaller than in one '
-    "process. Divide the loss by the batch's length. With SGD, then multiply the learning rate by the global batch size"
+    'the loss has reduction="sum", but gradients are averaged over the workers, which makes them too small',
+    "divide the loss by the batch's length. With SGD, then multiply the learning rate by the global batch size",
 )
 WEIGHTED = (
-    "the cross-entropy has class weights or ignored targets, so it is not a mean over examples, and the result differs "
-    "from one process. Call worker.weight(class_weights[labels].sum()) for each batch, or give the number of targets"
+    "the cross-entropy has class weights or ignored targets, so the workers' average is not one process's mean",
+    "call worker.weight(class_weights[labels].sum()) for each batch, or give the number of targets",
 )
 
 
@@ -79,8 +79,8 @@ def count_targets(loss: Tensor) -> float | None:
 class ReductionCheck:
     """Warns about a summed loss, and about a weighted mean whose weight the script has not stated."""
 
-    def __init__(self, is_active: bool) -> None:
-        self._is_active = is_active
+    def __init__(self, is_active: bool, report: Report) -> None:
+        self._is_active, self._report = is_active, report
         self._passes = 0
         self._summed: set[float] = set()
         self._is_weighted = False
@@ -99,9 +99,9 @@ class ReductionCheck:
     def on_step(self, examples: float, needs_weight: bool) -> None:
         """Warn now that the script has had its chance to state a weight. `examples` are those of one data rank."""
         if self._is_weighted and needs_weight:
-            notice(WEIGHTED)
+            self._report(*WEIGHTED)
         if examples and not all(factor < 1 and _is_whole(1 / (factor * examples)) for factor in self._summed):
-            notice(SUMMED)
+            self._report(*SUMMED)
         self._summed, self._is_weighted = set(), False
 
 
