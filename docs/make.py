@@ -26,13 +26,14 @@ from paceline.plan.calc.command import app as calc
 from paceline.runtime.api.serve import Serving
 from paceline.runtime.compare.runner import Compared
 from paceline.train.base_worker import BaseWorker
+from paceline.train.weight_average import WeightAverage
 from paceline.train.worker import Joined
 from tests.matrix.page import page as conformance_page
 
 REFERENCE = Path(__file__).parent / "reference"
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 
-RETURNED = {"join": Joined, "serve": Serving, "compare": Compared}
+RETURNED = {"join": Joined, "serve": Serving, "compare": Compared, "Worker": WeightAverage}
 HANDLES = (paceline.Worker, *RETURNED.values(), federated.FederatedWorker, federated.Federation, federated.SimulatedRun)
 """Classes that scripts receive and never construct."""
 

@@ -6,5 +6,5 @@ This package knows no run: `paceline.split_worker` joins the ranks to one. Read 
 2. `split_model.py` finds the blocks with `blocks.py`, and applies `tensor/`, `recompute.py`, `pipeline/`, `fsdp/` and
    `precision.py`.
 3. `region.py` and `shards.py` describe the elements that each rank then holds.
-4. `rebinding.py` and `state_dicts.py` keep the script's optimizers and state dicts working.
+4. `whole/`, `state_dicts.py` and `rebinding.py` keep the script's parameters, state dicts and optimizers working.
 """

@@ -87,7 +87,7 @@ class SplitModel:
         self.whole = WholeParameters(model, self.shards, mesh, self._fsdp, self._tensor_splits)
         if self.pipeline is not None:
             self.pipeline.after_backward.append(self.whole.forget_gradients)
-        self._state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
+        WholeStateDicts(model, self._by_name(), mesh, self.spares)
 
     @property
     def spares(self) -> SpareWeights | None:
@@ -131,11 +131,11 @@ class SplitModel:
     def finish_gradients(self) -> None:
         """Make each `.grad` a shard of the whole batch's gradient. All ranks call this, any number of times."""
         self.whole.check_closed("clipping or optimizer.step()")
+        self.whole.check_assigned()
         if self._fsdp is not None:
             self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
         if self.pipeline is not None:
             self.pipeline.finish_gradients()
-        self._state_dicts.warn_of_lost_edits()
 
     def gradient_norm(self, shards: Iterable[ParameterShard] | None = None, norm_type: float = 2.0) -> float:
         """Return the norm of the finished gradients, counting each element once. All ranks get the same number."""

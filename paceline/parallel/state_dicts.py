@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.model import scratch
 from paceline.model.scratch import MIN_FILE_BYTES, temporary_file
 from paceline.model.tensor_bytes import as_bytes
@@ -22,6 +21,7 @@ from paceline.parallel.mesh import RankMesh
 from paceline.parallel.shards import ParameterShard, TensorShard
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.whole.parameter import WholeParameter
+from paceline.parallel.whole.state_entry import entry_for
 
 COPY_FIX = (
     "for a running average of the weights, call worker.average_weights(); otherwise save or copy model.state_dict(), "
@@ -37,7 +37,6 @@ class WholeStateDicts:
     def __init__(self, model: nn.Module, shards: Shards, mesh: RankMesh, spares: SpareWeights | None) -> None:
         self._mesh, self._spares = mesh, spares
         self._latest: dict[TensorShard, tuple[str, weakref.ref[Tensor]]] = {}
-        self._edit_probes: list[tuple[str, Tensor, int]] = []
         for path, module in model.named_modules():
             prefix = f"{path}." if path else ""
             keys = [key for key in (*module._parameters, *module._buffers) if prefix + key in shards]
@@ -57,15 +56,6 @@ class WholeStateDicts:
             COPY_FIX,
         )
 
-    def warn_of_lost_edits(self) -> None:
-        """Warn if the script has written to a state dict, which in one process would have changed the model."""
-        if name := next((name for name, probe, version in self._edit_probes if probe._version != version), None):
-            notice(
-                f"state_dict()[{name!r}] was changed in place, but a split model's state dict is a copy. "
-                "Call load_state_dict() to change the model"
-            )
-        self._edit_probes.clear()
-
     def _gather(self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
         for attribute, shard in own.items():
             key = prefix + attribute
@@ -76,11 +66,9 @@ class WholeStateDicts:
                 state[key] = state[first_key].detach()
                 continue
             with torch.inference_mode(False):
-                whole = state[key] = gather_whole(shard) if self._spares is None else share_whole(shard, self._spares)
-                probe = whole.detach()  # shares the version counter
-                probe.data = whole.new_empty(0)
-            self._latest[shard] = key, weakref.ref(whole)
-            self._edit_probes.append((key, probe, probe._version))
+                whole = gather_whole(shard) if self._spares is None else share_whole(shard, self._spares)
+                state[key] = entry_for(shard, whole)
+            self._latest[shard] = key, weakref.ref(state[key])
 
     def _load(
         self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *rest: Any
@@ -88,7 +76,6 @@ class WholeStateDicts:
         if metadata.pop("assign_to_params_buffers", False):
             what = "load_state_dict(assign=True) would replace the shards of a split model"
             raise ModelError(what, "leave `assign` out, or load before prepare()")
-        self._edit_probes.clear()
         errors: list[str] = rest[-1]
         for attribute, shard in own.items():
             key, current = prefix + attribute, getattr(module, attribute)

@@ -55,6 +55,11 @@ class Reordered(Tied):
         return self.blocks[1](x) if ids.shape[1] == 3 else x
 
 
+class ReachingIn(Tied):
+    def features(self, ids):
+        return self.blocks[0].norm(super().features(ids)) @ self.blocks[1].down_proj.weight[:, :WIDTH]
+
+
 def frozen():
     model = Tied(Experts)
     for module in (model.embed, model.blocks[1], model.blocks[2].up_proj):
@@ -100,6 +105,7 @@ CASES = {
     "in-place activation": {"build": sequential},
     "no blocks": {"build": lambda: nn.Embedding(WORDS, WORDS)},
     "blocks repeated and skipped": {"build": Reordered},
+    "parts of blocks used outside them": {"build": ReachingIn},
     "recomputed": {"recompute": True},
     "own checkpoints": {"build": functools.partial(Checkpointed, False)},
     "reentrant checkpoints": {"build": functools.partial(Checkpointed, True)},
@@ -213,6 +219,10 @@ def test_ranks_generate_different_lengths_and_skipped_blocks_name_the_cause():
     run_ranks({"fsdp": 3}, rank)
 
 
+def clamp_through_data(layer, _):
+    layer.bias.data.clamp_(0, 1)
+
+
 def test_unsupported_scripts_raise():
     def rank(mesh):
         model = Trial(mesh).model
@@ -225,6 +235,11 @@ def test_unsupported_scripts_raise():
             mean_loss(model, batch(0)).backward(inputs=list(model.parameters()))
         with pytest.raises(ModelError, match="changes parameter weight in place"):
             Trial(mesh, lambda: nn.Embedding(WORDS, WORDS, max_norm=1)).train()
+        for layer in ("head", "blocks.1.norm"):
+            model = Trial(mesh).model
+            model.get_submodule(layer).register_forward_pre_hook(clamp_through_data)
+            with table.applied(), pytest.raises(ModelError, match=f"changes parameter {layer}.bias in place"):
+                model(batch(0))
         x = torch.ones(WIDTH).double().requires_grad_()
         with pytest.raises(ModelError, match="create_graph"):
             torch.autograd.grad(Trial(mesh).model.blocks[0](x).sum(), x, create_graph=True)

@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, prune, vector_to_parameters
 
 from paceline.errors import ModelError
+from paceline.train.patches import table
 from tests.parallel.split_cases import Block, Tied, Trial, batch, mean_loss
 from tests.support.ranks import run_ranks
 
@@ -72,6 +73,10 @@ def writes_to_weights(model):
     torch._foreach_lerp_(list(model.blocks[0].parameters()), list(model.blocks[2].parameters()), 0.25)
     vector_to_parameters(parameters_to_vector(model.parameters()).roll(1), model.parameters())
     model.to("cpu")
+    state = model.state_dict()
+    state["blocks.2.up_proj.weight"].mul_(0.9)[4].data.add_(0.1)
+    state["blocks.0.offset"] += 1
+    state["head.weight"].clone().zero_()
 
 
 def swaps_data(model):
@@ -137,6 +142,18 @@ def check_errors(trial):
     for mistake in mistakes:
         with pytest.raises(ModelError, match=r"blocks\.2\.up_proj\.weight"):
             mistake()
+    with pytest.raises(ModelError, match="gain is converted"):
+        model.blocks[2].half()
+    with table.applied(), pytest.raises(ModelError, match=r"memory of blocks\.2\.up_proj\.weight"):
+        torch.zeros(1).data = weight
+    stale, weight.data = model.state_dict()["blocks.2.up_proj.weight"], (shared := ramp(weight))
+    shared += 1
+    with pytest.raises(ModelError, match=r"assigned to blocks\.2\.up_proj\.weight\.data"):
+        trial.split.finish_gradients()
+    if trial.split.shards_of([weight])[0].is_held or trial.mesh.size > trial.mesh.parallel.pipeline:
+        with pytest.raises(ModelError, match="earlier state dict"):
+            stale.mul_(2)
+    weight.data = trial.whole.blocks[2].up_proj.weight.detach().clone()
     with pytest.raises(ValueError, match="read-only"):
         weight.detach().numpy()[0] = 1
     with pytest.raises(ModelError, match="average_weights"):

@@ -74,13 +74,13 @@ def test_get_total_norm_covers_all_ranks(split: str, tmp_path: Path) -> None:
     scripts.assert_weights(run.weights(), clip_by_total_norm(*scripts.build()))
 
 
-def train_with_partial_norm(worker: paceline.Worker) -> None:
+def train_with_unequal_norms(worker: paceline.Worker) -> None:
     model, *_ = worker.prepare(*scripts.build())
     scripts.loss_of(model, scripts.dataset()[:4]).backward()
     norm = sum(p.grad.square().sum() for p in model.parameters() if p.grad is not None).sqrt()
-    utils.clip_grads_with_norm_(model.parameters(), 1.0, norm)
+    utils.clip_grads_with_norm_(model.parameters(), 1.0, norm + worker.process_rank)
 
 
-def test_clipping_by_a_partial_norm_raises(tmp_path: Path) -> None:
+def test_clipping_by_unequal_norms_raises(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="another total_norm on each rank"):
-        scripts.launch(train_with_partial_norm, tmp_path, "pipeline=2")
+        scripts.launch(train_with_unequal_norms, tmp_path, "pipeline=2")

@@ -3,9 +3,10 @@
 import copy
 
 import torch
+from torch.distributed.tensor.experimental import implicit_replication
 
 from paceline.config.parallel import Parallel
-from paceline.parallel.tensor import allow_mixed_parameters, apply_tensor_parallel
+from paceline.parallel.tensor import apply_tensor_parallel
 
 
 def split(model, mesh, table=None):
@@ -19,12 +20,12 @@ def compare_training(mesh, whole, loss_of, table=None, steps=3, **adamw):
     for trained in (whole, model):
         # A large epsilon keeps Adam sensitive to the scale of a gradient.
         optimizer = torch.optim.AdamW(trained.parameters(), lr=1e-2, eps=1e-2, **adamw)
-        allow_mixed_parameters(optimizer)
         torch.manual_seed(1)
         for _ in range(steps):
             optimizer.zero_grad()
             loss_of(trained).backward()
-            optimizer.step()
+            with implicit_replication():
+                optimizer.step()
     differences = []
     for (name, expected), actual in zip(whole.named_parameters(), model.parameters(), strict=True):
         assert actual.shape == expected.shape

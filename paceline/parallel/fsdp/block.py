@@ -16,7 +16,7 @@ from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.fsdp.collectives import Collectives
 from paceline.parallel.fsdp.gathered import (
-    check_unchanged,
+    WriteGuard,
     dense_gradient,
     forbid_direct_use,
     inherit_hooks,
@@ -53,7 +53,7 @@ class ShardedBlock:
         self.call = f"block {name}"
         """What the ranks announce before they gather this block."""
         self._gathered: list[nn.Parameter] = []
-        self._versions: list[int] = []
+        self._guards: list[WriteGuard] = []
         self._is_in_backward = False
         module.register_forward_hook(self._after_forward)  # runs before PyTorch's hook
         ignored = set(module.parameters()) - {slot.parameter for slot in slots}
@@ -110,12 +110,14 @@ class ShardedBlock:
             with torch.inference_mode(False):  # PyTorch reuses these tensors for training
                 self.module.unshard()
                 self._gathered = [slot.parameter for slot in self._slots]
+                self._guards = [WriteGuard(slot.name, slot.parameter) for slot in self._slots]
                 for gathered, sharded in zip(self._gathered, self._sharded, strict=True):
                     inherit_hooks(gathered, sharded)
 
     @torch.compiler.disable
     def _before_forward(self, _: nn.Module, args: Any, kwargs: Any) -> None:
-        self._versions = [each._version for each in self._gathered]
+        for guard in self._guards:
+            guard.start()
         # PyTorch has passed the inputs through the autograd node that reduces the gradients.
         nodes = (each.grad_fn for each in trees.tensors((args, kwargs)))
         if torch.is_grad_enabled() and (node := next(filter(None, nodes), None)):
@@ -123,8 +125,8 @@ class ShardedBlock:
 
     @torch.compiler.disable
     def _after_forward(self, _: nn.Module, args: Any, output: Any) -> Any:
-        for slot, gathered, version in zip(self._slots, self._gathered, self._versions, strict=True):
-            check_unchanged(slot.name, gathered, version)
+        for guard in self._guards:
+            guard.check()
         if any(map(_needs_copy, trees.tensors(output))):
             output = _apply_to_tensors(lambda each: each.clone() if _needs_copy(each) else each, output)
         for tensor in trees.tensors(output):

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
+from paceline.model.dirty_tracking import Alias, aliases
 from paceline.parallel.shards import to_local
 
 
@@ -42,13 +43,27 @@ def inherit_hooks(gathered: Tensor, sharded: nn.Parameter) -> None:
     _register_hook(gathered, lambda gradient: run_hooks(sharded, gradient))
 
 
-def check_unchanged(name: str, gathered: Tensor, version: int) -> None:
-    """Raise ModelError if a forward pass has written to the copy, because the shards would not see that."""
-    if gathered._version != version:
-        raise ModelError(
-            f"the forward pass changes parameter {name} in place, and FSDP would lose the change",
-            "make it a buffer, or change it after optimizer.step(); an embedding's max_norm does this too",
-        )
+class WriteGuard:
+    """Notices writes to the gathered copy of a parameter, also through `.data`. The shards would not see them."""
+
+    def __init__(self, name: str, gathered: Tensor) -> None:
+        self._name, self._gathered = name, gathered
+        self._alias = aliases[id(gathered)] = Alias(gathered)
+        self.start()
+
+    def start(self) -> None:
+        self._before = self._stamp()
+
+    def check(self) -> None:
+        """Raise ModelError if there has been a write since `start`."""
+        if self._stamp() != self._before:
+            raise ModelError(
+                f"the forward pass changes parameter {self._name} in place, and FSDP would lose the change",
+                "make it a buffer, or change it after optimizer.step(); an embedding's max_norm does this too",
+            )
+
+    def _stamp(self) -> tuple[int, ...]:
+        return self._gathered._version, self._alias.values._version, self._alias.writes
 
 
 def dense_gradient(parameter: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 from paceline.parallel.fsdp.collectives import Collectives
-from paceline.parallel.fsdp.gathered import check_unchanged, dense_gradient, forbid_direct_use, run_hooks
+from paceline.parallel.fsdp.gathered import WriteGuard, dense_gradient, forbid_direct_use, run_hooks
 from paceline.parallel.rebinding import Slot
 from paceline.parallel.shards import to_local, wrap_like
 
@@ -51,7 +51,7 @@ class OuterParameter:
         holder.register_parameter("value", whole)
         fully_shard(holder, mesh=mesh)  # only to get the layout of the blocks' parameters
         self._sharded = slot.parameter = holder.get_parameter("value")
-        self._gathered: tuple[Tensor, int] | None = None
+        self._guards: list[WriteGuard] = []
         forbid_direct_use(slot.name, self._sharded)
 
     def gather(self) -> None:
@@ -62,16 +62,16 @@ class OuterParameter:
             padded[self._collectives.index, : len(local)] = local
             self._collectives.all_gather(padded)
             whole = padded.flatten(0, 1)[: self._rows]
-            self._gathered = whole, whole._version
             # With one tensor for both uses of a tied weight, autograd would sum their gradients into a third.
             for module, key in self.slot.owners:
-                cast(dict[str, Tensor], module._parameters)[key] = self._wrap(self._differentiable(whole))
+                copy = cast(dict[str, Tensor], module._parameters)[key] = self._wrap(self._differentiable(whole))
+                self._guards.append(WriteGuard(self.slot.name, copy))
 
     def release(self) -> None:
         """Put the shard back. The copy lives on until the operations that have saved it are differentiated."""
-        assert self._gathered is not None
-        gathered, self._gathered, self.slot.parameter = self._gathered, None, self._sharded
-        check_unchanged(self.slot.name, *gathered)
+        guards, self._guards, self.slot.parameter = self._guards, [], self._sharded
+        for guard in guards:
+            guard.check()
 
     def reduce(self) -> None:
         """Add the weighted mean of the ranks' gradients to the shard's gradient."""

@@ -85,10 +85,15 @@ class WholeParameters:
     def find_gradients(self) -> None:
         self.learn_gradients(self._mesh.all_gather("reading .grad", self.own_gradients()))
 
+    def check_assigned(self) -> None:
+        """See `Binding.check_assigned`."""
+        for binding in self.bindings.values():
+            binding.check_assigned()
+
     def forget_gradients(self) -> None:
         """Note that pipeline stages may have gained or lost gradients. All ranks call this."""
         for binding in self.bindings.values():
-            binding.has_gradient = None
+            binding.forget_gradient()
 
     def average_over_batch(self, name: str, gradient: Tensor) -> None:
         if self._fsdp is not None:
@@ -200,7 +205,9 @@ class _ParameterTable(dict[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         stored = dict.__getitem__(self, key)
-        if is_using_shards() or (binding := self._bindings.get(key)) is None or stored is not binding.shard.parameter:
+        if is_using_shards() or torch.compiler.is_compiling():
+            return stored
+        if (binding := self._bindings.get(key)) is None or stored is not binding.shard.parameter:
             return stored
         is_running = self._fsdp is not None and self._fsdp.is_in_call
         return stored if is_running and not isinstance(stored, DTensor) else binding.shard.handle

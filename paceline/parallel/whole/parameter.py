@@ -63,6 +63,8 @@ class Binding:
         self.is_open = self.is_gradient_edited = False
         self.values = SplitValues(shard.name, shard, shard.parameter)
         self._gradient: Callable[[], WholeGradient | None] = lambda: None
+        self._assigned: dict[str, tuple[Tensor, int]] = {}
+        """The version counter of the plain tensors that are `.data` and `.grad` now, as far as the script knows."""
         handle, self._class = shard.handle, type(shard.handle)
         vars(shard.parameter).update(vars(handle) | vars(shard.parameter))
         after_accumulation = handle._post_accumulate_grad_hooks or {}
@@ -103,6 +105,7 @@ class Binding:
             old, self.values = self.values, SplitValues(self.shard.name, self.shard, self.shard.parameter)
             old.detach()
             WholeTensor(self.values).copy_(value.detach())
+            self._watch("data", value)
 
     @property
     def gradient(self) -> WholeGradient | None:
@@ -128,8 +131,13 @@ class Binding:
             return
         self._gradient, self.has_gradient = lambda: None, value is not None
         self.shard.gradient = None if value is None else torch.empty_like(self.shard.value)
+        self._watch("grad", value)
         if value is not None and (gradient := self.gradient) is not None:
             gradient.copy_(value.detach())
+
+    def forget_gradient(self) -> None:
+        """Note that the parameter's stage may have gained, lost or replaced its gradient."""
+        self._gradient, self.has_gradient = lambda: None, None
 
     def store_gradient(self, whole: Tensor | None) -> None:
         """Replace the gradient by a plain tensor that all ranks have, without communication."""
@@ -144,6 +152,22 @@ class Binding:
             view.source = copy.copy(old)
             old.detach()
             view.copy_(value.detach())
+            self._watch("grad", value)
+
+    def _watch(self, attribute: str, value: Tensor | None) -> None:
+        self._assigned.pop(attribute, None)
+        if type(value) is Tensor and value.layout is torch.strided and not value.is_inference():
+            probe = value.detach()  # shares the version counter
+            PLAIN_DATA.__set__(probe, value.new_empty(0))
+            self._assigned[attribute] = probe, probe._version
+
+    def check_assigned(self) -> None:
+        """Raise ModelError if the script has changed a tensor that in one process would be the parameter's memory."""
+        for attribute, (probe, version) in self._assigned.items():
+            if probe._version != version:
+                name = f"{self.shard.name}.{attribute}"
+                what = f"a tensor was changed after it was assigned to {name}, and a split model has only a copy of it"
+                raise ModelError(what, f"write to {name} itself, or assign a clone()")
 
     def check_fits(self, value: Tensor, attribute: str) -> None:
         """Raise ModelError unless the value has the parameter's shape and dtype."""
@@ -310,6 +334,9 @@ class WholeParameter(nn.Parameter):
     def full_tensor(self) -> Tensor:
         """Return a plain copy."""
         return self.clone()
+
+    def refuse_sharing(self) -> None:
+        WholeTensor(self.binding.values).refuse_sharing()
 
     def to_local(self) -> Tensor:
         """Return this rank's elements. The layers that `tensor` has split compute with them."""

@@ -109,11 +109,12 @@ class WholeTensor(Tensor):
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
         return self.detach().clone()
 
-    def _refuse_memory(self, *_: Any, **__: Any) -> NoReturn:
+    def refuse_sharing(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise ModelError for an operation that needs this tensor's memory."""
         what = f"the script needs the memory of {self.source.name}, which is split over several ranks"
-        raise ModelError(what, f"use a clone() or model.state_dict(), or do it inside {WHOLE_BLOCK}")
+        raise ModelError(what, f"use clone(), copy_() or model.state_dict(), or do it inside {WHOLE_BLOCK}")
 
-    data_ptr = untyped_storage = storage = share_memory_ = __dlpack__ = apply_ = map_ = _refuse_memory
+    data_ptr = untyped_storage = storage = share_memory_ = __dlpack__ = apply_ = map_ = refuse_sharing
 
 
 def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:

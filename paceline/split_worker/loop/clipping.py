@@ -132,7 +132,7 @@ class SplitClipper(Clipper):
         return shards, torch.tensor(norm, dtype=dtype, device=self._split.mesh.device)
 
     def _common(self, norm: Tensor) -> Tensor:
-        """Return a norm that the script has measured. Raises ModelError if it covers only this rank's gradients."""
+        """Return a norm that the script has measured. Raises ModelError if it differs between the ranks."""
         norms = self._split.mesh.all_gather("clip_grads_with_norm_()", float(norm))
         if not (all(map(math.isnan, norms)) or all(math.isclose(each, norms[0], rel_tol=1e-6) for each in norms)):
             raise ModelError(

@@ -88,7 +88,7 @@ class LossScaler:
         with contextlib.ExitStack() as handles:
             handles.callback(self._hooked.difference_update, added)
             for leaf in added:
-                handle = handles.enter_context(leaf.register_hook(self._unscale))
+                handle = handles.enter_context(Tensor.register_hook(leaf, self._unscale))  # not on a shard too
                 hooks = handle.hooks_dict_ref()
                 for key in list(hooks)[:-1]:  # the script's own hooks must run later, on the true gradient
                     hooks[key] = hooks.pop(key)
@@ -112,7 +112,7 @@ class LossScaler:
 
 
 def local(tensor: Tensor) -> Tensor:
-    """Return this rank's shard of a DTensor, or a plain tensor itself."""
+    """Return this rank's shard of a split tensor, or a plain tensor itself."""
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
 
 

@@ -20,6 +20,8 @@ def _get_data(tensor: Tensor) -> Any:
 
 
 def _set_data(tensor: Tensor, values: Tensor) -> None:
+    if (refuse := getattr(values, "refuse_sharing", None)) is not None:  # a split model's tensor has no memory
+        refuse()
     on_exposed(tensor)
     PLAIN_DATA.__set__(tensor, values)
     if (alias := aliases.get(id(tensor))) is not None:

@@ -258,6 +258,8 @@ def _size(thing: Any) -> float:
             size += len(part)
             if size <= MAX_ELEMENTS:
                 rest.extend(inner for inner in _elements(part) if type(inner) not in SIMPLE)
+        elif isinstance(part, Tensor) and hasattr(part, "to_local"):  # a view of a split model, which is saved itself
+            return INFINITE
         elif isinstance(part, Tensor | np.ndarray | np.generic) and is_storable(part) and not _is_trainable(part):
             size += part.nbytes / 1000
         elif type(part) not in SIMPLE:

@@ -1,0 +1,84 @@
+"""The tensors in a split model's state dict. They are copies with real memory, and pass writes on to the model."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from paceline.errors import ModelError
+from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.shards import ParameterShard, TensorShard
+from paceline.parallel.whole.values import SplitValues, shares_tensors
+
+
+class _Copy:
+    """A gathered copy of a parameter or buffer, and the digest that this rank's part of it had."""
+
+    def __init__(self, shard: TensorShard, whole: Tensor) -> None:
+        self.shard, self.whole, self.version = shard, whole, whole._version
+        self._digest = self._current_digest()
+
+    def write_back(self) -> None:
+        shard, self.version = self.shard, self.whole._version
+        tensor = shard.parameter if isinstance(shard, ParameterShard) else shard.value
+        values, is_stale = SplitValues(shard.name, shard, tensor), self._digest != self._current_digest()
+        values.check_same_operands([self.whole])
+        if any(shard.mesh.all_gather(f"writing {shard.name}", is_stale)) if shares_tensors(shard.mesh) else is_stale:
+            raise ModelError(
+                f"the script writes to {shard.name} in an earlier state dict, which for a split model is a copy of the "
+                "weights of that moment",
+                "clone the entries to keep them apart from the model, or call model.state_dict() again",
+            )
+        values.store(self.whole)
+        self._digest = self._current_digest()
+
+    def _current_digest(self) -> str:
+        return digest_of(self.shard.value) if self.shard.is_held else ""
+
+
+class StateEntry(Tensor):
+    """A `_Copy`, or a view of one. Results that do not share its memory are plain tensors."""
+
+    copy: _Copy
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        copies = dict.fromkeys(each.copy for each in tree_leaves((args, kwargs)) if isinstance(each, cls))
+        with torch._C.DisableTorchFunctionSubclass():
+            if func is Tensor.__deepcopy__:
+                return deepcopy(Tensor.as_subclass(args[0], Tensor), args[1])
+            if func in (Tensor.__reduce_ex__, Tensor.__repr__, Tensor.__format__):
+                return func(Tensor.as_subclass(args[0], Tensor), *args[1:], **(kwargs or {}))
+            result = func(*args, **(kwargs or {}))
+            for copy in copies:
+                if copy.whole._version != copy.version:
+                    copy.write_back()
+                if type(result) is Tensor and torch._C._is_alias_of(result, copy.whole):  # type: ignore[attr-defined]
+                    result = _entry(copy, result)
+        return result
+
+    @property
+    def data(self) -> Tensor:
+        return self.detach()  # PyTorch's `.data` has a version counter of its own.
+
+    @data.setter
+    def data(self, value: Tensor) -> None:
+        """In one process, this too changes only the entry."""
+        self.__class__ = Tensor  # type: ignore[assignment]
+        del self.copy
+        self.data = value
+
+
+def entry_for(shard: TensorShard, whole: Tensor) -> Tensor:
+    """Return the state dict's entry for a gathered copy of the shard's tensor."""
+    return _entry(_Copy(shard, whole), whole)
+
+
+def _entry(copy: _Copy, view: Tensor) -> StateEntry:
+    entry = Tensor.as_subclass(view, StateEntry)
+    entry.copy = copy
+    return entry
