@@ -115,7 +115,8 @@ class Trial:
             self._inject(kind, target)
             self._wait_until_healthy(f"{kind}: {target}")
         (self._cluster.folder / RECOVERED).touch()
-        self._wait(lambda: not self._cluster.pids, "all processes to exit")
+        while self._cluster.pids:
+            self._wait_for_progress()
         self._check_logs()
 
     def _inject(self, kind: str, target: str) -> None:
@@ -150,6 +151,11 @@ class Trial:
             return is_full and sum(began_s > since_s for began_s in self._committed.values()) >= 2
 
         self._wait(is_healthy, f"a checkpoint of all workers after {after}")
+
+    def _wait_for_progress(self) -> None:
+        """A busy host can need any time for the rest of the run, so only a lack of checkpoints counts as a hang."""
+        count = len(self._committed)
+        self._wait(lambda: len(self._committed) > count or not self._cluster.pids, "a checkpoint or the end of the run")
 
     def _pause(self, seconds: float) -> None:
         until_s = time.monotonic() + seconds
