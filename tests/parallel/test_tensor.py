@@ -96,6 +96,17 @@ class ReadsWeight(nn.Module):
         return x @ self.layer.weight
 
 
+class NeedsHook(nn.Module):
+    """The comparison runs without hooks, so it cannot see that this module mixes features."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_forward_pre_hook(lambda module, args: (*args, -1))
+
+    def forward(self, x, dim):
+        return x.softmax(dim)
+
+
 def width_from_input():
     torch.manual_seed(0)
     return nn.Sequential(*(nn.Sequential(WidthFromInput(), GatedMlp(), nn.Dropout(rate)) for rate in (0.1, 0.1, 0.2)))
@@ -156,6 +167,7 @@ def test_an_automatic_plan_falls_back_to_an_exact_one_and_says_so_once(monkeypat
             (width_from_input(), square_loss, "breaks 0,", ["2.0.c_attn", "2.0.c_proj", "2.1.up"]),
             (deep, square_loss, "no built-in rule", ["0", "4", "5"]),
             (gpt(heads=3), gpt_loss, "heads = 3", ["blocks.1.qkv", "blocks.1.out", "blocks.1.mlp.0"]),
+            (mlp(NeedsHook()), square_loss, "cannot be verified", ["0", "2"]),
             (pruned, square_loss, "cannot split 0", ["2"]),
             (mlp(nn.Softmax(-1)), square_loss, "changes Sequential", ["0", "2"]),
             (GatedMlp(skip_dropout=0.5), square_loss, "in training mode", ["gate", "down"]),

@@ -120,6 +120,7 @@ class _BlockCheck:
         self._name, self._plan, self._mesh, self._is_automatic = name, plan, mesh, is_automatic
         self._device = torch.device(mesh.device_type)
         self._skeleton = _skeleton(block)
+        self._regions = sorted({region_name(block, plan, name) for name in plan if not plan[name].is_standalone})
         self._is_done = False
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _BlockCheck:
@@ -144,14 +145,13 @@ class _BlockCheck:
             if not self._is_automatic:
                 raise ModelError(f"The tensor plan {mismatch}", _suggest_plans(self._plan)) from mismatch.__cause__
             self.reason = f"the automatic plan {mismatch}"
-        paired = [name for name, style in self._plan.items() if not style.is_standalone]
-        fallbacks = sorted({region_name(self._skeleton, self._plan, name) for name in paired})
+        fallbacks = self._regions
         try:
             self._verify(arguments, fallbacks)
         except _Mismatch as mismatch:
             fix = "give a `parallel.tensor_plan` without layers whose weight the block reads directly, or use `fsdp`"
             raise ModelError(f"Even the fallback tensor plan {mismatch}", fix) from mismatch.__cause__
-        for name in list(fallbacks):
+        for name in self._regions:
             if others := [each for each in fallbacks if each != name]:
                 with suppress(_Mismatch):
                     self._verify(arguments, others)
@@ -176,6 +176,8 @@ class _BlockCheck:
             if difference <= _AGREEMENT:
                 return
         if result is None:
+            if self._is_automatic and len(fallbacks) < len(self._regions):
+                raise _Mismatch(f"cannot be verified, because an unsplit copy of {self._name} failed: {obstacle}")
             log.notice(f"The tensor plan is unverified, because an unsplit copy of {self._name} failed: {obstacle}")
             return
         difference, quantity, tolerance = result
