@@ -33,20 +33,21 @@ class Tunnel:
             forward(b"")
 
         self._link = loop.attach(inner, _RAW, on_frame, on_closed, on_drained=self._close_if_ended)
-        self._has_ended = False
+        self._has_begun = self._has_ended = False
 
     def deliver(self, frame: bytes) -> None:
         """Pass on what the other end has forwarded."""
         if frame:
             message, payload = _FRAME.decode(frame)
+            self._has_begun = True
             self._link.send(message, [payload])
         else:
             self._has_ended = True
             self._close_if_ended(self._link)
 
     def inject(self, message: Any) -> None:
-        """Pass on a message as if the other end had sent it."""
-        if not self._has_ended:
+        """Pass on a message as if the other end had sent it. One that would precede its greeting is dropped."""
+        if self._has_begun and not self._has_ended:
             self._link.send(message)
 
     def _close_if_ended(self, link: Link) -> None:
