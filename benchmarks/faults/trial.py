@@ -48,7 +48,7 @@ BACKENDS = {
     "ssp": Backend({"when": "ssp:2"}, oracles.used),
     "custom optimizer": Backend({"args.optimizer": "custom"}),
     "shared memory": Backend({"via": "shared", "args.optimizer": "sgd"}, oracles.used),
-    "local steps": Backend({"every": 2, "outer": "sgd:1.0"}, oracles.used),
+    "local steps": Backend({"every": 2, "outer": "sgd:1.0", "save_every": 2}, oracles.used),
     "replicas": Backend({"replicas": 1}),
     "auto": Backend(_AUTO, oracles.as_tuned),
     "auto on a slow link": Backend(_AUTO, oracles.switched_to_local_steps, delay_s=0.02),
