@@ -71,6 +71,10 @@ class RunOver(NoPlace):
     """A worker cannot join, because the run has ended."""
 
 
+class RunRestarting(RunOver):
+    """The run's servers have ended, and are about to resume from a checkpoint. `join` waits for them."""
+
+
 class WorkerLost(PacelineError):
     """A worker died, or its heartbeat timed out."""
 

@@ -9,16 +9,18 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 import paceline
-from paceline import cli
+from paceline import cli, errors
 from paceline.config.cpu_count import cores
 from paceline.errors import AddressError, AuthError, Interrupted, NoPlace
 from paceline.runtime.api.serve import Serving
 from paceline.runtime.cluster import credentials, invitation
+from paceline.runtime.launch import script_restart
 from paceline.runtime.process.interpreter import THREADS
 from tests.scripts import trains
 from tests.support.models import wait_for
@@ -151,3 +153,12 @@ def test_join_errors_name_their_cause(tmp_path: Path) -> None:
             paceline.join(served.invitation)
     with pytest.raises(AddressError, match="ECONNREFUSED"):
         paceline.join(served.invitation)
+
+
+def test_a_first_attempt_to_join_waits_only_for_a_run_that_is_restarting() -> None:
+    slot = mock.sentinel.slot
+    with mock.patch.object(script_restart, "acquire_slot") as acquire:
+        acquire.side_effect = [errors.RunRestarting(""), errors.AddressError(""), slot, errors.RunOver(""), slot]
+        assert script_restart.wait_for_slot("", -1, wait_s=0) is slot
+        with pytest.raises(errors.RunOver):
+            script_restart.wait_for_slot("", -1, wait_s=0)

@@ -14,7 +14,7 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.comm import transport
-from paceline.errors import Interrupted, JobError, NoPlace, Suspended
+from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, Suspended
 from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
@@ -135,7 +135,9 @@ def _retry(request: Callable[[], Result], wait_s: float) -> Result:
     while True:
         try:
             return request()
-        except (*UNREACHABLE, NoPlace):
+        except (*UNREACHABLE, NoPlace) as error:
+            if isinstance(error, RunRestarting) and wait_s < REFUSED_S:  # Even a first attempt waits for that.
+                backoff = Backoff(wait_s := REFUSED_S)
             if not backoff.sleep():
                 raise
 

@@ -25,7 +25,7 @@ from paceline.atomic_files import link as link_file
 from paceline.comm import transport
 from paceline.comm.emulation.namespaces import TrafficCounter
 from paceline.comm.transport import Link
-from paceline.errors import FrameError, JobError, NoPlace, PacelineError, ServerLost, by_name
+from paceline.errors import FrameError, JobError, NoPlace, PacelineError, RunRestarting, ServerLost, by_name
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.membership.admission import CLOSED, Admission
@@ -224,9 +224,7 @@ class Server:
             case m.Hello():
                 self._on_hello(link, message)
             case m.Rejoin(session, rank, incarnation) if self._coordinator is not None:
-                restarts = session != self._session or (
-                    isinstance(self.error, ServerLost) and self.job.restarts_servers
-                )
+                restarts = session != self._session or self._will_restart
                 link.send(
                     m.RejoinReply("restarted" if restarts else self._coordinator.rejoin_status(rank, incarnation))
                 )
@@ -297,12 +295,19 @@ class Server:
             self._coordinator.arrive(member, hello.incarnation, time.monotonic())
         link.send(self._hello())
 
+    @property
+    def _will_restart(self) -> bool:
+        """Whether this server has ended in a way that the launcher answers by resuming from a checkpoint."""
+        return isinstance(self.error, ServerLost) and self.job.restarts_servers
+
     def _admit(self, link: Link, hello: m.Hello) -> None:
         """Assign a slot to a joining worker, and send it the run's configuration."""
         if self._coordinator is None or hello.role != "worker":
             raise FrameError("only server 0 assigns slots, and only to workers")
         try:
             m.check_protocol(hello.protocol, m.PROTOCOL)
+            if self._will_restart:
+                raise RunRestarting("the run is restarting from a checkpoint", "join again in a moment")
             must_meet = self._hub is not None and not hello.leads_machines
             index, incarnation = (-1, -1) if must_meet else self._coordinator.assign_slot(hello.index)
         except (NoPlace, JobError) as error:
