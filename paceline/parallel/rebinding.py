@@ -56,8 +56,10 @@ class Slot:
 
     def replace_original(self) -> None:
         """Move the values to a new parameter, so that the script's object is free to stand in for the whole tensor."""
-        self.parameter = nn.Parameter(self.original.detach(), self.original.requires_grad)
-        self.original.data = self.original.new_empty(0)
+        original = self.original
+        self.parameter = Tensor._make_subclass(type(original), original.detach(), original.requires_grad)
+        vars(self.parameter).update(vars(original))
+        original.data = original.new_empty(0)
 
 
 def find_slots(model: nn.Module, dtypes: Mapping[str, torch.dtype]) -> list[Slot]:

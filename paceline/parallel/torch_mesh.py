@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import init_device_mesh
 
 from paceline.config.parallel import DIMENSIONS, Parallel
+from paceline.errors import ScriptError
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.mesh import CONTROL_TIMEOUT_S, RankMesh, diverged_error
 
@@ -99,6 +100,9 @@ class TorchMesh(RankMesh):
             dist.destroy_process_group()
 
     def _exchange(self, name: str, value: Any, sources: Sequence[int]) -> list[msgspec.Raw]:
+        if not dist.is_initialized():
+            what = f"{name} needs the other ranks of a split worker, which has left the run"
+            raise ScriptError(what, "use the model before leaving, or load the run's weights into a new model")
         body = msgspec.msgpack.encode((name, value))
         message = (HEADER_BYTES + len(body)).to_bytes(HEADER_BYTES, "little") + body
         frames = self._gather_bytes(message[:FRAME_BYTES], FRAME_BYTES)

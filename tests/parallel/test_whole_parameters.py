@@ -2,6 +2,7 @@
 
 import copy
 import io
+from unittest import mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, prune, vector_to_parameters
 
 from paceline.errors import ModelError
+from paceline.parallel.whole.values import SplitValues
 from paceline.train.patches import table
 from tests.parallel.split_cases import Block, Tied, Trial, batch, mean_loss
 from tests.support.ranks import run_ranks
@@ -112,8 +114,24 @@ def draws(model):
     model.blocks[0].down_proj.reset_parameters()
 
 
+class Projection(torch.autograd.Function):
+    """Takes a weight as an argument, as fused losses do."""
+
+    @staticmethod
+    def forward(ctx, x, weight):
+        ctx.save_for_backward(x, weight)
+        return x @ weight.T
+
+    @staticmethod
+    def backward(ctx, gradient):
+        x, weight = ctx.saved_tensors
+        return gradient @ weight, gradient.T @ x
+
+
 def penalized(model, ids):
     penalty = sum(parameter.square().sum() for parameter in model.parameters())
+    logits = Projection.apply(model.features(ids).flatten(0, 1), model.head.weight)
+    penalty = penalty + logits.square().mean()
     return mean_loss(model, ids) + 0.01 * penalty + model.blocks[2].up_proj.weight[ids.flatten()].mean()
 
 
@@ -188,6 +206,10 @@ def test_reads_and_writes_equal_one_process(split):
         torch.testing.assert_close(drawn, list(draws(whole)))
 
         trial.backward(0)
+        with mock.patch.object(SplitValues, "gather", side_effect=AssertionError("this needs no whole tensor")):
+            for each in (model, whole):
+                norm = torch.stack([parameter.grad.data.norm(2) for parameter in each.blocks[2].up_proj.parameters()])
+                each.blocks[2].up_proj.weight.grad.div_(norm.sum()).clamp_(-0.1, 0.1).mul_(torch.ones(6))
         with trial.split.whole.opened(trial.split.shards):
             torch.testing.assert_close(edits_by_hand(model), edits_by_hand(whole))
             if mesh.rank == mesh.size - 1:

@@ -224,7 +224,7 @@ class Binding:
             shard.gradient = part.clone(memory_format=torch.contiguous_format) if earlier is None else part + earlier
         else:
             earlier.add_(part)
-        with using_shards():
+        with contextlib.nullcontext() if shard.mesh.parallel.pipeline == 1 else using_shards():
             for hook in list((shard.parameter._post_accumulate_grad_hooks or {}).values()):
                 hook(shard.parameter)
 

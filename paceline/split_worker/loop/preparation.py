@@ -33,7 +33,8 @@ from paceline.train.patches import clipping, forward_hooks, loss_scaling
 from paceline.train.preparation import Preparation
 
 UNPATCHED = (
-    "patch_torch = false, so PyTorch's clipping functions see only one rank's gradients: call worker.clip_grad_norm_()"
+    "patch_torch = false, so PyTorch's clipping functions see only one worker's gradients: "
+    "call worker.clip_grad_norm_()"
 )
 
 
@@ -105,7 +106,7 @@ class SplitPreparation(Preparation):
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
         calls = in_flight.model_calls
         cleanup.enter_context(forward_hooks.surround(self._models, calls.before, calls.after))
-        if not job.patch_torch:
+        if not job.patch_torch and job.max_workers > 1:
             notice(UNPATCHED)
         if stepper.scaler is not None:
             stepper.scaler = LossScaler(stepper.windows, self._on_any_rank)
