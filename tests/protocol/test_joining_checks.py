@@ -99,7 +99,7 @@ def test_code_arguments_and_versions_are_named(on_mismatch: str) -> None:
     assert served.run.phase == "running"
 
 
-@pytest.mark.parametrize("failure", [m.Failed("TrainError", "no such file", ""), m.Finished(early=True), None])
+@pytest.mark.parametrize("failure", [m.Failed("TrainError", "no such file", ""), m.Finished(), None])
 @pytest.mark.parametrize("fails_first", [False, True])
 def test_the_start_waits_for_a_failed_worker(failure: m.Message | None, fails_first: bool) -> None:
     served = Served()

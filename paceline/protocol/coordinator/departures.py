@@ -208,8 +208,7 @@ class Departures:
         if run.phase != "saving" and rank not in run.registered and rank not in run.standby:
             out.append(notice(f"worker {rank} left before it started training: {reason}"))
         out += run.remove(rank, incarnation, reason)
-        if reason != UNPREPARED:
-            out += self.startup.await_replacement(rank, reason)
+        out += self.startup.await_replacement(rank, reason)
         if run.phase == "initialising" and rank == self.startup.provider:
             out += self.startup.restart()
         elif run.phase == "saving" and rank == self.shutdown.saver:

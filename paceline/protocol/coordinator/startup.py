@@ -78,7 +78,7 @@ class Startup:
         return [action for each in found for action in each.report(self.run.on_mismatch)]
 
     def await_replacement(self, rank: int, reason: str) -> list[Action]:
-        """Keep a served run from starting without a worker that has failed."""
+        """Keep a served run from starting without a worker that has left. A script may also fail by returning."""
         run = self.run
         if run.phase != "gathering" or run.admission.launched or run.training_stage or run.interrupted:
             return []
@@ -168,6 +168,8 @@ class Startup:
         if len(loading) < len(run.expected):
             if now_s - self._all_connected_s <= wait_s:
                 return []
+            if run.connected and (failed := self._failed.keys() - run.connected):
+                return self._give_up_on(min(failed))
             absent = sorted(run.expected - loading)[: len(run.expected) - len(loading)]
             return self._time_out(absent, f"connect within {wait_s:g} s")
         self._all_connected_s = now_s  # a worker that is restarted later gets the whole time to connect
@@ -187,13 +189,18 @@ class Startup:
         elif self._short_since_s is None:
             self._short_since_s = now_s
         elif now_s - self._short_since_s > run.missing.wait_s:
-            return run.abort(
-                "TimedOut",
-                f"the run needs {run.workers} workers, but worker {absent[0]} left before training began "
-                f"({self._failed[absent[0]]}) and did not join again within {run.missing.wait_s:g} s",
-                f'allow more time with start_s, or let fewer start with workers = "{len(run.connected)}:{run.workers}"',
-            )
+            return self._give_up_on(absent[0])
         return []
+
+    def _give_up_on(self, rank: int) -> list[Action]:
+        run = self.run
+        return run.abort(
+            "TimedOut",
+            f"the run needs {run.workers} workers, but worker {rank} left before training began "
+            f"({self._failed[rank]}) and did not join again within {run.missing.wait_s:g} s",
+            "allow more time with start_s or serve(wait_s=...), or let fewer workers start with a range such as "
+            f'workers = "1:{run.admission.slots}"',
+        )
 
     def _time_out(self, ranks: list[int], task: str) -> list[Action]:
         fix = f"see {self.run.logs.of(('worker', ranks[0]))}; raise start_s if starting takes longer"

@@ -26,6 +26,10 @@ OWN_EDIT = (
 )
 
 
+def can_replace_machine(job: Job) -> bool:
+    return job.machines > 1 and job.is_open and job.when_lost != "stop"
+
+
 def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
     """Warn of ranks that differ from most others, or raise the error. All ranks call this.
 
@@ -44,7 +48,7 @@ def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
         return {each.ranks[1] for each in found if each.is_fatal and each.stops(job.on_mismatch)}
 
     found = differences_from(0)
-    if refused(found) and job.machines > 1 and job.when_lost != "stop":
+    if refused(found) and can_replace_machine(job):
         found = min(map(differences_from, range(mesh.size)), key=lambda each: len(refused(each)))
         if mesh.rank not in refused(found):
             mesh.barrier("prepare()")  # It ends with the failure of the refused machine.

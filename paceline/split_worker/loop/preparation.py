@@ -18,7 +18,7 @@ from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
-from paceline.split_worker.loop.agreement import compare_setups
+from paceline.split_worker.loop.agreement import can_replace_machine, compare_setups
 from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
 from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
 from paceline.split_worker.loop.step import SplitStepper
@@ -75,7 +75,7 @@ class SplitPreparation(Preparation):
         context = self._context
         if context.client.setup is None:
             return
-        if context.job.machines > 1 and context.job.when_lost != "stop":
+        if can_replace_machine(context.job):
             try:  # The checkpoint tells which of two machines has the run's data.
                 self._fingerprint.load_state_dict(context.state.saved_data)
             except DataError as error:
