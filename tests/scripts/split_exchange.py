@@ -79,8 +79,9 @@ def train(worker: Any) -> Model:
             if args.get("nan") and (epoch, step) == (1, 1):
                 if not hasattr(worker, "rank"):
                     continue
+                gradient = model.blocks[3].down.weight.grad
                 if dist.get_rank() == 1:
-                    model.blocks[3].down.weight.grad.mul_(torch.nan)
+                    gradient.to_local().mul_(torch.nan)
             worker.clip_grad_norm_(model.parameters(), 0.5)
             optimizer.step()
             if args.get("evaluate") and step == 1:

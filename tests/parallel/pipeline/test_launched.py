@@ -31,7 +31,7 @@ def train(worker):
     for block in model.blocks:
         block.register_forward_hook(lambda *_: elapsed.append(2 if worker.process_rank == slow_rank else 1))
     fit(model, optimizer, loader)
-    held = sum(block.linear.weight.numel() > 0 for block in model.blocks)
+    held = sum(block.linear.weight.to_local().numel() > 0 for block in model.blocks)
     assert held == (2 if worker.process_rank == slow_rank else 4)
 
 
