@@ -4,7 +4,6 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.errors import ModelError
 from paceline.parallel.precision import apply_autocast
 from tests.support.ranks import run_ranks
 from tests.support.tensor_parallel import compare_training, split
@@ -51,9 +50,8 @@ def test_tensor_parallelism_with_an_encoder_and_direct_calls():
         model = encoder()
         assert "layers.1.linear2.weight" in split(model, mesh)
         torch.testing.assert_close(evaluate(model), evaluate(encoder()))
-        for model in (encoder(), Attention()):
+        needs_fallback = nn.Sequential(nn.Linear(8, 16), nn.Softmax(-1), nn.Linear(16, 8))
+        for model in (encoder(), Attention(), needs_fallback):
             assert compare_training(mesh, model, direct_loss)[0] < 1e-12
-        with pytest.raises(ModelError, match="changes Sequential"):
-            compare_training(mesh, nn.Sequential(nn.Linear(8, 16), nn.Softmax(-1), nn.Linear(16, 8)), direct_loss)
 
     run_ranks({"tensor": 2}, check)
