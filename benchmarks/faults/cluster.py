@@ -102,10 +102,16 @@ class Cluster(contextlib.ExitStack):
         return ended
 
     def _came_too_early(self, host: int, code: int) -> bool:
-        """A new `paceline join` fails if the server is not up yet. One that has joined must wait for it."""
-        if not host or code != AddressError.exit_code or 0 not in self.pids:
+        """A new `paceline join` fails if the server is not up yet, or if the preempted one has yet to exit.
+
+        One that has joined must wait for the server.
+        """
+        if not host or 0 not in self.pids:
             return False
-        return "joined" not in (self.folder / f"host-{host}.log").read_text().rpartition(STARTED)[2]
+        earlier, _, output = (self.folder / f"host-{host}.log").read_text().rpartition(STARTED)
+        was_preempted = "the run was saved" in earlier.rpartition("joined")[2]
+        is_refused = was_preempted and "the run is over" in output
+        return (code == AddressError.exit_code or is_refused) and "joined" not in output
 
     def processes(self, role: str) -> list[int]:
         """Return the process ids of the launcher, the servers or all ranks of the workers."""
