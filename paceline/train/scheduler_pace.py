@@ -41,6 +41,8 @@ class SchedulerPace(threading.local):
         """Start counting after `read` batches of an epoch. Without a `share`, schedulers are not paced."""
         self.epoch, self.share, self.batches, self.position = epoch, share, read, float(min(read, share))
         self.seen = 0  # the batches for which calls were counted
+        self._is_muted = False
+        self.on_step()
         for counts in self._counts.values():
             counts.calls = counts.steps = 0
 
@@ -53,8 +55,17 @@ class SchedulerPace(threading.local):
         """Count a batch. `speed` is the global batch size, relative to the one that the share was computed for."""
         self.batches += 1
         self.seen += 1
+        self._is_muted = False
         self.was_uneven |= speed != 1
         self.position = min(self.share, self.position + speed)
+
+    def on_step(self) -> None:
+        """Record that the batches so far have been trained on."""
+        self._at_step = self.batches, self.seen, self.position
+
+    def retract(self) -> None:
+        """Forget the batches of a discarded step, which come again, and ignore scheduler calls until they do."""
+        (self.batches, self.seen, self.position), self._is_muted = self._at_step, True
 
     @contextlib.contextmanager
     def bypassed(self) -> Iterator[None]:
@@ -68,6 +79,8 @@ class SchedulerPace(threading.local):
         """Handle the script's call of a scheduler."""
         if not self.share or self._is_bypassed or scheduler._is_initial:  # schedulers can be nested
             step()
+            return
+        if self._is_muted:
             return
         counts = self._counts.setdefault(scheduler, Counts())
         counts.calls += 1
@@ -84,6 +97,7 @@ class SchedulerPace(threading.local):
             for scheduler, rate in rates.items():
                 self._counts[scheduler].calls += round(batches * rate)
                 self._advance(self._counts[scheduler], scheduler.step, round(within_share * rate))
+            self.on_step()
 
     def finish_epoch(self) -> None:
         """Add the steps for the rest of this worker's share."""
@@ -125,6 +139,7 @@ class SchedulerPace(threading.local):
         """Continue another process's counts. If the share has changed, continue at the same fraction of the epoch."""
         self._counts.update({objects[name]: Counts(*each) for name, each in state["counts"].items() if name in objects})
         self.batches, self.seen, self.position = state["batches"], state["seen"], state["position"]
+        self.on_step()
         if state["share"] and state["share"] != self.share:
             for counts in self._counts.values():
                 counts.rate = self._rate(counts)

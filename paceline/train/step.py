@@ -23,10 +23,12 @@ from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hook
 from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.context import WorkerContext
+from paceline.train.data.batch_sources import DispatchedSource
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
+from paceline.train.scheduler_pace import pace
 
 
 class Stepper:
@@ -55,6 +57,8 @@ class Stepper:
         """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
         self._micro_batches = self._overflows = self._attempts = 0
         self.is_accumulating = False
+        self._version: int | None = None
+        """The run's version after this worker's last step."""
         self._final_steps: set[int] = set()
         """The optimizers that may step once more after training stopped at another optimizer's step."""
 
@@ -66,6 +70,8 @@ class Stepper:
         client, exchange = self._context.client, self._context.exchange
         self._context.check_position_known()
         self._context.loops.on_step()
+        if self._version is None:
+            self._version = exchange.version
         if self.scaler is not None:
             skipped |= self.scaler.must_skip(self.windows[optimizer_index])
         self._overflows, self._attempts = self._overflows + skipped, self._attempts + 1
@@ -79,6 +85,8 @@ class Stepper:
             client.send(m.ReturnBatches(grants))
         self.windows[optimizer_index].tables.clear()
         exchange.discard(optimizer_index)
+        if self._repeats_batches and exchange.version == self._version:  # Otherwise the run has made this step.
+            pace.retract()
         result = StepResult(stop=self._in_flight.stopped, discarded=True)
         self._record(optimizer_index, 0.0, exchange.version, result)
 
@@ -89,6 +97,13 @@ class Stepper:
                 f"{self._overflows} of {self._attempts} batches were left out, because their scaled gradients "
                 "overflowed. The loss scale halves at each overflow, so train for longer, reduce the loss, or use bf16"
             )
+
+    @property
+    def _repeats_batches(self) -> bool:
+        """Whether the loop gets the batches of a discarded step again, unless other workers take them."""
+        loader = self._context.loader
+        is_dispatched = loader is not None and isinstance(loader.source, DispatchedSource)
+        return is_dispatched and len(self.windows) == 1 and not self._context.exchange.steps_locally
 
     def _contribute(self, optimizer_index: int, skipped: bool) -> None:
         context, window = self._context, self.windows[optimizer_index]
@@ -175,6 +190,8 @@ class Stepper:
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
         self.count += 1
+        self._version = context.exchange.version
+        pace.on_step()
         context.exchange.steps[optimizer_index] += 1
 
     @contextlib.contextmanager

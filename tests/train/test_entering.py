@@ -191,3 +191,21 @@ def test_a_schedule_follows_the_data_when_workers_join_or_leave(speed: float, po
     pace.reset(1, 6)
     pace.finish_epoch()  # without any batch
     assert schedule.last_epoch == 12
+
+
+@pytest.mark.parametrize("discarded", [0, 2, 4])
+def test_a_schedule_does_not_count_a_discarded_step(discarded: int) -> None:
+    optimizer, pace, used = torch.optim.SGD([torch.zeros(1)]), SchedulerPace(), []
+    schedule = lr_scheduler.ExponentialLR(optimizer, 0.9)
+    pace.reset(0, 5)
+    for attempt in range(6):
+        pace.on_batch()
+        optimizer.step()
+        if attempt == discarded:
+            pace.retract()
+        else:
+            used.append(schedule.last_epoch)
+        pace.on_step()
+        pace.step(schedule, schedule.step)
+    pace.finish_epoch()
+    assert (used, schedule.last_epoch) == ([0, 1, 2, 3, 4], 5)
