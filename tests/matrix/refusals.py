@@ -67,6 +67,16 @@ REFUSALS = [
         "different learning rates",
         "Average the loss with `worker.all_gather`.",
     ),
+    Refusal("DeepCopyAverage", SPLITS, ModelError, "average_weights()", "Call `worker.average_weights()`."),
+    Refusal("SaveWholeModule", SPLITS, ModelError, "cannot be copied or pickled", "Save `model.state_dict()`."),
+    Refusal("PruneDuringTraining", SPLITS, ModelError, "after the model was split", "Multiply by a mask instead."),
+    Refusal(
+        "GradientsFromAutograd",
+        "fsdp split_resume pipeline machines",
+        ModelError,
+        "cannot differentiate a split model",
+        "Call `backward()`, and read `.grad`.",
+    ),
     Refusal("TwoBackwardPasses", PIPELINES, ScriptError, "backward twice", "Add the losses, and call `backward` once."),
     Refusal("FeatureFromHook", PIPELINES, ModelError, "through a hook", "Return the tensor from `forward`."),
     Refusal(

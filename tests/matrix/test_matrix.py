@@ -36,6 +36,7 @@ def test_cell(cell, tmp_path, capfd, record_property):
             with pytest.raises(error, match=re.escape(refusals[0].says)):
                 differences(SETTINGS[name], idioms, tmp_path / "strict", expected, on_mismatch="stop")
     elif len(idioms) == 1:
+        assert "differs between" not in output, "a false alarm"
         assert not refusals, "this cell equals one process now, so remove its refusal"
     record_property("outcome", "warned" if found else "equal")
 
