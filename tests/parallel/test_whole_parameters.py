@@ -17,12 +17,7 @@ from tests.support.ranks import run_ranks
 
 TENSOR = {"tensor": 2, "tensor_plan": {"up_proj": "packed_colwise", "down_proj": "rowwise"}}
 PIPELINE = {"pipeline": 2, "micro_batches": 2}
-SPLITS = {
-    "tensor": TENSOR,
-    "pipeline": PIPELINE,
-    "fsdp-tensor": {"fsdp": 2} | TENSOR,
-    "fsdp-pipeline": {"fsdp": 2} | PIPELINE,
-}
+SPLITS = {"tensor": TENSOR, "pipeline": PIPELINE, "fsdp": {"fsdp": 2}}
 
 
 class Gated(Block):
