@@ -64,7 +64,8 @@ class ScriptVariables:
         """Each variable's fingerprint at the start of the loop, by scope and name."""
         self._objects: dict[str, Values] = {}
         """The nested scopes that `numbers` reads."""
-        self._restored_counters: dict[tuple[str, str], int] = {}
+        self._restored_counters: dict[tuple[str, str], tuple[int, bool]] = {}
+        """Each restored integer, and whether the loop over the batches has created it."""
 
     def _scopes(self, wanted: Iterable[str] = ()) -> dict[str, Values]:
         return self._nested.find(self._code.scopes() | self.roots, set(wanted))
@@ -119,7 +120,7 @@ class ScriptVariables:
         for name, value in saved["plain"].items():
             values[name] = _in_place(values.get(name), value)
             if type(value) is int:
-                self._restored_counters[scope, name] = value
+                self._restored_counters[scope, name] = value, name not in self._initial.get(scope, {})
         for name, state in {**saved["held"], **saved["drawn"]}.items():
             if not _restore(values.get(name), state):
                 notice(f"{_label(scope, name)} cannot be restored because it does not exist yet. {KEEP}")
@@ -142,14 +143,18 @@ class ScriptVariables:
             self._load(scope, values, {"plain": saved.get(scope, {}), "held": {}, "drawn": {}})
         self._code.write_back()
 
-    def warn_reset_counters(self) -> None:
-        """After the first resumed batch, warn about restored integers that a loop has restarted."""
+    def warn_reset_counters(self, read: int) -> None:
+        """After the first batch of a run that resumed after `read` batches, warn of integers that a loop restarted."""
         now = self._scopes() if self._restored_counters else {}
-        for (scope, name), before in self._restored_counters.items():
-            if before > 1 and type(number := now.get(scope, {}).get(name)) is int and number in (0, 1):
+        for (scope, name), (before, is_of_loop) in self._restored_counters.items():
+            number = now.get(scope, {}).get(name)
+            if type(number) is not int or number not in (0, 1):
+                continue
+            if before > 1 or (is_of_loop and before - number == read - 1):
+                reason = f"was {before} in the restored state" if before > 1 else "the epoch has already begun"
                 notice(
-                    f"{name} is {number} after resuming, but was {before} in the restored state. If training "
-                    "depends on it, use worker.steps() or a counter that is not a loop variable"
+                    f"{name} is {number} after resuming, but {reason}. If training depends on it, use "
+                    "worker.steps() or a counter that is not a loop variable"
                 )
         self._restored_counters = {}
 

@@ -261,7 +261,7 @@ class WorkerState:
     def after_batch(self) -> None:
         self._has_trained = True
         if self.position is not None and self.position["read"]:
-            self._variables.warn_reset_counters()
+            self._variables.warn_reset_counters(self.position["read"])
 
     def _components(self) -> dict[str, Stateful]:
         """Return the components of the state, in the order in which they are restored."""
