@@ -14,6 +14,7 @@ from paceline.errors import DataError, PacelineError, Stopped
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.interrupts import runs_script
 from paceline.log import notice
+from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
 from paceline.train import rng_state
 from paceline.train.data.batch_sources import BatchSource, DispatchedSource
@@ -79,6 +80,8 @@ class EpochIterator:
         self._current_pass: object = None
         self._is_over = True
         self._peeks = 0
+        self._offered: tuple[tuple[int, int], EncodedState] | None = None
+        """The last snapshot for the due checkpoint, with its epoch and number of steps."""
         self._unstepped_tail = -1, 0
         """The step and batch counts of an epoch that ended with unused gradients."""
 
@@ -302,7 +305,13 @@ class EpochIterator:
             self._report(self.epoch, self._read)
         # Only the dispatcher hands out the batches of an unfinished step again. Other sources would skip them.
         can_save = isinstance(self.source, DispatchedSource) or not self._in_flight.is_in_window
-        state = worker_state.snapshot(self._position(ahead)) if can_save and worker_state.is_due else None
+        earlier, self._offered, state = self._offered, None, None
+        if can_save and worker_state.is_due:
+            moment = self.epoch, self._in_flight.steps
+            # A resumed run gets the batches since the last step again, so the script must not have counted them.
+            is_kept = earlier is not None and earlier[0] == moment and isinstance(self.source, DispatchedSource)
+            state = earlier[1] if earlier and is_kept else worker_state.snapshot(self._position(ahead))
+            self._offered = moment, state
         self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
             batch = next(batches, NOTHING)
