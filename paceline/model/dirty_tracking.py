@@ -34,16 +34,39 @@ class Alias:
     def __init__(self, parameter: Tensor) -> None:
         self.values: Tensor = PLAIN_DATA.__get__(parameter)
         self.writes = 0
+        self.exposed_hash: int | None = None
+        """Is set while the script may write through a NumPy view, which raises no counter."""
+        self._register()
+
+    def _register(self) -> None:
+        if type(self.values) is Tensor and self.values.layout is torch.strided:
+            _by_address[self.values.data_ptr()] = self
+
+    def check_exposed(self) -> None:
+        """Count a change since the last hash as a write."""
+        before, self.exposed_hash = self.exposed_hash, xxhash.xxh3_128_intdigest(as_bytes(self.values))
+        self.writes += before not in (None, self.exposed_hash)
 
     def on_assigned(self, parameter: Tensor) -> None:
         """Record an assignment to `.data`. In `p.data += 1`, the memory stays the same."""
         self.writes += 1
         if self.values.data_ptr() != parameter.data_ptr() or self.values.shape != parameter.shape:
             self.values = PLAIN_DATA.__get__(parameter)
+            self._register()
 
 
 aliases: WeakValueDictionary[int, Alias] = WeakValueDictionary()
 """The alias of each tracked parameter, by identity."""
+
+_by_address: WeakValueDictionary[int, Alias] = WeakValueDictionary()
+
+
+def on_numpy(tensor: Tensor) -> None:
+    """If this tensor is a tracked parameter, hash it from now until its next weights arrive."""
+    if type(tensor) in (Tensor, nn.Parameter) and tensor.is_floating_point() and tensor.layout is torch.strided:
+        alias = _by_address.get(address := tensor.data_ptr())
+        if alias is not None and address and alias.values.data_ptr() == address:
+            alias.check_exposed()
 
 
 class DirtyTracker:
@@ -63,6 +86,7 @@ class DirtyTracker:
         self._window: tuple[nn.Parameter, int, Tensor] | None = None
 
     def mark_clean(self, index: int) -> None:
+        self._aliases[index].exposed_hash = None
         self._clean[index] = self.stamp(index)
 
     def mark_buffer_clean(self, index: int) -> None:
@@ -106,6 +130,8 @@ class DirtyTracker:
         """Return a value that changes with every tracked write to the parameter."""
         parameter = self._parameters[index]
         alias = self._aliases[index]
+        if alias.exposed_hash is not None:
+            alias.check_exposed()
         return parameter.data_ptr(), parameter._version, alias.values._version, alias.writes
 
     def _buffer_stamp(self, index: int) -> WriteStamp:

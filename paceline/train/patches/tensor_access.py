@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from paceline.exchange.common.gradient_changes import on_exposed
-from paceline.model.dirty_tracking import PLAIN_DATA, aliases
+from paceline.model.dirty_tracking import PLAIN_DATA, aliases, on_numpy
 
 
 def _get_data(tensor: Tensor) -> Any:
@@ -35,6 +35,9 @@ def exposing(numpy: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(numpy)
     def wrapper(tensor: Tensor, *, force: bool = False) -> Any:
         on_exposed(tensor)
-        return numpy(tensor, force=force)
+        array = numpy(tensor, force=force)
+        if tensor.is_cpu:
+            on_numpy(tensor)
+        return array
 
     return wrapper
