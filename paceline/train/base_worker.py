@@ -338,6 +338,7 @@ class BaseWorker(ABC):
 
         Args:
             decay: The share of the average that each update keeps. None gives the equal mean of all updates, as in SWA.
+                The first update copies the weights, so call it before the loop to start from the initial ones.
 
         Returns:
             The average. Call its `update()` after `optimizer.step()`, and evaluate or save inside its `applied()`.

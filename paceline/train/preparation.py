@@ -258,6 +258,7 @@ class Preparation:
 
     def _watch_gradients(self, prepared: Sequence[PreparedOptimizer]) -> None:
         check = self._stepper.gradient_check
+        self._stepper.clipper.on_deferred = check.on_clip
         check.watch([window.parameters for window in self._stepper.windows])
         for index, optimizer in enumerate(prepared):
             optimizer.step_checks.append(before_step := functools.partial(check.before_step, index, optimizer))

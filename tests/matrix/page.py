@@ -29,7 +29,7 @@ def page(table):
     yield "## Warned"
     yield (
         "These differ from one process. They look like scripts that are right, so paceline warns and goes on. "
-        '`on_mismatch = "stop"` raises the error instead.'
+        '`on_mismatch = "stop"` raises the error instead, where there is one.'
     )
     yield table(["Idiom", "Settings", "Error", "Instead"], _rows(cells, warns=True))
     yield "## Equal under every setting that applies"

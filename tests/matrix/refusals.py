@@ -18,6 +18,8 @@ class Refusal:
     says: str
     instead: str
     warns: bool = False
+    in_pairs: str = ""
+    """Further idioms that may cause it together with another."""
 
 
 PLAIN_WORKERS = "servers allreduce resume"
@@ -77,6 +79,9 @@ REFUSALS = [
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",
     ),
+    Refusal("RoundInForward", FSDP, ModelError, "the forward pass changes", "Compute with a rounded copy."),
+    Refusal("ShrinkInForward", f"{FSDP} {PIPELINES}", ModelError, "forward pass changes", "Change it in the loop."),
+    Refusal("RoundInForward", PIPELINES, ModelError, "forward() stores a tensor", "Compute with a rounded copy."),
     Refusal("TwoBackwardPasses", PIPELINES, ScriptError, "backward twice", "Add the losses, and call `backward` once."),
     Refusal("FeatureFromHook", PIPELINES, ModelError, "through a hook", "Return the tensor from `forward`."),
     Refusal(
@@ -89,6 +94,9 @@ REFUSALS = [
         "a hook changes the gradient",
         f"{AVERAGE_FIRST} Then change `.grad`.",
         warns=True,
+    ),
+    Refusal(
+        "ClipThenDrop", WORKERS, ScriptError, "after clipping", AVERAGE_FIRST, warns=True, in_pairs="ClipNorm ClipValue"
     ),
     Refusal("SharpnessAware", WORKERS, ScriptError, "between two backward passes", AVERAGE_FIRST, warns=True),
     Refusal(
@@ -128,4 +136,7 @@ REFUSALS = [
 
 def declared(setting, idioms):
     """Return the refusals of these idioms under a setting."""
-    return [each for each in REFUSALS if setting in each.settings.split() and set(idioms) & set(each.idioms.split())]
+    own = [each for each in REFUSALS if setting in each.settings.split()]
+    return [
+        each for each in own if set(idioms) & {*each.idioms.split(), *(each.in_pairs.split() if idioms[1:] else ())}
+    ]

@@ -55,5 +55,6 @@ def test_every_idiom_changes_the_result(tmp_path):
 
 def test_refusals_name_cells():
     for refusal in REFUSALS:
-        for setting in refusal.settings.split():
-            assert any(SETTINGS[setting].applies_to(IDIOMS[name]) for name in refusal.idioms.split())
+        settings = [SETTINGS[name] for name in refusal.settings.split()]
+        for name in refusal.idioms.split():
+            assert any(setting.applies_to(IDIOMS[name]) for setting in settings), name

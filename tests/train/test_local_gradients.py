@@ -130,6 +130,7 @@ def summed(x, y):
         (lambda x, y: summed(x, y) / (y >= 0).sum(), True, None),
         (lambda x, y: F.cross_entropy(x, y) + x.square().sum(), True, None),
         (lambda x, y: F.cross_entropy(x, y, ignore_index=0), False, None),
+        (lambda x, y: F.cross_entropy(x, F.pad(y[1:], (0, 1), value=-100)), True, None),
         (lambda x, y: F.cross_entropy(x, y, ignore_index=0), True, loss_reduction.WEIGHTED),
         (lambda x, y: F.cross_entropy(x, y, torch.tensor([1.0, 2.0])), True, loss_reduction.WEIGHTED),
         (lambda x, y: 0.1 * summed(x, y) / 1, False, loss_reduction.SUMMED),
@@ -138,6 +139,7 @@ def summed(x, y):
 )
 def test_losses_that_are_no_mean_over_examples(loss, needs_weight, warning, said):
     check = ReductionCheck(True, said)
-    check.before_backward(loss(torch.zeros(4, 2, requires_grad=True), torch.tensor([0, 1, 1, 0])))
+    for labels in ([0, 1, 1, 0], [1, 1, 1, 0]):
+        check.before_backward(loss(torch.zeros(4, 2, requires_grad=True), torch.tensor(labels)))
     check.on_step(4, needs_weight)
     assert said == ([warning[0]] if warning else [])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import math
+import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -32,8 +33,15 @@ from paceline.parallel.pipeline.tracing import (
     StageFinished,
     side_channel_error,
 )
+from paceline.parallel.shards import to_local
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
+
+EMPTY_TENSOR = re.compile(r"tensor \w \(0\)|size 0\b|\[0\]")
+"""How PyTorch's errors mention a tensor without elements."""
+
+WEIGHT_TOLERANCE = 1e-5
+"""Normalizing a weight a second time may change its norm by this share."""
 
 SAMPLE_ROWS = 2
 """The size of a trial micro-batch in the plain loop."""
@@ -79,6 +87,7 @@ class Probe:
         plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
         if not plan.calls:
             return plan
+        norms = self._weight_norms()  # A first pass may clamp or round them, as the real one will.
         plan.has_self_contained_end = all(self._channel.mesh.all_gather("pipeline outputs", whole.is_self_contained()))
         parts = []
         for rows in samples:
@@ -86,6 +95,7 @@ class Probe:
             self._check_buffers(parts[-1].changed_buffers, len(samples))
             if parts[-1].flow.units != whole.flow.units:
                 raise changed_path_error()
+            self._check_weights(norms)
         if len(samples) > 1:
             self._consensus.check()
             flags = whole.flow.is_repeatable, whole.flow.has_half_precision or self._channel.device.type != "cpu"
@@ -99,6 +109,21 @@ class Probe:
                 for index, call in enumerate(plan.calls):
                     _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
         return plan
+
+    def _weight_norms(self) -> dict[str, float]:
+        weights = {name: to_local(each.detach()) for name, each in self._placement.model.named_parameters()}
+        return {
+            name: float(each.norm()) for name, each in weights.items() if each.dtype in (torch.float32, torch.float64)
+        }
+
+    def _check_weights(self, before: dict[str, float]) -> None:
+        """Raise ModelError if every pass changes a weight further, because a pipeline makes more passes."""
+        for name, norm in self._weight_norms().items():
+            if abs(norm - before[name]) > WEIGHT_TOLERANCE * norm:
+                what = (
+                    f"every forward pass changes parameter {name}, and a pipeline makes more of them than one process"
+                )
+                raise ModelError(what, "change it in the training loop instead")
 
     def _run(self, work: Workload, batched: list[int], rows: slice, stop: int | None = None) -> _Trial:
         # In the plain loop, a number drawn once per batch would be drawn once per micro-batch. Make that visible.
@@ -257,6 +282,12 @@ class _Consensus:
             what = f"{TRIAL_FAILED} with {type(error).__name__}: {error}"
             fix = "if it works in one process, give inputs the batch dimension first, and return tensors from blocks"
             report = 1, what, f"{fix} instead of collecting them"
+            if EMPTY_TENSOR.search(str(error)):
+                fix = (
+                    "forward() probably uses a layer's weights without calling it, and they are empty in other stages. "
+                    "Do that in the training loop, where parameters are whole"
+                )
+                report = 1, what, fix
         positions, reports = zip(*self._mesh.all_gather("pipeline trial", (position, report)), strict=True)
         if any(reports) or len(set(positions)) > 1:
             self._is_shared = True
@@ -267,6 +298,7 @@ class _Consensus:
 def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[list[str]]:
     """Disable gradients, and restore buffers and random states. Afterwards, the list names the changed buffers."""
     saved = {name: (buffer, buffer.clone()) for name, buffer in model.named_buffers() if not buffer.is_sparse}
+    attributes = {name: (each, set(vars(each))) for name, each in model.named_parameters()}
     changed: list[str] = []
     has_fast_path = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)  # The real pass has gradients, and will not take it.
@@ -284,6 +316,11 @@ def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[lis
                     path, _, attribute = name.rpartition(".")
                     buffer.data.copy_(value)
                     setattr(model.get_submodule(path), attribute, buffer)
+    for name, (parameter, known) in attributes.items():
+        for key in vars(parameter).keys() - known:
+            if isinstance(vars(parameter)[key], Tensor):
+                what = f"forward() stores a tensor in {name}.{key}, which only one pipeline stage would have"
+                raise ModelError(what, "leave the parameter as it is, and compute with a changed copy of it")
 
 
 def _versions(batch: Any) -> list[int]:

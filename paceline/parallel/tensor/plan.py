@@ -67,7 +67,8 @@ def make_plan(model: nn.Module, ranks: int, table: Mapping[str, str] | None, spl
     if not any(style.splits_weight for style in plan.values()):
         raise ModelError(
             f"Tensor parallelism found no layers to split in {type(model).__name__}",
-            'name them, as in parallel={"tensor_plan": {"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}}',
+            'name them, as in parallel={"tensor_plan": {"blocks.*.up": "colwise", "blocks.*.down": "rowwise"}}. '
+            "If they are parametrized, or are not plain linear layers, use fsdp",
         )
     _validate(model, plan, ranks)
     return plan
@@ -116,7 +117,7 @@ def _automatic_plan(model: nn.Module, ranks: int, splits_vocabulary: bool) -> Pl
     plan = _parse(_without_unknown_styles(required) if required else propose_table(model))
     plan, misfit = _replace_misfits(model, plan, ranks)
     layers = _fallback_candidates(model, only_blocks=not splits_vocabulary)
-    reason = str(misfit or "")
+    reason = misfit.what if misfit else ""
     if not any(style.splits_weight and (name in layers or block_name(name)) for name, style in plan.items()):
         plan = _fallback_plan(model, [name for name in layers if name not in optional], ranks) | plan
         reason = (

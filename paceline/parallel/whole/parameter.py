@@ -282,6 +282,12 @@ class WholeParameter(nn.Parameter):
             result = func(*args, **kwargs)
         return parameters[id(result)][1] if id(result) in parameters else result
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Also give the script's own attributes to the shard, which the model's `forward` sees."""
+        super().__setattr__(name, value)
+        if name in vars(self) and name != "binding" and "binding" in vars(self):
+            vars(self.binding.shard.parameter)[name] = value
+
     def detach(self) -> Tensor:
         return self.binding.shard.parameter.detach() if is_using_shards() else WholeTensor(self.binding.values)
 

@@ -7,6 +7,7 @@ outside, and released scripts with the first kind are right, so by default these
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.train.optim.loss_scaling import local
+from paceline.train.resume import object_registry
 
 FIRST_STEPS, THEN_EVERY = 10, 100
 """The steps in which values are compared. All steps compare version counters, which miss writes through `.data`."""
@@ -23,6 +25,10 @@ HARMLESS = "a mask or a constant factor gives one process's result. For a change
 EDITED = (
     "the script changes the gradient of {} before optimizer.step(), where it covers only this worker's batch",
     f"{HARMLESS}, such as clipping by hand, {AVERAGE_FIRST}",
+)
+CLIPPED = (
+    "the script changes the gradient of {} after clipping, but clipping waits for the average and so acts last",
+    f"{AVERAGE_FIRST}, or clip last",
 )
 HOOKED = (
     "a hook changes the gradient of {} during backward(), where it covers only a share of the batch",
@@ -49,7 +55,8 @@ class LocalGradientCheck:
     """Follows backward passes and steps. `parameters` has those of each optimizer, and `step` counts the steps."""
 
     def __init__(self, step: Callable[[], int], report: Report) -> None:
-        self.is_active = self._has_passed = False
+        self.is_active = self._has_passed = self._is_clipped = False
+        self._warned: set[tuple[str, str]] = set()
         self._step, self._report = step, report
         self._parameters: Sequence[Mapping[str, nn.Parameter]] = ()
         self._snapshots: dict[int, Snapshot] = {}
@@ -68,7 +75,7 @@ class LocalGradientCheck:
         return (step := self._step()) < FIRST_STEPS or step % THEN_EVERY == 0
 
     def after_backward(self) -> None:
-        self._has_passed = True
+        self._has_passed, self._is_clipped = True, False
         self.record_gradients()
         if self._compares_values:
             before = self._weight_norms
@@ -80,7 +87,16 @@ class LocalGradientCheck:
         self._weight_norms = {}
         is_scaled = hasattr(optimizer, "found_inf")
         if self.is_active and self._has_passed and (name := self.edited_gradient(optimizer_index, is_scaled)):
-            self._warn(EDITED, name)
+            self._warn(CLIPPED if self._is_clipped else EDITED, name)
+
+    def on_clip(self) -> None:
+        """Record a clipping call that takes effect in the step."""
+        if self.is_active and self._has_passed and not self._is_clipped:
+            for index in range(len(self._parameters)):
+                if name := self.edited_gradient(index, self._compares_values and object_registry.has_active_scaler()):
+                    self._warn(EDITED, name)
+            self.record_gradients()
+            self._is_clipped = True
 
     def record_gradients(self) -> None:
         self._snapshots = {index: self._snapshot(index) for index in range(len(self._parameters))}
@@ -91,7 +107,10 @@ class LocalGradientCheck:
             return None
         now = self._snapshot(optimizer_index)
         changed = (name for name, stamp in now.stamps.items() if before.stamps.get(name, stamp) != stamp)
-        return next(changed, None) or (None if is_scaled else _first_changed(before.norms, now.norms))
+        dropped = (name for name in before.stamps if self._is_clipped and name not in now.stamps)
+        return next(itertools.chain(changed, dropped), None) or (
+            None if is_scaled else _first_changed(before.norms, now.norms)
+        )
 
     def _snapshot(self, index: int) -> Snapshot:
         gradients = {name: grad for name, p in self._parameters[index].items() if (grad := p.grad) is not None}
@@ -99,8 +118,9 @@ class LocalGradientCheck:
         return Snapshot(stamps, _norms(gradients) if self._compares_values else {})
 
     def _warn(self, text: tuple[str, str], name: str) -> None:
-        self.is_active = False
-        self._report(text[0].format(name), text[1])
+        if text not in self._warned:
+            self._warned.add(text)
+            self._report(text[0].format(name), text[1])
 
 
 @torch.no_grad()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCop
 MEAN, SUM = 1, 2
 """ATen's codes for `reduction`."""
 
-CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 3
+CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 10
 """How many backward passes are read. Reading a divisor on a GPU stalls the host."""
 
 SUMMED = (
@@ -22,7 +23,7 @@ SUMMED = (
 )
 WEIGHTED = (
     "the cross-entropy has class weights or ignored targets, so the workers' average is not one process's mean",
-    "call worker.weight(class_weights[labels].sum()) for each batch, or give the number of targets",
+    "give worker.weight() each batch's divisor: its number of targets, or class_weights[labels].sum()",
 )
 
 
@@ -84,15 +85,18 @@ class ReductionCheck:
         self._passes = 0
         self._summed: set[float] = set()
         self._is_weighted = False
+        self._first_shares: dict[int, float] = {}
+        """Each term's first divisor per target. If it stays, as for shifted labels without padding, all is well."""
 
     def before_backward(self, loss: Any) -> None:
         if not (self._is_active and isinstance(loss, Tensor) and loss.numel() == 1):
             return
         self._passes += 1
         self._is_active = self._passes < (CHECKED_ON_CPU if loss.is_cpu else CHECKED_ON_DEVICE)
-        for node, factor in _terms(loss, True):
+        for index, (node, factor) in enumerate(_terms(loss, True)):
             if _is_mean_cross_entropy(node):
-                self._is_weighted |= float(node._saved_total_weight) != node._saved_target.numel()
+                share = float(node._saved_total_weight) / max(1, node._saved_target.numel())
+                self._is_weighted |= not math.isclose(share, self._first_shares.setdefault(index, share), rel_tol=1e-3)
             elif factor and hasattr(type(node), "_saved_reduction") and node._saved_reduction == SUM:
                 self._summed.add(abs(factor))
 

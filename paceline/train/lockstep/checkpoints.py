@@ -136,7 +136,7 @@ class LoopCheckpoints:
             self._count_postponed(is_due)
             yield batch
             if saved is not None and saved["drawn"]:
-                self._state.variables.warn_reset_counters()
+                self._state.variables.warn_reset_counters(saved["drawn"])
 
     # Saving -----------------------------------------------------------------------------------------------------------
 

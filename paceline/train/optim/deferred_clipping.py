@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -31,6 +31,7 @@ class Clipper:
         self._windows = windows
         self._accumulates = accumulates
         self.is_local = self.was_called = False
+        self.on_deferred: Callable[[], None] = lambda: None
         self.is_immediate = False
         """Whether `.grad` already holds the gradient of the update, so that clipping need not wait for the step."""
         self._names: dict[Tensor, str] = {}
@@ -172,6 +173,7 @@ class Clipper:
     def _covered(self, parameters: list[Tensor]) -> list[Window]:
         """Return the optimizers that train these parameters. Raises ModelError if one is only partly covered."""
         self.was_called = True
+        self.on_deferred()
         given, found = set(map(id, parameters)), []
         for window in self._windows:
             ours = {id(p) for p in window.parameters.values() if p.requires_grad}

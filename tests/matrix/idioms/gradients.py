@@ -27,6 +27,14 @@ class ClipValue(Idiom):
         nn.utils.clip_grad_value_(run.model.parameters(), 0.02)
 
 
+class ClipThenDrop(Idiom):
+    """Call `clip_grad_norm_`, and then set a gradient to None."""
+
+    def after_backward(self, run):
+        nn.utils.clip_grad_norm_(run.model.parameters(), 0.3)
+        run.model.head.weight.grad = None
+
+
 class ClipOneBlock(Idiom):
     """Call `clip_grad_norm_` on one block."""
 

@@ -9,7 +9,7 @@ class OneCycle(Idiom):
     """Step `OneCycleLR`, which also changes the momentum, after each update."""
 
     def scheduler(self, run):
-        return lr_scheduler.OneCycleLR(run.optimizer, 0.2, total_steps=EPOCHS * len(run.loader) + 1)
+        return lr_scheduler.OneCycleLR(run.optimizer, 2 * run.optimizer.defaults["lr"], EPOCHS * len(run.loader) + 1)
 
 
 class WarmupThenCosine(Idiom):
@@ -46,7 +46,7 @@ class RateByHand(Idiom):
 
     def before_step(self, run):
         for group in run.optimizer.param_groups:
-            group["lr"] = 0.02 * min(run.step + 1, 13 - run.step)
+            group["lr"] = 0.2 * run.optimizer.defaults["lr"] * min(run.step + 1, 5)
 
 
 class RateFromBatchIndex(Idiom):
@@ -55,7 +55,8 @@ class RateFromBatchIndex(Idiom):
     loops = ("plain", "with_accelerate")
 
     def before_step(self, run):
-        run.optimizer.param_groups[0]["lr"] = 0.15 * (1 - (run.epoch + run.index / len(run.loader)) / EPOCHS)
+        epochs = run.epoch + run.index / len(run.loader)
+        run.optimizer.param_groups[0]["lr"] = run.optimizer.defaults["lr"] * (1 - epochs / EPOCHS)
 
 
 class HalveRateInPlace(Idiom):
@@ -92,7 +93,7 @@ class RateFromTrainingLoss(Idiom):
         return loss
 
     def after_step(self, run):
-        run.optimizer.param_groups[0]["lr"] = 0.1 * self.last
+        run.optimizer.param_groups[0]["lr"] = run.optimizer.defaults["lr"] * self.last
 
 
 class RateFromGatheredLoss(RateFromTrainingLoss):
@@ -100,7 +101,7 @@ class RateFromGatheredLoss(RateFromTrainingLoss):
 
     def after_step(self, run):
         losses = run.worker.all_gather("loss", self.last, per_rank=True).values()
-        run.optimizer.param_groups[0]["lr"] = 0.1 * sum(losses) / len(losses)
+        run.optimizer.param_groups[0]["lr"] = run.optimizer.defaults["lr"] * sum(losses) / len(losses)
 
 
 class AnnealLayerAttribute(Idiom):

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
-from tests.matrix.script import VOCABULARY, WIDTH, Idiom
+from tests.matrix.script import VOCABULARY, WIDTH, Block, Idiom
 
 
 class ClampInPlace(Idiom):
@@ -108,6 +108,15 @@ class DecayBeforeEpoch(Idiom):
         run.model.head.weight.data.mul_(0.5)
 
 
+class EditThroughNumPy(Idiom):
+    """Centre a weight through `numpy()`, inside `worker.whole_parameters()`."""
+
+    def after_step(self, run):
+        with run.worker.whole_parameters(run.model.head):
+            weight = run.model.head.weight.detach().numpy()
+            weight -= weight.mean(axis=1, keepdims=True)
+
+
 class FlatVector(Idiom):
     """Edit the weights through `parameters_to_vector` and `vector_to_parameters`."""
 
@@ -196,3 +205,73 @@ class WeightsToNumPy(Idiom):
 
     def finish(self, run):
         run.observe("weight", run.model.blocks[1].mlp[0].weight.detach().cpu().numpy())
+
+
+class ShrinkingBlock(Block):
+    def forward(self, x):
+        if self.training:
+            self.mlp[2].weight.data.mul_(0.9)
+        return super().forward(x)
+
+
+class ShrinkInForward(Idiom):
+    """Scale a weight in every training call of `forward`."""
+
+    def build(self, run):
+        run.model.blocks.append(ShrinkingBlock())
+
+
+class RoundedBlock(Block):
+    def forward(self, x):
+        weight = self.mlp[0].weight
+        if not hasattr(weight, "exact"):
+            weight.exact = weight.data.clone()
+        weight.data = (4 * weight.exact).round() / 4
+        return super().forward(x)
+
+
+class RoundInForward(Idiom):
+    """Round a weight in `forward`, and keep its exact values in an attribute of the parameter."""
+
+    def build(self, run):
+        run.model.blocks.append(RoundedBlock())
+
+    def after_backward(self, run):
+        for p in run.model.parameters():
+            if hasattr(p, "exact"):
+                p.data.copy_(p.exact)
+
+    def after_step(self, run):
+        for p in run.model.parameters():
+            if hasattr(p, "exact"):
+                p.exact.copy_(p.data)
+
+
+class GatedBlock(Block):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("gate", torch.ones(WIDTH))
+
+    def forward(self, x):
+        return self.gate * super().forward(x)
+
+
+class EditBuffer(Idiom):
+    """Change a block's buffer in place, and read it."""
+
+    def build(self, run):
+        run.model.blocks.append(GatedBlock())
+        self.block = len(run.model.blocks) - 1
+
+    def after_step(self, run):
+        gate = run.model.blocks[self.block].gate
+        gate[run.step % WIDTH] *= 0.5
+        run.observe("gate", gate.sum())
+
+
+class AssignBuffer(EditBuffer):
+    """Replace a block's buffer by one that is computed from it."""
+
+    def after_step(self, run):
+        block = run.model.blocks[self.block]
+        block.gate = 0.9 * block.gate + 0.01 * torch.arange(WIDTH)
