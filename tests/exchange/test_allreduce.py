@@ -281,7 +281,7 @@ def test_replicas_that_drift_apart_are_made_equal(tmp_path: Path, monkeypatch: p
     def drift(worker: Any, step: int, model: nn.Module, *_: Any) -> None:
         weight = next(model.parameters())
         if step == 1:
-            memory = torch.from_numpy(weight.detach().numpy())  # which leaves no trace
+            memory = torch.from_numpy(weight.detach()[1:].numpy())  # which leaves no trace
             memory[0, 0] += 1e-9 * worker.rank
         if step == STEPS - 1:
             drifted[worker.rank] = values(model)

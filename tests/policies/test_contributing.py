@@ -21,7 +21,7 @@ TEXT = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text()
 def partial() -> Iterator[None]:
     module = types.ModuleType("partial_from_contributing")
     sys.modules[module.__name__] = module
-    code = TEXT.split("```python\n")[1].split("```")[0]
+    code = TEXT.split("## Add a policy")[1].split("```python\n")[1].split("```")[0]
     exec(compile(code, "CONTRIBUTING.md", "exec"), vars(module))
     yield
     del REGISTRY["partial"], sys.modules[module.__name__]

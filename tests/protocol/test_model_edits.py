@@ -166,8 +166,20 @@ def test_writes_without_a_trace_are_found() -> None:
         traces.sample()
         assert traces.untracked_write() is None
         if hidden == "numpy":
-            weight.detach().numpy()[0, 0] = 4
+            weight.detach()[1].numpy()[0] = 4
         else:
             older[1, 1] = 5
         assert not traces.is_dirty(0)
         assert traces.untracked_write() is weight
+
+
+@table.applied()
+def test_a_parameter_is_dirty_once_its_numpy_view_has_changed() -> None:
+    weight = nn.Linear(2, 2).weight
+    traces = DirtyTracker([weight], [])
+    view = weight.detach().numpy()
+    assert not traces.is_dirty(0)
+    view[0, 0] = 4
+    assert traces.is_dirty(0)
+    traces.mark_clean(0)
+    assert not traces.is_dirty(0)
