@@ -21,6 +21,13 @@ class DecayOnlyMatrices(Idiom):
         return adam([{"params": matrices, "weight_decay": 0.5}, {"params": others, "weight_decay": 0}])
 
 
+class ForeachKernels(Idiom):
+    """Give AdamW `foreach=True`, which is the default on GPUs."""
+
+    def optimizer(self, run):
+        return adam(run.model.parameters(), foreach=True)
+
+
 class RatePerParameter(Idiom):
     """Give each parameter its own group and learning rate."""
 
