@@ -50,5 +50,5 @@ def train(worker: Any) -> None:
 
 def test_the_functions_that_do_not_depend_on_ddp_pass(tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.chdir(tmp_path)
-    paceline.launch(train, workers=2)
+    paceline.launch(train, workers=2, on_mismatch="warn")  # Some functions draw other random data in each process.
     assert len(list(tmp_path.glob("*.passed"))) == 2 * len(" ".join(PASSING.values()).split())

@@ -114,7 +114,7 @@ class Accelerator(WorkerAccelerator):
             register_missed_schedulers(self._watched_optimizers)
             self._watch_schedulers()
             self.start_training(models, wrappers)
-            wrappers[0].optimizer.step_checks.append(self._check_step)
+            wrappers[0].optimizer.register_step_pre_hook(self._before_step)
         return prepared
 
     def _watch_schedulers(self) -> None:
@@ -167,6 +167,18 @@ class Accelerator(WorkerAccelerator):
         super().backward(loss * factor, **kwargs)
         if factor and self.sync_gradients:
             self.worker.log(loss=loss.detach().mean())
+
+    def _before_step(self, _: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Check the step now, or after its closure, which runs the backward pass."""
+        if (closure := args[1] if args[1:] else kwargs.get("closure")) is None:
+            return self._check_step()
+
+        def checked() -> Any:
+            loss = closure()
+            self._check_step()
+            return loss
+
+        return args[:1], kwargs | {"closure": checked}
 
     def _check_step(self) -> None:
         if not self._has_run_backward:
