@@ -18,7 +18,7 @@ from paceline.model import scratch
 from paceline.model.scratch import MIN_FILE_BYTES, temporary_file
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.shards import ParameterShard, TensorShard
+from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.whole.parameter import WholeParameter
 from paceline.parallel.whole.state_entry import entry_for
@@ -81,6 +81,8 @@ class WholeStateDicts:
             key, current = prefix + attribute, getattr(module, attribute)
             if not isinstance(whole := state.get(key), Tensor) or whole is current or _is_open(shard):
                 continue
+            if isinstance(shard, BufferShard) and not shard.is_held and whole.shape == current.shape:
+                continue  # Other stages keep a copy that the script can read, and PyTorch loads it.
             if whole.shape == shard.shape:
                 shard.load(whole)
             else:
