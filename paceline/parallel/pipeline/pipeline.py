@@ -26,6 +26,7 @@ from paceline.parallel.pipeline import (
     remote_outputs,
     replicated,
 )
+from paceline.parallel.pipeline.buffers import BufferCopies
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, Overlap
 from paceline.parallel.pipeline.memory import MemoryPlan
 from paceline.parallel.pipeline.messages import Channel, LinkChannel
@@ -57,6 +58,7 @@ class Pipeline:
     Attributes:
         after_backward: Functions that every stage calls when a whole backward pass has ended.
         spares: This rank's copies of the other stages' initial weights.
+        buffers: Updates this rank's copies of their buffers.
 
     Raises:
         ModelError: The model has too few blocks, or does not fit `cuts`, `replicate` or the memory.
@@ -81,6 +83,7 @@ class Pipeline:
         assign_first_cuts(placement, parallel, memory)
         placement.keeps_spares &= self.spares.are_lasting or not parallel.cuts
         placement.release_foreign_parameters(self._channel.rank)
+        self.buffers = BufferCopies(placement, self._channel)
         self._overlap: Overlap | None = None
         if has_links:
             layers = {module: None for unit in placement.units.values() for module in unit.module.modules()}
@@ -183,6 +186,7 @@ class Pipeline:
         with self._summed_gradients(inputs):
             runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
         self._end_backward()
+        self.buffers.after_planned_pass(plan.changed_buffers)
         mean = sum(loss.detach() * share for loss, share in zip(runner.results, shares, strict=False))
         pairs = zip(trees.differentiable(batch), inputs, strict=True)
         if upstream := [(tensor, leaf.grad) for tensor, leaf in pairs if leaf.grad is not None]:
@@ -202,7 +206,9 @@ class Pipeline:
             plan = None if has_cache or kwargs.get("use_cache") else self._prepare_evaluation(work, module)
             if plan is None:
                 with self._interceptor.routed_to(functools.partial(_relay, self._channel)):
-                    return forward(*args, **kwargs)
+                    output = forward(*args, **kwargs)
+                self.buffers.after_relayed_pass()
+                return output
         elif has_cache:
             huggingface.reject_cache()
         else:
@@ -211,7 +217,9 @@ class Pipeline:
             return forward(*args, **kwargs)
         loop = remote_outputs if plan.has_self_contained_end else plain_loop
         backward = functools.partial(self._plain_backward, module, plan)
-        return loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
+        output = loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
+        self.buffers.after_planned_pass(plan.changed_buffers)
+        return output
 
     def _runner(
         self, work: Workload, plan: Plan, objective: Callable[[int, Tensor], Tensor] | None = None

@@ -88,7 +88,9 @@ class Probe:
         if not plan.calls:
             return plan
         norms = self._weight_norms()  # A first pass may clamp or round them, as the real one will.
-        plan.has_self_contained_end = all(self._channel.mesh.all_gather("pipeline outputs", whole.is_self_contained()))
+        traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changed_buffers))
+        plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
+        plan.changed_buffers = tuple({name: None for _, names in traces for name in names})
         parts = []
         for rows in samples:
             parts.append(self._run(work, batched, rows, stop=None if work.is_loss else len(plan.calls)))

@@ -179,6 +179,7 @@ class Plan:
     is_random: bool
     has_self_contained_end: bool = False
     """Whether the code after the last unit only computes the returned value, so that one rank alone can run it."""
+    changed_buffers: tuple[str, ...] = ()
 
     def stages(self) -> list[Stage]:
         stages: list[Stage] = []

@@ -72,6 +72,7 @@ class SplitExchange(Exchange):
         self.inspections: Sequence[Inspection] = ()
         """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
         self._mirror: Mirror | None = None
+        self._share_buffers: Callable[[], object] = lambda: None
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
         self._evaluations: list[contextlib.ExitStack] = []
         self._status: Sequence[Any] = 0, True, []
@@ -87,6 +88,8 @@ class SplitExchange(Exchange):
         self.spec, self._shards = split.spec, RankShards(split)
         self._whole = whole = WholeModel(self._shards, commands)
         self._view, self._file = StateView(split, commands), WeightsFile(whole, commands)
+        if split.pipeline is not None:
+            self._share_buffers = commands.register_one_way("share buffers", split.pipeline.buffers.after_loading)
         self._inner: Exchange
         if on_servers or job.uses_local_steps:
             self._mirror = Mirror(whole, commands)
@@ -121,6 +124,17 @@ class SplitExchange(Exchange):
             return result
 
         return self._commands.lead(synchronized, kind, name)
+
+    def _load(self, name: str, function: Callable[[], Result], kind: Any = None) -> Result:
+        """Like `_lead`, for a function that loads weights. A pipeline's stages then share the buffers they got."""
+
+        def load() -> Result:
+            result = self._lead(name, function, kind)
+            if not self._commands.is_abandoned:
+                self._share_buffers()
+            return result
+
+        return self._commands.lead(load, kind, name)
 
     def _collect_edits(self) -> None:
         if self._is_evaluation_abandoned:
@@ -169,6 +183,7 @@ class SplitExchange(Exchange):
                 result = self._inner.join(mirror.model, mirror.optimizers, data, expected_weight)
                 mirror.scatter()
             self._follow_inner()
+            self._share_buffers()
             self._has_joined = True
             return result
 
@@ -176,10 +191,10 @@ class SplitExchange(Exchange):
         return self._commands.lead(join, JoinResult, "prepare")
 
     def rejoin(self) -> JoinResult | None:
-        return self._lead("rejoin", self._inner.rejoin, JoinResult | None)
+        return self._load("rejoin", self._inner.rejoin, JoinResult | None)
 
     def load_final(self, versions: Sequence[int]) -> None:
-        self._lead("load final weights", lambda: self._inner.load_final(versions))
+        self._load("load final weights", lambda: self._inner.load_final(versions))
 
     def save_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
         """Write the whole model to the leader's `path`, like `weights_file.save_weights`."""
@@ -285,7 +300,7 @@ class SplitExchange(Exchange):
         self._lead("publish edits", self._inner.publish_edits)
 
     def refresh(self, now: m.WeightsSent | None = None) -> None:
-        self._lead("refresh", lambda: self._inner.refresh(now))
+        self._load("refresh", lambda: self._inner.refresh(now))
 
     @contextlib.contextmanager
     def latest_weights(self) -> Iterator[None]:
@@ -329,7 +344,7 @@ class SplitExchange(Exchange):
             self._inner.resume_from(model)
 
     def finish_replay(self) -> None:
-        self._lead("finish replay", self._inner.finish_replay)
+        self._load("finish replay", self._inner.finish_replay)
 
 
 def _scalars(group: Mapping[str, Any]) -> dict[str, str]:

@@ -69,6 +69,8 @@ class SplitStepper(Stepper):
         if self.split.pipeline is not None:
             record_timeline(self.split.pipeline.take_spans(), self.split.mesh, self._context.log, self.count)
         super().step(optimizer_index, any(skips))
+        if self.split.pipeline is not None:
+            self.split.pipeline.buffers.after_step()
         if self.is_accumulating:
             whole.forget_gradients()
 

@@ -1,0 +1,62 @@
+"""Keep each stage's copies of the other stages' buffers up to date, because the script may read them anywhere."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from torch import Tensor
+
+from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.pipeline.messages import Channel
+from paceline.parallel.pipeline.placement import Placement
+
+SMALL_ELEMENTS = 2**16
+"""Larger buffers, such as causal masks, are too slow to compare for each generated token."""
+
+
+class BufferCopies:
+    """All ranks of the worker call the methods together. Without buffers to compare, they send nothing."""
+
+    def __init__(self, placement: Placement, channel: Channel) -> None:
+        self._placement, self._channel = placement, channel
+        self._changing: set[str] = set()
+        self._persistent = {
+            f"{path}.{key}".removeprefix("."): buffer.numel()
+            for path, module in placement.model.named_modules()
+            for key, buffer in module._buffers.items()
+            if buffer is not None and not buffer.is_sparse and key not in module._non_persistent_buffers_set
+        }
+
+    def after_planned_pass(self, changed: Iterable[str]) -> None:
+        """Update the buffers that the probe has seen this kind of pass change."""
+        self._changing.update(changed)
+        self._update(changed)
+
+    def after_relayed_pass(self) -> None:
+        """Such a pass has no probe, and may be one that collects statistics."""
+        self._update({*self._changing, *(name for name, size in self._persistent.items() if size <= SMALL_ELEMENTS)})
+
+    def after_step(self) -> None:
+        """A step averages changed buffers over the fsdp ranks and the workers."""
+        self._update(self._changing)
+
+    def after_loading(self) -> None:
+        self._update(self._persistent)
+
+    def _update(self, names: Iterable[str]) -> None:
+        placement, channel = self._placement, self._channel
+        owners = {name: holders[0] for name in sorted(names) if len(holders := placement.holders(name)) == 1}
+        if not owners:
+            return
+        buffers = {name: placement.model.get_buffer(name) for name in owners}
+        rows = channel.mesh.all_gather("the stages' buffers", list(map(digest_of, buffers.values())))
+        columns = zip(*(rows[rank] for rank in channel.mesh.ranks("pipeline")), strict=True)
+        stale = [name for name, digests in zip(owners, columns, strict=True) if len(set(digests)) > 1]
+        for owner in sorted({owners[name] for name in stale}):
+            sent: dict[str, Tensor] = {name: buffers[name].detach() for name in stale if owners[name] == owner}
+            received = channel.broadcast(sent, owner)
+            for name, values in received.items() if owner != channel.rank else ():
+                if (values.shape, values.dtype) == (buffers[name].shape, buffers[name].dtype):
+                    buffers[name].data.copy_(values)
+                else:  # The observers of quantization resize theirs.
+                    buffers[name].data = values
