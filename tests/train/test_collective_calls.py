@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ScriptError, TimedOut
 from paceline.runtime.launch.threads import launch_threads
@@ -51,3 +52,20 @@ def test_mismatched_calls_raise(tmp_path: Path) -> None:
         assert has_timed_out.wait(HANGS_S)
 
     launch_threads(train, workers=2, runs=str(tmp_path))
+
+
+@pytest.mark.parametrize("via", ["servers", "allreduce"])
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_call_in_a_step_that_another_worker_lacks_raises_at_once(via, is_stream, tmp_path):
+    def train(worker):
+        model, (x, y) = small_model(), regression()
+        batches = DataLoader(TensorDataset(x[:9], y[:9]), 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        model, optimizer, loader = worker.prepare(model, optimizer, list(batches) if is_stream else batches)
+        for inputs, targets in loader:
+            mse(model, inputs, targets).backward()
+            optimizer.step()
+            worker.all_gather("loss", 0.0, timeout_s=HANGS_S)
+
+    with pytest.raises(ScriptError, match="worker 0 is at 'loss', but worker 1 is at 'the end of its batches'"):
+        launch_threads(train, workers=2, via=via, runs=str(tmp_path))

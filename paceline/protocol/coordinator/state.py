@@ -22,6 +22,8 @@ from paceline.protocol.membership.log_locations import LogLocations
 
 UNPREPARED = "it returned before prepare()"
 
+OUT_OF_BATCHES = m.Gather("the end of its batches")
+
 
 @dataclass(slots=True)
 class RunState:
@@ -106,7 +108,8 @@ class RunState:
         """Answer an all-gather once every expected and registered worker has entered it.
 
         A worker that still replays its script is elsewhere in it, so it gathers alone. A replacement that has
-        entered the next epoch takes no part in the others' calls at the end of the previous one.
+        entered the next epoch takes no part in the others' calls at the end of the previous one. Workers that have run
+        out of batches can never enter a call inside the loop. They count as being in another call, which is an error.
         """
         replaying = self.training.progress.entering if self.training is not None else set()
         if alone := sorted(replaying & self.gathers.keys()):
@@ -114,10 +117,19 @@ class RunState:
         ahead = self.training.progress.ahead_of(self.gathers) if self.training is not None and self.gathers else set()
         if self.training is not None and (stepping := {rank for rank, each in self.gathers.items() if each.is_of_step}):
             ahead |= self.training.updates.rounds[0].state.paused - stepping
-        if not self.gathers.keys() >= (self.expected | self.registered.keys()) - replaying - ahead - self.ending.keys():
+        absent = (self.expected | self.registered.keys()) - replaying - ahead - self.ending.keys() - self.gathers.keys()
+        if absent and not self._wait_for_gathering_workers(absent):
             return []
         requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}
-        return broadcast(sorted(requests), m.Gathered(requests))
+        return broadcast(sorted(requests), m.Gathered(requests | dict.fromkeys(sorted(absent), OUT_OF_BATCHES)))
+
+    def _wait_for_gathering_workers(self, ranks: set[int]) -> bool:
+        """Return whether these workers wait for the end of an epoch that a worker in an all-gather has not finished."""
+        if self.training is None or not self.gathers:
+            return False
+        dispatcher = self.training.epochs.dispatcher
+        is_held_open = not dispatcher.examples or not dispatcher.busy.isdisjoint(self.gathers)
+        return is_held_open and all(dispatcher.stalled.get(rank) == dispatcher.epoch for rank in ranks)
 
     def review_missing(self) -> list[Action]:
         """Decide whether to wait for failed workers' data. The kind of data is known only once training runs."""
