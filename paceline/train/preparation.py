@@ -25,6 +25,7 @@ from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.precision import apply_autocast, widen
 from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
+from paceline.train.checks.averaged_buffers import AveragedBufferCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.process_setup import describe_setup
@@ -169,8 +170,10 @@ class Preparation:
             stepper.recorders = [SettingsRecorder(context, model, each, i, window) for i, (each, window) in pairs]
         context.in_flight.watch([window.gradients for window in stepper.windows])
         stepper.clipper.watch(model, is_independent)
+        buffers = [buffer.name for buffer in spec.buffers]
+        stepper.buffer_check = AveragedBufferCheck(model, buffers, stepper.report)
         if context.job.on_nan == "skip":
-            stepper.stats_guard = RunningStatsGuard(model, [buffer.name for buffer in spec.buffers])
+            stepper.stats_guard = RunningStatsGuard(model, buffers)
 
         if context.rank == 0:
             context.log.write("model", spec=spec, data=data)
@@ -225,6 +228,8 @@ class Preparation:
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
         context.loader.observers += [stepper.loader_check.on_batch, stepper.padding_check.on_batch]
+        if self._shard:
+            context.loader.on_epoch_end = stepper.warn_if_steps_missed
         stepper.loader_check.is_active = (
             self._shard and job.max_workers * job.parallel.fsdp > 1 and not state.is_replaying
         )

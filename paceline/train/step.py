@@ -16,6 +16,7 @@ from paceline.log import notice
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.mismatch import Difference
+from paceline.train.checks.averaged_buffers import AveragedBufferCheck
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
@@ -29,6 +30,13 @@ from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.scheduler_pace import pace
+
+MISSED_STEP = (
+    "worker {} has no batch for an epoch's last step, so its loop runs less often than the model is updated. Every "
+    "example counts and schedulers catch up, but the script's own step counters and running averages fall behind",
+    "if training depends on those, count steps with worker.version, or give all workers equally many batches, as "
+    "drop_last=True does for a dataset with a length",
+)
 
 
 class Stepper:
@@ -49,6 +57,7 @@ class Stepper:
         is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
         self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
+        self.buffer_check: AveragedBufferCheck | None = None
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
@@ -185,6 +194,8 @@ class Stepper:
             cpu_s=context.client.cpu_s(),
             optimizer_index=optimizer_index,
         )
+        if self.buffer_check is not None:
+            self.buffer_check.after_step(context.exchange.wait)
         self.padding_check.on_step()
         self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
         if weight and context.loader is not None:
@@ -244,6 +255,8 @@ class Stepper:
     def after_backward(self) -> None:
         if self.gradient_check.is_active and self.shares_steps:
             self.gradient_check.after_backward()
+        if self.buffer_check is not None and (self.shares_steps or self._job.parallel.fsdp > 1):
+            self.buffer_check.after_backward()
 
     def add_weight(self, amount: float) -> None:
         self.padding_check.is_active = False
@@ -264,6 +277,11 @@ class Stepper:
         """Send everything that the other workers would wait for."""
         self._close_windows()
         self.flush()
+
+    def warn_if_steps_missed(self) -> None:
+        """Call this at the end of an epoch, when the model has all the updates of the other workers."""
+        if self.shares_steps and self._version is not None and self._context.exchange.version > self._version:
+            self.report(MISSED_STEP[0].format(self._context.rank), MISSED_STEP[1])
 
     def flush(self) -> None:
         """Send pending local updates."""

@@ -25,7 +25,7 @@ class Refusal:
 PLAIN_WORKERS = "servers allreduce resume"
 WORKERS = f"{PLAIN_WORKERS} accelerate trainer lightning trainer_resume"
 FSDP = "fsdp split_resume"
-PIPELINES = "pipeline machines trainer_machines"
+PIPELINES = "pipeline machines machines_resume trainer_machines"
 SPLITS = f"{FSDP} {PIPELINES} tensor"
 
 AVERAGE_FIRST = "Call `worker.average_gradients()` after `backward()`."
@@ -34,7 +34,7 @@ REFUSALS = [
     Refusal("ClipOneBlock", WORKERS, ModelError, "average_gradients() before clipping", AVERAGE_FIRST),
     Refusal(
         "AddParameterGroup",
-        f"{PLAIN_WORKERS} fsdp split_resume pipeline machines tensor",
+        f"{PLAIN_WORKERS} fsdp split_resume pipeline machines machines_resume tensor",
         OptimizerError,
         "add_param_group() cannot continue the epochs",
         "Call `prepare` again, or start with all groups and give the late ones `lr = 0`.",
@@ -74,7 +74,7 @@ REFUSALS = [
     Refusal("PruneDuringTraining", SPLITS, ModelError, "after the model was split", "Multiply by a mask instead."),
     Refusal(
         "GradientsFromAutograd",
-        "fsdp split_resume pipeline machines",
+        "fsdp split_resume pipeline machines machines_resume",
         ModelError,
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",
@@ -98,6 +98,25 @@ REFUSALS = [
     Refusal(
         "ClipThenDrop", WORKERS, ScriptError, "after clipping", AVERAGE_FIRST, warns=True, in_pairs="ClipNorm ClipValue"
     ),
+    Refusal("SumInBuffer", PIPELINES, ModelError, "updates the buffer", "Set `micro_batches = 1`."),
+    Refusal(
+        "SumInBuffer",
+        f"{WORKERS} {FSDP}",
+        ScriptError,
+        "changes the buffer",
+        "Combine the sums with `worker.all_gather`, and write the buffer in the loop.",
+        warns=True,
+    ),
+    Refusal(
+        "CountStepsOfOddStream",
+        PLAIN_WORKERS,
+        ScriptError,
+        "has no batch for an epoch's last step",
+        "Count steps with `worker.version`.",
+        warns=True,
+        in_pairs="ShortLastBatch LastBatchOfOne",
+    ),
+    Refusal("", PLAIN_WORKERS, ScriptError, "the end of its batches", "", in_pairs="RateFromGatheredLoss"),
     Refusal("SharpnessAware", WORKERS, ScriptError, "between two backward passes", AVERAGE_FIRST, warns=True),
     Refusal(
         "ClassWeights",
@@ -125,7 +144,7 @@ REFUSALS = [
     ),
     Refusal(
         "RateFromBatchIndex",
-        "resume",
+        "resume machines_resume",
         None,
         "after resuming",
         "Count the batches in a variable of your own, or use a scheduler.",

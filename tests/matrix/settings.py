@@ -65,6 +65,11 @@ SETTINGS = {
         ONE | {"fsdp": 2, "save_every": 4},
         kill_and_resume,
     ),
+    "machines_resume": Setting(
+        "one worker with `machines = 2` that is killed, and resumes within an epoch",
+        ONE | {"machines": 2, "save_every": 5},
+        kill_and_resume,
+    ),
     "federation": Setting("one round of a federation with one client", {}, federate),
     "accelerate": Setting("two workers in an accelerate loop", TWO, loop="with_accelerate"),
     "trainer": Setting("two workers under Hugging Face's Trainer", TWO, loop="with_trainer", owns=LOOP),

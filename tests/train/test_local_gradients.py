@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline.train.checks import loss_reduction
+from paceline.train.checks.averaged_buffers import AveragedBufferCheck
 from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks
 from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.optim import gradient_averaging
@@ -143,3 +144,16 @@ def test_losses_that_are_no_mean_over_examples(loss, needs_weight, warning, said
         check.before_backward(loss(torch.zeros(4, 2, requires_grad=True), torch.tensor(labels)))
     check.on_step(4, needs_weight)
     assert said == ([warning[0]] if warning else [])
+
+
+@pytest.mark.parametrize(
+    ("name", "factor", "warns"), [("usage", 1.1, True), ("usage", 1 + 1e-7, False), ("running_var", 1.1, False)]
+)
+def test_a_buffer_that_the_step_averages_is_reported_once(said, name, factor, warns):
+    model = nn.Module()
+    model.register_buffer(name, torch.ones(3))
+    check = AveragedBufferCheck(model, [name], said)
+    for _ in range(2):
+        check.after_backward()
+        check.after_step(wait=lambda: model.get_buffer(name).mul_(factor))
+    assert [name in each for each in said] == [True] * warns

@@ -54,6 +54,8 @@ class EpochIterator:
         self.epoch = -1
         self.prefetchers: list[Callable[[Any], None]] = []
         self.on_replayed_epoch: Callable[[], None] = lambda: None
+        self.on_epoch_end: Callable[[], None] = lambda: None
+        """Called when all workers have finished an epoch in which this one had batches."""
         self.observers: list[Callable[[Any], None]] = []
         """Called with each training batch before the loop receives it."""
         self.is_evaluating = False
@@ -230,6 +232,8 @@ class EpochIterator:
                 return
             self._is_over = True
             pace.finish_epoch()
+            if self._read:
+                self.on_epoch_end()
         self._in_flight.finish_pass()
 
     def _give_back(self, grants: tuple[int, ...], skip: bool) -> None:

@@ -7,7 +7,7 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate
 
-from tests.matrix.script import EXAMPLES, Idiom
+from tests.matrix.script import EXAMPLES, GLOBAL_BATCH, Idiom
 
 Pair = collections.namedtuple("Pair", "tokens labels")
 
@@ -115,14 +115,14 @@ class SamplerFollowsEpoch(Idiom):
 
 
 class Stream(IterableDataset):
-    def __init__(self, data):
-        self.data = data
+    def __init__(self, data, length=EXAMPLES):
+        self.data, self.length = data, length
 
     def __len__(self):
-        return EXAMPLES
+        return self.length
 
     def __iter__(self):
-        return (self.data[n * 5 % EXAMPLES] for n in range(EXAMPLES))
+        return (self.data[n * 5 % EXAMPLES] for n in range(self.length))
 
 
 class StreamedData(Idiom):
@@ -130,6 +130,29 @@ class StreamedData(Idiom):
 
     def loader(self, run):
         return DataLoader(Stream(run.data), run.batch_size)
+
+
+class CountStepsOfOddStream(Idiom):
+    """Read a stream that ends with half a global batch, and scale a weight at every other step of a counter."""
+
+    def loader(self, run):
+        return DataLoader(Stream(run.data, EXAMPLES - GLOBAL_BATCH // 2), run.batch_size)
+
+    def steps(self, run):
+        return run.step
+
+    def after_step(self, run):
+        if self.steps(run) % 2 == 0:
+            run.model.head.weight.data.mul_(0.9)
+
+
+class CountVersionsOfOddStream(CountStepsOfOddStream):
+    """Read a stream that ends with half a global batch, and scale a weight at every other `worker.version`."""
+
+    loops = ("plain",)
+
+    def steps(self, run):
+        return run.worker.version // len(run.optimizers) or run.step  # One plain process has no version.
 
 
 class PeekAtBatch(Idiom):

@@ -275,3 +275,42 @@ class AssignBuffer(EditBuffer):
     def after_step(self, run):
         block = run.model.blocks[self.block]
         block.gate = 0.9 * block.gate + 0.01 * torch.arange(WIDTH)
+
+
+class SummingBlock(Block):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("usage", torch.zeros(WIDTH))
+
+    def forward(self, x):
+        if self.training:
+            self.usage += x.detach().abs().sum((0, 1))
+        return super().forward(x)
+
+
+class SumInBuffer(Idiom):
+    """Add up each batch's activations in a buffer, as the codebook of a VQ-VAE does."""
+
+    def build(self, run):
+        run.model.blocks.append(SummingBlock())
+
+
+class FrozenBatchNormBlock(Block):
+    def __init__(self):
+        super().__init__()
+        self.batch_norm = nn.BatchNorm1d(WIDTH).eval()
+        self.batch_norm.running_mean.normal_()
+
+    def train(self, mode=True):
+        super().train(mode).batch_norm.eval()
+        return self
+
+    def forward(self, x):
+        return super().forward(self.batch_norm(x.mT).mT)
+
+
+class FrozenBatchNorm(Idiom):
+    """Fine-tune a block whose batch norm stays in eval mode."""
+
+    def build(self, run):
+        run.model.blocks.append(FrozenBatchNormBlock())
