@@ -275,7 +275,8 @@ def resumable(run: Path, machines: int = 0) -> Checkpoint:
     if (checkpoint := newest(run)) is None:
         what = f"{run} has no complete checkpoint to resume from"
         fix = f"its stages are still on the machines: run `paceline serve --resume {run}`, and join them again"
-        raise JobError(what, fix if unfinished else 'enable checkpoints, as in save_every = "60s"')
+        start_again = 'start a new run, and enable checkpoints or take them sooner, as in save_every = "60s"'
+        raise JobError(what, fix if unfinished else start_again)
     if unfinished:
         later = sum(unfinished[0].manifest.versions) - sum(checkpoint.manifest.versions)
         notice(f"the newest complete checkpoint lacks the last {later} updates that the machines have saved")

@@ -21,7 +21,7 @@ from paceline.log import notice
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
 from paceline.train.generators import GENERATORS
-from paceline.train.resume import object_registry
+from paceline.train.resume import object_registry, script_loops
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
 from paceline.train.resume.script_frames import LIBRARIES, ScriptCode, Values, package_of
 
@@ -146,11 +146,12 @@ class ScriptVariables:
     def warn_reset_counters(self, read: int) -> None:
         """After the first batch of a run that resumed after `read` batches, warn of integers that a loop restarted."""
         now = self._scopes() if self._restored_counters else {}
+        of_outer_loops = {key.split()[1] for key in script_loops.counters()} if now else set()
         for (scope, name), (before, is_of_loop) in self._restored_counters.items():
             number = now.get(scope, {}).get(name)
             if type(number) is not int or number not in (0, 1):
                 continue
-            if before > 1 or (is_of_loop and before - number == read - 1):
+            if before > 1 or (is_of_loop and before - number == read - 1 and name not in of_outer_loops):
                 reason = f"was {before} in the restored state" if before > 1 else "the epoch has already begun"
                 notice(
                     f"{name} is {number} after resuming, but {reason}. If training depends on it, use "
