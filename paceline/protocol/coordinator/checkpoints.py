@@ -123,6 +123,11 @@ class CheckpointTracker:
         self.saving = None if message.problem else msgspec.structs.replace(self.saving, parts=parts, format=version)
         return True
 
+    def on_batches_skipped(self, worker: int) -> None:
+        """Invalidate a capture from before these batches, which a resumed run would not get again."""
+        if self.in_step:
+            self.captured.pop(worker, None)
+
     def on_join(self) -> None:
         """Invalidate the captures, because each worker's slice of the checkpoint depends on the set of workers."""
         if self.in_step:

@@ -147,6 +147,8 @@ class Training:
                 return updates.dispatch(batches.RequestBatch(rank, epoch, wait)) + self.end_turn()
             case m.ReturnBatches(grants, skip, since):
                 grants += () if since is None else batches.assigned_since(self.epochs.dispatcher, rank, since)
+                if skip:
+                    self.checkpoints.on_batches_skipped(rank)
                 return updates.dispatch(batches.Settle(rank, grants, "skipped" if skip else "kept")) + self.end_turn()
             case m.LeaveEpoch(epoch):
                 return updates.dispatch(batches.LeaveEpoch(rank, epoch)) + self.end_turn()

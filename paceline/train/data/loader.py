@@ -86,6 +86,8 @@ class EpochIterator:
         """The last snapshot for the due checkpoint, with its epoch and number of steps."""
         self._unstepped_tail = -1, 0
         """The step and batch counts of an epoch that ended with unused gradients."""
+        self._carried_at = -1
+        """The step count of the last such epoch. No checkpoint holds those gradients, so it awaits the next step."""
 
     @property
     def is_iterating(self) -> bool:
@@ -222,6 +224,7 @@ class EpochIterator:
         self._report(self.epoch, self._read, is_exhausted=True)
         if self._in_flight.has_unused_gradients:
             self._unstepped_tail = self._in_flight.steps, self._read
+            self._carried_at = self._in_flight.steps
         self._is_over = self._in_flight.stopped
         if not self._is_over:
             self._give_back((*self._in_flight.release_grants(), *self.source.pop_unread_grants()), skip=True)
@@ -309,6 +312,7 @@ class EpochIterator:
             self._report(self.epoch, self._read)
         # Only the dispatcher hands out the batches of an unfinished step again. Other sources would skip them.
         can_save = isinstance(self.source, DispatchedSource) or not self._in_flight.is_in_window
+        can_save &= self._carried_at != self._in_flight.steps
         earlier, self._offered, state = self._offered, None, None
         if can_save and worker_state.is_due:
             moment = self.epoch, self._in_flight.steps
