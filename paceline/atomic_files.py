@@ -17,10 +17,10 @@ ARCHIVE = "frozen.safetensors"
 
 
 @contextlib.contextmanager
-def atomic_write(path: Path, synced: bool = True) -> Iterator[Path]:
+def atomic_write(path: Path, synced: bool = True, writer: str = "") -> Iterator[Path]:
     """Yield a temporary path that replaces `path` if the block succeeds, after an fsync if `synced`. Missing folders
-    are created. Raises SaveError."""
-    temporary = path.with_name(f"{path.name}.part")
+    are created. Processes that may write `path` at once must each name another `writer`. Raises SaveError."""
+    temporary = path.with_name(f"{path.name}.{writer or 'part'}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         yield temporary

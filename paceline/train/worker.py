@@ -14,6 +14,7 @@ import torch
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.time_breakdown import Meter
+from paceline.atomic_files import atomic_write
 from paceline.errors import DataError, JobError, ModelError, PacelineError, Stopped
 from paceline.exchange.client.all_gather import all_gather
 from paceline.exchange.client.connection import Client
@@ -54,6 +55,8 @@ class Worker(BaseWorker):
         process_rank: This process's index within a split worker, and otherwise 0.
         data_rank: The index for sharding data by hand, as in `data[worker.data_rank :: worker.data_world]`. It differs
             between workers and between fsdp ranks, and equals `rank` without fsdp.
+        is_filler: Whether the current training batch is a copy of another rank's, which the script's own sums should
+            leave out. An fsdp rank, or a worker in a library's loop, gets one if the last step has no examples for it.
         local_rank: Its index on its host if an external launcher provides one, and otherwise `rank`.
         seed: `job.seed + data_rank`, for random numbers that should differ between workers and fsdp ranks.
         args: The job's `args`.
@@ -221,6 +224,7 @@ class Worker(BaseWorker):
             if stepper.scaler and not all(p.grad.isfinite().all() for p in named.values() if p.grad is not None):
                 weight = 0.0  # The step leaves this batch out too.
             average_gradients(named, weight, self.job.max_workers, gather)
+        stepper.clipper.apply_pending()
 
     def prefetch(self, embedding: Embedding, ids: Callable[[Any], Any]) -> None:
         self._stepper.prefetch(embedding, ids)
@@ -273,7 +277,7 @@ class Worker(BaseWorker):
         """Write the model's state dict as safetensors. A crash leaves either the whole file or none.
 
         Args:
-            path: The file to write. It gets the weights that this worker holds now.
+            path: The file to write. It gets the weights that this worker holds now. Several workers may give the same.
             folder: The run folder, in place of `path`. paceline passes it to store the run's final weights.
 
         Raises:
@@ -287,7 +291,8 @@ class Worker(BaseWorker):
             _save_final_weights(self._context, target, self._write_weights)
         else:
             self._context.exchange.wait()
-            self._write_weights(Path(target))
+            with atomic_write(Path(target), synced=False, writer=f"worker-{self.rank}") as own:
+                self._write_weights(own)
 
     def _write_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
         save_weights(self._context.prepared_model("save"), path, self.version, archived, upload)

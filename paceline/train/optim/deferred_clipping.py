@@ -94,6 +94,19 @@ class Clipper:
         for window in found:
             window.clip(value=float(clip_value))
 
+    def apply_pending(self) -> None:
+        """Carry out this step's earlier clipping calls, now that `.grad` holds the average."""
+        for window in self._windows:
+            if window.joint is not None:
+                what = "average_gradients() follows clipping by a norm that covers more than one optimizer's parameters"
+                raise ModelError(what, "call average_gradients() first")
+            parameters, norm = listed(window.parameters.values()), None
+            if window.max_norm is not None:
+                self.scale(parameters, window.max_norm, norm := self.measure(parameters))
+            if window.max_value is not None:
+                self.clamp(parameters, window.max_value)
+            window.clear(None if norm is None else float(norm))
+
     def measure(
         self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None
     ) -> Tensor:

@@ -107,10 +107,10 @@ class WorkerSave(Idiom):
 
     def after_step(self, run):
         if run.step == 8:
-            run.worker.save(run.folder / f"step-8-{run.worker.rank}.safetensors")
+            run.worker.save(run.folder / "step-8.safetensors")
 
     def finish(self, run):
-        saved = load_file(run.folder / f"step-8-{run.worker.rank}.safetensors")
+        saved = load_file(run.folder / "step-8.safetensors")
         run.observe("saved", next(value for name, value in saved.items() if name.endswith("blocks.1.mlp.0.weight")))
 
 
