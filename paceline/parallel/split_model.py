@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -51,6 +52,7 @@ class SplitModel:
         shards: One for each of `spec.tensors`, whether or not this rank holds any of it.
         buffers: One for each of `spec.buffers`.
         whole: Makes the script's parameter objects behave like whole tensors.
+        averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
 
     Raises:
         ModelError: The ranks' models differ, or the model cannot be split in this way.
@@ -61,6 +63,7 @@ class SplitModel:
         self, model: nn.Module, optimizers: Sequence[Optimizer], mesh: RankMesh, job: Job, weight: Callable[[], float]
     ) -> None:
         self.model, self.optimizers, self.mesh = model, optimizers, mesh
+        self.averaging_buffers: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         _check_splittable(model)
         dtypes = master_dtypes(model, optimizers, job.precision)
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
@@ -133,7 +136,8 @@ class SplitModel:
         self.whole.check_closed("clipping or optimizer.step()")
         self.whole.check_assigned()
         if self._fsdp is not None:
-            self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
+            with self.averaging_buffers():
+                self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
         if self.pipeline is not None:
             self.pipeline.finish_gradients()
 

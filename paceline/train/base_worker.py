@@ -36,6 +36,7 @@ class BaseWorker(ABC):
     rank: int
     data_rank: int
     local_rank = process_rank = 0
+    is_filler = False
     seed: int
     args: dict[str, Any]
     job: Job

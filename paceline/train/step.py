@@ -57,7 +57,7 @@ class Stepper:
         is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
         self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
-        self.buffer_check: AveragedBufferCheck | None = None
+        self.buffer_check = AveragedBufferCheck(self.report, lambda: context.exchange.wait())
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
@@ -144,7 +144,9 @@ class Stepper:
         read_version, was_stopped = context.exchange.version, self._in_flight.stopped
         if self.stats_guard is not None:
             self.stats_guard.restore_non_finite()
-        result = context.exchange.contribute(contribution)
+        is_shared = contribution.weight > 0 and self.shares_steps
+        with self.buffer_check.averaging() if is_shared else contextlib.nullcontext():
+            result = context.exchange.contribute(contribution)
         if joint is not None:
             joint.finish(window, result.norm)
             self.gradient_check.forget()
@@ -194,8 +196,6 @@ class Stepper:
             cpu_s=context.client.cpu_s(),
             optimizer_index=optimizer_index,
         )
-        if self.buffer_check is not None:
-            self.buffer_check.after_step(context.exchange.wait)
         self.padding_check.on_step()
         self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
         if weight and context.loader is not None:
@@ -255,8 +255,6 @@ class Stepper:
     def after_backward(self) -> None:
         if self.gradient_check.is_active and self.shares_steps:
             self.gradient_check.after_backward()
-        if self.buffer_check is not None and (self.shares_steps or self._job.parallel.fsdp > 1):
-            self.buffer_check.after_backward()
 
     def add_weight(self, amount: float) -> None:
         self.padding_check.is_active = False

@@ -66,3 +66,18 @@ def test_schedule_of_the_unprepared_loader(kind: str, steps: int, warns: bool, t
     """Three epochs of 21 batches are 30, 31 or 33 steps, depending on the rounding. Each worker makes 18."""
     run = paceline.launch(scheduled, workers=2, runs=str(tmp_path), args={"kind": kind, "steps": steps})
     assert (f"was made for {steps} steps" in (run.folder / "log" / "worker-0.log").read_text()) == warns
+
+
+def count_examples(worker: Any) -> None:
+    accelerator, model, seen = Accelerator(worker, cpu=True), torch.nn.Linear(1, 1), 0
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(torch.ones(9, 1), 4))
+    for batch in loader:
+        accelerator.backward(model(batch).mean())
+        optimizer.step()
+        seen += 0 if worker.is_filler else len(batch)
+    assert (worker.all_gather("examples", seen), worker.is_filler) == ({0: 5, 1: 4}, False)
+
+
+def test_a_script_can_leave_fillers_out_of_its_own_sums(tmp_path: Path) -> None:
+    assert paceline.launch(count_examples, workers=2, runs=str(tmp_path)).metrics["updates"] == 2

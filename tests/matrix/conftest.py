@@ -8,6 +8,15 @@ from tests.matrix import idioms  # noqa: F401
 from tests.matrix.script import IDIOMS, Idiom
 from tests.matrix.settings import SETTINGS
 
+KNOWN_PAIRS = {
+    ("resume", "AccumulateAcrossEpochs", "SlowWorker"),
+    ("resume", "SkipSomeBatches", "SlowWorker"),
+    ("servers", "ClipNorm", "ClipEachAveragedGradient"),
+    ("servers", "LastBatchOfOne", "RateFromGatheredLoss"),
+    ("trainer", "ClipValue", "ClipEachAveragedGradient"),
+}
+"""These pairs exercise code that no single idiom reaches, so every sample of pairs includes them."""
+
 
 def pytest_addoption(parser):
     parser.addoption("--cells", type=int, help="how many cells with one idiom to run; the default is all")
@@ -29,7 +38,7 @@ def pytest_generate_tests(metafunc):
         pairs += [(name, a.__name__, b.__name__) for a, b in itertools.combinations(own, 2) if can_combine(a, b)]
     chance = random.Random(options.seed)
     cells = chance.sample(singles, len(singles) if options.cells is None else options.cells)
-    cells += chance.sample(pairs, options.pairs)
+    cells += KNOWN_PAIRS.union(chance.sample(pairs, options.pairs)) if options.pairs else ()
     metafunc.parametrize("cell", sorted(cells), ids="-".join)  # Sorted, a library is imported only once.
 
 

@@ -10,6 +10,8 @@ from tests.matrix.refusals import REFUSALS, declared
 from tests.matrix.script import IDIOMS
 from tests.matrix.settings import SETTINGS
 
+FALSE_ALARMS = r"differs between|has another value for each share|epoch is \d after resuming"
+
 
 @pytest.mark.timeout(120)
 def test_cell(cell, tmp_path, capfd, record_property):
@@ -36,7 +38,7 @@ def test_cell(cell, tmp_path, capfd, record_property):
             with pytest.raises(error, match=re.escape(refusals[0].says)):
                 differences(SETTINGS[name], idioms, tmp_path / "strict", expected, on_mismatch="stop")
     elif len(idioms) == 1:
-        assert "differs between" not in output, "a false alarm"
+        assert not re.search(FALSE_ALARMS, output)
         assert not refusals, "this cell equals one process now, so remove its refusal"
     record_property("outcome", "warned" if found else "equal")
 

@@ -10,6 +10,7 @@ from torch.optim import swa_utils
 from torch.utils.data import DataLoader
 
 import paceline
+from paceline.errors import ScriptError
 
 
 def fit(worker=None):
@@ -53,3 +54,24 @@ def test_all_stages_get_the_average_over_workers(tmp_path):
     assert len(others) == 3
     for each in others:
         torch.testing.assert_close(each["after the steps"], first["after the steps"])
+
+
+def count_examples(worker):
+    """The last batch has one example, so the second fsdp rank gets a filler."""
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    model.register_buffer("seen", torch.zeros(()))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.ones(9, 4), 4))
+    for batch in loader:
+        model(batch).mean().backward()
+        own = None if worker.is_filler and worker.args["skips_fillers"] else len(batch)
+        model.seen += sum(each or 0 for each in worker.all_gather("examples", own, per_rank=True).values())
+        optimizer.step()
+    assert not worker.is_filler
+
+
+def test_a_gathered_count_is_exact_without_fillers_and_reported_with_them(tmp_path):
+    job = {"workers": 1, "fsdp": 2, "threads": 1, "on_mismatch": "stop", "runs": str(tmp_path)}
+    assert paceline.launch(count_examples, args={"skips_fillers": True}, **job).weights()["seen"] == 9
+    with pytest.raises(ScriptError, match=r"pass None if worker\.is_filler"):
+        paceline.launch(count_examples, args={"skips_fillers": False}, **job)

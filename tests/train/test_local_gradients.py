@@ -152,8 +152,10 @@ def test_losses_that_are_no_mean_over_examples(loss, needs_weight, warning, said
 def test_a_buffer_that_the_step_averages_is_reported_once(said, name, factor, warns):
     model = nn.Module()
     model.register_buffer(name, torch.ones(3))
-    check = AveragedBufferCheck(model, [name], said)
+    check = AveragedBufferCheck(said, wait=lambda: None)
+    check.watch(model, [name])
     for _ in range(2):
-        check.after_backward()
-        check.after_step(wait=lambda: model.get_buffer(name).mul_(factor))
+        model.get_buffer(name).add_(1)
+        with check.averaging():
+            model.get_buffer(name).mul_(factor)
     assert [name in each for each in said] == [True] * warns

@@ -9,11 +9,13 @@ import msgspec
 from paceline.errors import ScriptError, TimedOut, WorkerLost
 from paceline.exchange.client.connection import Client
 from paceline.protocol import messages as m
+from paceline.protocol.messages.gather import OUT_OF_BATCHES
 
 ROUND_BYTES = 8 << 20
 """All workers together should send at most this much in one call, so that the coordinator stays responsive."""
 
 SAME_CALLS = "make this call on every worker at the same step; to end training from one worker, call worker.stop()"
+SAME_BATCHES = "give all workers equally many batches, as drop_last=True does, or make this call after the loop"
 
 
 def check_plain(name: str, value: Any) -> None:
@@ -47,7 +49,6 @@ def all_gather(client: Client, name: str, value: Any, timeout_s: float, is_of_st
         )
     for rank, other in requests.items():
         if other.name != name:
-            raise ScriptError(
-                f"worker {client.rank} is at {name!r}, but worker {rank} is at {other.name!r}", SAME_CALLS
-            )
+            what = f"worker {client.rank} is at {name!r}, but worker {rank} is at {other.name!r}"
+            raise ScriptError(what, SAME_BATCHES if other.name == OUT_OF_BATCHES else SAME_CALLS)
     return {rank: requests[rank].value for rank in sorted(requests)}

@@ -168,7 +168,7 @@ class Probe:
     def _check_buffers(self, changed: Sequence[str], micro_batches: int) -> None:
         for name in changed:
             what = f"the forward pass updates the buffer {name}, as batch norm does in training mode"
-            fix = "use LayerNorm or GroupNorm, put the module in eval mode, or"
+            fix = "update it in the training loop, replace batch norm by GroupNorm or freeze it with eval(), or"
             if len(self._placement.holders(name)) > 1:
                 raise ModelError(f"{what}, and pipeline stages would repeat the update", f"{fix} use `fsdp`")
             if micro_batches > 1:

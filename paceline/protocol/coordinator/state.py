@@ -19,10 +19,9 @@ from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership import leases
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.protocol.membership.log_locations import LogLocations
+from paceline.protocol.messages.gather import OUT_OF_BATCHES
 
 UNPREPARED = "it returned before prepare()"
-
-OUT_OF_BATCHES = m.Gather("the end of its batches")
 
 
 @dataclass(slots=True)
@@ -121,7 +120,9 @@ class RunState:
         if absent and not self._wait_for_gathering_workers(absent):
             return []
         requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}
-        return broadcast(sorted(requests), m.Gathered(requests | dict.fromkeys(sorted(absent), OUT_OF_BATCHES)))
+        return broadcast(
+            sorted(requests), m.Gathered(requests | dict.fromkeys(sorted(absent), m.Gather(OUT_OF_BATCHES)))
+        )
 
     def _wait_for_gathering_workers(self, ranks: set[int]) -> bool:
         """Return whether these workers wait for the end of an epoch that a worker in an all-gather has not finished."""

@@ -6,6 +6,9 @@ from typing import Any
 
 from paceline.protocol.messages.base import Message
 
+OUT_OF_BATCHES = "the end of its batches"
+"""The name that the coordinator gives to the call of a worker that waits for the end of the epoch instead."""
+
 
 class Gather(Message, frozen=True, tag="Gather"):
     """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`.

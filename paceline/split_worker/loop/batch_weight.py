@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from paceline.errors import DataError
 from paceline.log import notice
@@ -17,6 +17,8 @@ class BatchWeight:
     """Follows `worker.weight` and the loader on the fsdp rank `index`. Nothing here communicates."""
 
     def __init__(self, index: int) -> None:
+        self.on_filler: Callable[[bool], object] = lambda _: None
+        """Is told whether each batch is a filler."""
         self.is_used = False
         """Whether the current batch has had a backward pass."""
         self._index = index
@@ -34,6 +36,10 @@ class BatchWeight:
         """The weight of a backward pass that would start now."""
         return self._current if self._stated is None else self._stated
 
+    @property
+    def is_filler(self) -> bool:
+        return self._is_filler
+
     def on_batch(self, sizes: Sequence[float]) -> None:
         """Start a batch of which each fsdp rank has so many examples."""
         self._previous_sizes, self._sizes = self._sizes, sizes
@@ -42,11 +48,13 @@ class BatchWeight:
         self._shares.add(tuple(size / (sum(sizes) or 1) for size in sizes))
         self._current, self._is_filler, self._stated = sizes[self._index], not sizes[self._index], None
         self.is_used = self._is_stated = self._is_mixed = False
+        self.on_filler(self._is_filler)
 
     def on_loader_end(self) -> None:
         """Weigh the ranks equally until the next batch."""
         self._shares.clear()
         self._current, self._is_filler = 1.0, False
+        self.on_filler(False)
 
     def add(self, amount: float) -> float:
         """Add to the stated weight. Return the amount that counts, which is 0 for a filler batch."""

@@ -100,6 +100,7 @@ class SplitPreparation(Preparation):
         remove_wrappers(self._model)
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
+        split.averaging_buffers = stepper.buffer_check.averaging
         exchange.attach(split)
         stepper.clipper = SplitClipper(stepper.windows, job, split)
         stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)

@@ -57,6 +57,7 @@ class SplitWorker(Worker):
         self.process_rank, self.device = self._mesh.rank, self._mesh.device
         self.data_rank = rank + self._mesh.index("fsdp") * job.max_workers
         self.seed = job.seed + self.data_rank
+        self._in_flight.rank_weight.on_filler = functools.partial(setattr, self, "is_filler")
         client.on_rejoined = self._stepper.drop_reassigned
         if isinstance(self._mesh, TorchMesh):  # Links carry all messages in one order, which reveals a divergence.
             self._context.cleanup.callback(DivergenceWatchdog(self._mesh).close)
@@ -98,7 +99,11 @@ class SplitWorker(Worker):
     ) -> dict[int, Any]:
         check_plain(name, value)
         place = f"worker.all_gather({name!r})"
-        of_ranks = self._mesh.all_gather(place, value)
+        is_counted_twice = per_rank and value is not None and self._in_flight.rank_weight.is_filler
+        of_ranks, fillers = zip(*self._mesh.all_gather(place, (value, is_counted_twice)), strict=True)
+        if any(fillers):
+            what = f"{place} includes an fsdp rank whose batch is a copy of another's, because the last one is short"
+            self._stepper.report(what, "pass None if worker.is_filler, and leave that value out")
         values = [of_ranks[rank] for rank in first_readers(self._mesh)]
         if not per_rank and any(each != values[0] and repr(each) != repr(values[0]) for each in values):  # NaN != NaN
             what = f"the fsdp ranks of worker {self.rank} gave different values to {place}"

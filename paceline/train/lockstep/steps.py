@@ -163,11 +163,12 @@ class Lockstep(Peers):
     def begin_batch(self, batch: BatchInfo) -> None:
         """Name the micro-batch that the next losses are computed from."""
         self.batch, self._is_counted, self.has_read_in_full = batch, False, False
+        self.worker.is_filler = not batch.examples
         self._detector.on_batch()
 
     def end_batch(self) -> None:
         """Record that the loop is no longer at a batch, which may have been a filler."""
-        self.batch = BatchInfo()
+        self.batch, self.worker.is_filler = BatchInfo(), False
 
     def _state_weight(self, amount: float) -> None:
         self._stated = (self._stated or 0.0) + amount

@@ -1,5 +1,7 @@
 """Other shapes of the loop and of one update."""
 
+import time
+
 import torch
 from torch.utils.data import DataLoader
 
@@ -42,6 +44,15 @@ class AccumulateAcrossEpochs(AccumulateByCounter):
         self.batches += 1
         if self.batches % 3 == 0:
             run.apply_gradients()
+
+
+class SlowWorker(Idiom):
+    """Pause on worker 0 after each step, as when it writes a log."""
+
+    is_rewording = True
+
+    def after_step(self, run):
+        time.sleep(0.05 * (run.worker.rank == 0))
 
 
 class ChunkTheBatch(Idiom):
