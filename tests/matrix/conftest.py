@@ -25,6 +25,8 @@ def pytest_addoption(parser):
 
 
 def can_combine(first, second):
+    if {first.__name__, second.__name__} == {"SeededShuffle", "PeekAtBatch"}:
+        return False  # One process shuffles again after the look, so it trains in another random order.
     return not any(first.overrides(hook) and second.overrides(hook) for hook in Idiom.EXCLUSIVE)
 
 

@@ -19,6 +19,7 @@ def test_cell(cell, tmp_path, capfd, record_property):
     refusals = declared(name, idioms)
     try:
         expected = one_process(SETTINGS[name], idioms, tmp_path / "one")
+        assert all(each.isfinite().all() for each in expected[0].values()), "the training diverges"
     except Exception as error:
         if len(idioms) == 1:
             raise
