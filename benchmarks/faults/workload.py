@@ -10,9 +10,12 @@ on their order and on the optimizer's state. Without a worker, they are plain pr
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
 import tempfile
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -83,9 +86,18 @@ def train(worker: Any) -> None:
             _linger(epoch)
             losses = model(inputs[epoch * EXAMPLES + examples])
             (losses.mean() if is_compressed else losses.sum()).backward()
-            optimizer.step()
+            with _one_at_a_time() if worker.job.exchange.kind == "shared" else contextlib.nullcontext():
+                optimizer.step()
             optimizer.zero_grad()
             schedule.step()
+
+
+@contextlib.contextmanager
+def _one_at_a_time() -> Iterator[None]:
+    """Hogwild lets concurrent steps overwrite each other, which in the ledger would look like a lost batch."""
+    with open("step.lock", "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 class Network(nn.Module):
