@@ -117,7 +117,7 @@ def _automatic_plan(model: nn.Module, ranks: int, splits_vocabulary: bool) -> Pl
     plan = _parse(_without_unknown_styles(required) if required else propose_table(model))
     plan, misfit = _replace_misfits(model, plan, ranks)
     layers = _fallback_candidates(model, only_blocks=not splits_vocabulary)
-    reason = misfit.what if misfit else ""
+    reason = str(misfit or "")
     if not any(style.splits_weight and (name in layers or block_name(name)) for name, style in plan.items()):
         plan = _fallback_plan(model, [name for name in layers if name not in optional], ranks) | plan
         reason = (
