@@ -117,14 +117,14 @@ class RunState:
         if self.training is not None and (stepping := {rank for rank, each in self.gathers.items() if each.is_of_step}):
             ahead |= self.training.updates.rounds[0].state.paused - stepping
         absent = (self.expected | self.registered.keys()) - replaying - ahead - self.ending.keys() - self.gathers.keys()
-        if absent and not self._wait_for_gathering_workers(absent):
+        if absent and not self._are_blocked_by_gather(absent):
             return []
         requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}
         return broadcast(
             sorted(requests), m.Gathered(requests | dict.fromkeys(sorted(absent), m.Gather(OUT_OF_BATCHES)))
         )
 
-    def _wait_for_gathering_workers(self, ranks: set[int]) -> bool:
+    def _are_blocked_by_gather(self, ranks: set[int]) -> bool:
         """Return whether these workers wait for the end of an epoch that a worker in an all-gather has not finished."""
         if self.training is None or not self.gathers:
             return False

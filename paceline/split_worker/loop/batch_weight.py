@@ -27,7 +27,7 @@ class BatchWeight:
         self._previous_sizes: Sequence[float] = ()
         self._stated: float | None = None
         """The sum of the amounts since the last backward pass."""
-        self._is_stated = self._is_filler = self._is_mixed = False
+        self._is_stated = self.is_filler = self._is_mixed = False
         self._shares: set[tuple[float, ...]] = set()
         """The ranks' shares of each batch that was drawn since the last backward pass."""
 
@@ -36,29 +36,25 @@ class BatchWeight:
         """The weight of a backward pass that would start now."""
         return self._current if self._stated is None else self._stated
 
-    @property
-    def is_filler(self) -> bool:
-        return self._is_filler
-
     def on_batch(self, sizes: Sequence[float]) -> None:
         """Start a batch of which each fsdp rank has so many examples."""
         self._previous_sizes, self._sizes = self._sizes, sizes
         if self.is_used:
             self._shares.clear()
         self._shares.add(tuple(size / (sum(sizes) or 1) for size in sizes))
-        self._current, self._is_filler, self._stated = sizes[self._index], not sizes[self._index], None
+        self._current, self.is_filler, self._stated = sizes[self._index], not sizes[self._index], None
         self.is_used = self._is_stated = self._is_mixed = False
-        self.on_filler(self._is_filler)
+        self.on_filler(self.is_filler)
 
     def on_loader_end(self) -> None:
         """Weigh the ranks equally until the next batch."""
         self._shares.clear()
-        self._current, self._is_filler = 1.0, False
+        self._current, self.is_filler = 1.0, False
         self.on_filler(False)
 
     def add(self, amount: float) -> float:
         """Add to the stated weight. Return the amount that counts, which is 0 for a filler batch."""
-        amount = 0.0 if self._is_filler else amount
+        amount = 0.0 if self.is_filler else amount
         self._stated, self._is_stated = (self._stated or 0.0) + amount, True
         return amount
 
