@@ -251,8 +251,9 @@ def test_a_model_that_is_moved_after_prepare_is_named(tmp_path: Path, device: to
         mse(model, *(t.to(device) for t in regression())).backward()
         opt.step()
 
-    with pytest.raises(ModelError, match=r"parameter 0\.weight was replaced after prepare|is on fake:0 now"):
+    with pytest.raises(ModelError, match=r"parameter 0\.weight is on fake:0 now"):
         launch(train, workers=1, via=via, runs=str(tmp_path))
+    books.waits.clear()  # The gradients left as those of a CPU model do.
 
 
 def test_without_an_accelerator_a_workers_device_is_the_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -15,7 +16,7 @@ from paceline.model.replica import device_transfer
 from paceline.model.replica.device import DeviceReplica, replica_of
 from paceline.model.replica.device_transfer import HostCopy, pinned_copy
 from tests.devices import fake_device
-from tests.devices.fake_device import OrderError, books
+from tests.devices.fake_device import OrderError, books, counting, queue_work
 
 
 @pytest.fixture
@@ -95,6 +96,35 @@ def test_a_wait_in_a_backward_pass_is_found(device: torch.device, wait: Callable
     assert not books.waits
     (parameter * 2).backward()
     assert len(books.waits) == 1
+
+
+def test_queued_work_delays_the_next_read_and_is_counted(device: torch.device) -> None:
+    start, end, values = fake_device.Event(), fake_device.Event(), torch.ones(3, device=device)
+    began_s = time.monotonic()
+    with counting() as counts:
+        start.record()
+        queue_work(0.05)
+        end.record()
+        values.cpu()
+        torch.accelerator.synchronize()
+    assert time.monotonic() - began_s >= 0.05
+    assert start.elapsed_time(end) >= 50
+    assert (counts.waits, counts.host_bytes) == ({"script": 1}, {torch.float32: 12})
+
+
+def test_each_device_has_its_own_memory_and_generator(device: torch.device) -> None:
+    fake_device.install(devices=2)
+    try:
+        torch.manual_seed(0)
+        host = torch.get_rng_state()
+        first, second = torch.rand(3, device="fake:0"), torch.rand(3, device="fake:1")
+        assert torch.equal(torch.get_rng_state(), host)
+        assert second.device == torch.device("fake", 1)
+        assert first.tolist() == second.tolist() != torch.rand(3, device="fake:0").tolist()
+        with pytest.raises(RuntimeError, match="same device"):
+            first + second
+    finally:
+        fake_device.install(devices=1)
 
 
 # Replicas on it -------------------------------------------------------------------------------------------------------

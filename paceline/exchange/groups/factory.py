@@ -65,7 +65,8 @@ class DeviceGroupFactory:
         self.address = inner.address
         self.gpu: m.Gpu | None = None
         if self._gpus is not None:
-            self.gpu = m.Gpu(str(torch.cuda.get_device_properties(device).uuid), self._gpus.address)
+            properties = torch.get_device_module(device).get_device_properties(device)
+            self.gpu = m.Gpu(str(properties.uuid), self._gpus.address)
 
     def group(self, group: m.Group, rank: int) -> Group:
         if self._gpus is not None and have_distinct_gpus(group.members):

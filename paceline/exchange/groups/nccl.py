@@ -17,10 +17,12 @@ MODE = "TORCH_NCCL_BLOCKING_WAIT"
 
 POLL_S = 50e-6
 
+DEVICE_TYPES = {"cuda"}
+
 
 def has_nccl(device: torch.device) -> bool:
     """Return whether NCCL can sum tensors on this device."""
-    return device.type == "cuda" and dist.is_nccl_available()
+    return device.type in DEVICE_TYPES and hasattr(dist, "ProcessGroupNCCL")
 
 
 def create_group(store: dist.Store, rank: int, size: int) -> Any:
