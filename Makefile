@@ -58,7 +58,7 @@ monitoring: $(READY)
 keras: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[keras]' tensorflow-cpu jax
 	KERAS_BACKEND=tensorflow $(BIN)/python -m pytest -n 2 tests/keras
-	KERAS_BACKEND=jax $(BIN)/python -m pytest tests/keras/test_callback.py
+	KERAS_BACKEND=jax $(BIN)/python -m pytest tests/keras/test_callback.py tests/keras/test_own_device.py
 	KERAS_BACKEND=torch $(BIN)/python -m pytest tests/keras/test_callback.py
 
 lint: $(READY)

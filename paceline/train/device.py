@@ -1,15 +1,102 @@
-"""Select a worker's device."""
+"""Give each worker process its own device within its host."""
 
 from __future__ import annotations
 
+import os
+import re
+from collections.abc import Callable, Iterable
+from typing import Any
+
 import torch
+
+from paceline.comm import transport
+from paceline.errors import JobError
+from paceline.protocol import messages as m
+
+VARIABLE = "PACELINE_DEVICE"
+"""With the value "cpu", paceline chooses no accelerator. Unlike `CUDA_VISIBLE_DEVICES`, it also works for MPS."""
+
+WRONG_DEVICE = re.compile(
+    r"on the same device|and weight type|on cpu but expected|is on CPU, but expected|not been allocated on MPS"
+    r"|device type tensor to numpy|different devices|indices should be either on cpu",
+    re.IGNORECASE,
+)
+"""PyTorch's messages for a tensor on the wrong device, all of which come as plain RuntimeErrors or TypeErrors."""
+
+_assigned: int | None = None
+_listeners: list[Callable[[int], object]] = []
 
 
 def select_device(local_rank: int) -> torch.device:
     """Pick an accelerator round-robin by `local_rank` and make it current. Return the CPU if there is none."""
-    found = torch.accelerator.current_accelerator(check_available=True)
+    found = None if _is_cpu_only() else torch.accelerator.current_accelerator(check_available=True)
     if found is None:
         return torch.device("cpu")
     index = local_rank % torch.accelerator.device_count()
     torch.accelerator.set_device_index(index)
     return torch.device(found.type, index)
+
+
+def assign_device(local_rank: int) -> None:
+    """Let `.cuda()` and `device="cuda"` mean this process's own device. Call it before the script runs.
+
+    Selecting a GPU starts its driver, which takes memory and does not survive a fork. So the selection waits until the
+    script first uses a GPU. A script that has already chosen a GPU, or has tensors on one, keeps it.
+    """
+    global _assigned
+    if _is_cpu_only():
+        return
+    _assigned = local_rank
+    if local_rank and (kind := torch.accelerator.current_accelerator()) is not None:
+        backend = torch.get_device_module(kind)
+        if not _starts_lazily(backend):
+            if torch.accelerator.device_count() > 1:
+                select_device(local_rank)
+        elif not backend.is_initialized() or not (backend.current_device() or backend.memory_allocated()):
+            backend._lazy_call(lambda: select_device(local_rank))
+    for listener in _listeners:
+        listener(local_rank)
+
+
+def on_assignment(listener: Callable[[int], object]) -> None:
+    """Call `listener` with the local rank if this process is a worker, and whenever it becomes one."""
+    _listeners.append(listener)
+    if _assigned is not None:
+        listener(_assigned)
+
+
+def describe_devices(devices: Iterable[torch.device]) -> m.Devices | None:
+    """Identify the accelerators among `devices`. Return None, without starting any, if there are none."""
+    kind = torch.accelerator.current_accelerator()
+    if kind is None or not (used := {each.index or 0 for each in devices if each.type == kind.type}):
+        return None
+    visible = tuple(_identify(kind.type, index) for index in range(torch.accelerator.device_count()))
+    return m.Devices(kind.type, tuple(visible[index] for index in sorted(used)), visible)
+
+
+def misplaced_tensor_fix(error: BaseException, device: torch.device) -> str:
+    """Return the fix if `error` says that a CPU tensor has met a split model on `device`, and otherwise ""."""
+    if device.type == "cpu" or not WRONG_DEVICE.search(str(error)):
+        return ""
+    return (
+        f"prepare() has put the split model on {device}: move each batch with .to(worker.device) and results back with "
+        f".cpu(), or set {VARIABLE}=cpu to train on the CPU"
+    )
+
+
+def _identify(kind: str, index: int) -> str:
+    """Prefer the UUID, because each process may number the devices differently."""
+    properties = getattr(torch.get_device_module(kind), "get_device_properties", lambda _: None)(index)
+    return str(getattr(properties, "uuid", f"{transport.host()} {kind}:{index}"))
+
+
+def _starts_lazily(backend: Any) -> bool:
+    """Return whether PyTorch can queue a call until it starts this backend, as it does in CUDA and XPU builds."""
+    return hasattr(backend, "_lazy_call") and getattr(backend, "_is_compiled", lambda: False)()
+
+
+def _is_cpu_only() -> bool:
+    if (value := os.environ.get(VARIABLE, "")) not in ("", "cpu"):
+        fix = f"set {VARIABLE}=cpu or unset it, and choose among GPUs with CUDA_VISIBLE_DEVICES"
+        raise JobError(f"{VARIABLE} = {value!r} in the environment", fix)
+    return bool(value)

@@ -42,6 +42,7 @@ from paceline.train.data.batch_sources import (
 )
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
+from paceline.train.device import describe_devices
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.custom_methods import following_weights
@@ -132,6 +133,9 @@ class Preparation:
         if has_peers:
             self._context.client.setup = describe_setup(self._fingerprint.sample if self._shard else None)
 
+    def _describe_devices(self) -> m.Devices | None:
+        return describe_devices(each.device for each in self._model.parameters())
+
     def _shares_data(self) -> bool:
         """Return whether another process must have the same dataset."""
         return self._shard
@@ -140,6 +144,7 @@ class Preparation:
         """Wait for the other workers, load the common weights, and set up the stepper."""
         self._source = self._make_source() if self._has_loader else None
         self._describe_setup()
+        self._context.client.devices = self._describe_devices()
         self._set_up_model()
         context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
         data = self._source.spec if self._source is not None else m.DataSpec(in_lockstep=context.in_lockstep)

@@ -46,7 +46,7 @@ def restore(found: Mapping[str, Any]) -> None:
 
 def _devices() -> Any:
     """Return PyTorch's module for the accelerator, if one is in use."""
-    kind = torch.accelerator.current_accelerator(check_available=True)
+    kind = torch.accelerator.current_accelerator()  # Asking whether CUDA is available would poison later forks.
     devices = None if kind is None else torch.get_device_module(kind)
-    is_used = hasattr(devices, "get_rng_state") and getattr(devices, "is_initialized", lambda: True)()
+    is_used = hasattr(devices, "get_rng_state") and getattr(devices, "is_initialized", torch.accelerator.is_available)()
     return devices if is_used else None

@@ -57,7 +57,8 @@ class Worker(BaseWorker):
             between workers and between fsdp ranks, and equals `rank` without fsdp.
         is_filler: Whether the current training batch is a copy of another rank's, which the script's own sums should
             leave out. An fsdp rank, or a worker in a library's loop, gets one if the last step has no examples for it.
-        local_rank: Its index on its host if an external launcher provides one, and otherwise `rank`.
+        local_rank: Its index among the run's worker processes on its host, which selects its device. The ranks of a
+            split worker have their `rank` here, unless an external launcher numbers them.
         seed: `job.seed + data_rank`, for random numbers that should differ between workers and fsdp ranks.
         args: The job's `args`.
         job: The run's settings.

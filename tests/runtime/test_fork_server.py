@@ -125,3 +125,15 @@ def test_a_child_does_not_inherit_the_exit_code_of_its_process_id(tmp_path: Path
         "    worker.prepare(model, torch.optim.SGD(model.parameters()))\n"
     )
     subprocess.run([*isolated, sys.executable, "-c", REUSED_IDS], cwd=tmp_path, check=True, timeout=200)
+
+
+def compile_a_check_for_cuda(worker: Any) -> None:
+    import torch
+
+    scaled = torch.compile(lambda x: x * (2 + torch.cuda.is_available()), fullgraph=True, backend="eager")
+    assert scaled(torch.ones(())) == 2 + torch.cuda.is_available()
+    trains.fit(worker)
+
+
+def test_the_warm_up_leaves_nothing_in_the_compiler(tmp_path: Path) -> None:
+    assert paceline.launch(compile_a_check_for_cuda, **settings(tmp_path)).metrics["updates"]

@@ -69,7 +69,7 @@ OPEN_MPI = {
         (SRUN | OPEN_MPI | {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "1"}, None),
         (SRUN | {"SLURM_PROCID": "0", "SLURM_PTY_PORT": "40001"}, None),
         (SRUN | {"SLURM_PTY_PORT": "40001"}, RankInfo("srun", 3, 4, 1, 2, "gpu017", 0, "slurm-4242.0")),
-        (PYTORCH_JOB, RankInfo("the environment", 2, 3, 0, 1, "digits-master-0", 23456)),
+        (PYTORCH_JOB, RankInfo("the environment", 2, 3, 0, 1, "digits-master-0", 23456, has_local_rank=False)),
         (OPEN_MPI, RankInfo("mpirun", 1, 2, 1, 2, "127.0.0.1", 0, "mpi-prterun-box-771@1")),
         (
             {"PMI_RANK": "2", "PMI_SIZE": "4", "MPI_LOCALRANKID": "0", "MPI_LOCALNRANKS": "2", "MASTER_ADDR": "n1"},

@@ -101,6 +101,8 @@ class Client:
         """Set for a worker that survives a dropped link."""
         self.setup: m.Setup | None = None
         """What this worker runs, for the coordinator to compare when it registers."""
+        self.devices: m.Devices | None = None
+        """The accelerators that hold this worker's model."""
         self.spans: list[m.Span] = []
         """The history of this worker's settings, which travels with its next step or its last message."""
         self.abort_group: Callable[[], object] = lambda: None
@@ -342,7 +344,11 @@ class Client:
         """Send a message to the coordinator. It is dropped if the run has ended without this worker."""
         if isinstance(message, m.Register):  # Every backend builds its own, including custom ones.
             message = msgspec.structs.replace(
-                message, reconnect_s=self.reconnect_s, training_stage=self.protocol.training_stage, setup=self.setup
+                message,
+                reconnect_s=self.reconnect_s,
+                training_stage=self.protocol.training_stage,
+                setup=self.setup,
+                devices=self.devices,
             )
         elif self.spans and isinstance(message, m.Announce | m.EndStage | m.Finished):
             message, self.spans = msgspec.structs.replace(message, spans=tuple(self.spans[-MAX_SPANS:])), []

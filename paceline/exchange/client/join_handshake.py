@@ -24,18 +24,23 @@ REPLY_TIMEOUT_S = 30.0
 
 
 def request_slot(
-    address: str, token: bytes, wanted: int = -1, link: socket.socket | None = None, leads_machines: bool = False
+    address: str,
+    token: bytes,
+    wanted: int = -1,
+    link: socket.socket | None = None,
+    leads_machines: bool = False,
+    processes: int = 0,
 ) -> tuple[socket.socket, m.Welcome]:
     """Ask server 0 for rank `wanted`, or any rank if it is -1. Return the open connection and the reply.
 
-    The request travels over `link` if there is one.
+    The request travels over `link` if there is one. `processes` is the worker's number of ranks, if it has its own.
 
     Raises AddressError, AuthError, TimedOut, JobError for another protocol, or NoPlace if the run is full or has ended.
     """
     sock = link or transport.connect(address, token, REPLY_TIMEOUT_S)
     try:
         hello = m.Hello("worker", wanted, -1, pid=os.getpid(), host=transport.host(), protocol=m.PROTOCOL)
-        hello = msgspec.structs.replace(hello, leads_machines=leads_machines)
+        hello = msgspec.structs.replace(hello, leads_machines=leads_machines, processes=processes)
         answer = transport.ask(sock, hello, m.DECODER, (m.Welcome, m.Abort), REPLY_TIMEOUT_S)
         if isinstance(answer, m.Abort):
             raise by_name(answer.error)(answer.what, answer.fix)

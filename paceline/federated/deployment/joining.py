@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,12 +20,13 @@ from paceline.config.values import convert
 from paceline.errors import Interrupted, JobError, PacelineError, ServerLost, TrainError
 from paceline.federated import messages as m
 from paceline.federated.boundary import Limits
-from paceline.federated.deployment import keys
+from paceline.federated.deployment import keys, local_rank
 from paceline.federated.deployment.connection import Connection
 from paceline.federated.site import Site, seeds
 from paceline.runtime.process.preemption import use_exit_codes
 from paceline.runtime.process.setup import on_sigterm
 from paceline.runtime.script import loading
+from paceline.train.device import assign_device
 
 logger = logging.getLogger(__name__)
 
@@ -76,8 +78,10 @@ def join(
     if not (patience_s := convert("reconnect_s", float, reconnect_s)) >= 0:
         raise JobError(f"reconnect_s = {reconnect_s}", "give a time of 0 or more")
     folder = Path(folder or key.with_name(f"{site_key.name}.site")).expanduser().absolute()
-    with _loaded(train, seed) as function:
-        site = Site(function, site_key.name, data=data, args=args, folder=folder, limits=limits, seed=seed)
+    with _own_device(site_key) as index, _loaded(train, seed) as function:
+        site = Site(
+            function, site_key.name, data=data, args=args, folder=folder, limits=limits, seed=seed, local_rank=index
+        )
         driver = SiteDriver(site, site_key, patience_s)
         use_exit_codes()
         with folder_lock.locked(folder), on_sigterm(driver.terminate):
@@ -140,12 +144,20 @@ class SiteDriver:
             logger.error(
                 "round %d: %s: %s", message.round, type(error).__name__, error, exc_info=error if is_new else None
             )
+            traceback.clear_frames(error.__traceback__)  # Their variables hold the failed call's model.
             self._last_error = error
         elif answers:
             logger.info("round %d: sending %s", message.round, ", ".join(type(each).__name__ for each in answers))
             if isinstance(message, m.Train) and (spent := self._site.epsilon) < float("inf"):
                 logger.info("this site has spent ε %.4g at δ %g (updates only)", spent, self._site.limits.delta)
         return answers
+
+
+@contextlib.contextmanager
+def _own_device(key: keys.SiteKey) -> Iterator[int]:
+    with local_rank.reserved(key.fingerprint) as index:
+        assign_device(index)
+        yield index
 
 
 @contextlib.contextmanager

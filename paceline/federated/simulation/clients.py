@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -20,6 +21,14 @@ from paceline.federated.site.state import Store
 from paceline.runtime.script import loading
 from paceline.train import rng_state
 
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
+"""Makes `torch.cuda.is_available()` answer without starting the driver, which does not survive a fork."""
+
+GPU_STARTED_EARLY = (
+    "a forked process cannot use the GPU, because the script has started it earlier, as torch.cuda.is_available() does",
+    f"use worker.device inside train(), export {NVML_CHECK}=1, or set processes=1 or ray=True",
+)
+
 
 class Problem(NamedTuple):
     """A client's exception, in a form that passes between processes."""
@@ -33,6 +42,8 @@ class Problem(NamedTuple):
     def of(cls, error: Exception) -> Problem:
         if isinstance(error, PacelineError):
             return cls(type(error).__name__, error.what, error.fix, "")
+        if isinstance(error, RuntimeError) and "in forked subprocess" in str(error):
+            return cls("JobError", *GPU_STARTED_EARLY, "".join(traceback.format_exception(error)))
         return cls("TrainError", f"{type(error).__name__}: {error}", "", "".join(traceback.format_exception(error)))
 
 
@@ -54,6 +65,7 @@ class Clients:
     options: Options
     limits: Limits
     folder: str = ""
+    local_rank: int = 0
     _round: int = 0
     _sites: dict[int, Site] = field(default_factory=dict)
 
@@ -73,7 +85,8 @@ class Clients:
                 sys.path[:] = self.train.search_path(path)
                 sys.argv = [self.train.file, *self.settings.argv]
                 rng_state.seed(self.settings.seed)  # The script may draw its data when it is imported.
-                self._function = loading.load.__wrapped__(self.train)
+                with _keeping_forks_safe() if self.options.processes > 1 else contextlib.nullcontext():
+                    self._function = loading.load.__wrapped__(self.train)
             else:
                 sys.argv = [*argv[:1], *(self.settings.argv or argv[1:])]
                 self._function = self.train
@@ -96,6 +109,7 @@ class Clients:
             store=FileStore(self.state_folder(index), synced=False) if store is None else store,
             limits=self.limits,
             seed=self.settings.seed,
+            local_rank=self.local_rank,
         )
 
     def answer(self, index: int, message: Any, store: Store | None = None) -> Reply:
@@ -112,3 +126,12 @@ class Clients:
     def _call(self, worker: Any) -> None:
         worker.data = self.data(worker.index)  # Here, a function that loads data is seeded and may fail like a script.
         self._function(worker)
+
+
+@contextlib.contextmanager
+def _keeping_forks_safe() -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        if NVML_CHECK not in os.environ:
+            os.environ[NVML_CHECK] = "1"
+            stack.callback(os.environ.pop, NVML_CHECK, None)
+        yield

@@ -19,6 +19,7 @@ from paceline.errors import JobError, TimedOut, WorkerLost
 from paceline.federated import messages as m
 from paceline.federated.simulation.clients import Clients, Problem, Reply, Request
 from paceline.federated.site.state import Store
+from paceline.train.device import assign_device
 
 Frame = tuple[bytes, bytearray]
 
@@ -87,11 +88,12 @@ def forked(clients: Clients) -> Iterator[Exchange]:
         return pipe.recv_bytes()
 
     try:
-        for _ in range(clients.options.processes):
+        for index in range(clients.options.processes):
             ours, theirs = multiprocessing.Pipe()
             pipes.append(ours)
             with theirs:
-                process = multiprocessing.get_context("fork").Process(target=_serve, args=(clients, theirs, pipes))
+                arguments = clients, index, theirs, pipes
+                process = multiprocessing.get_context("fork").Process(target=_serve, args=arguments)
                 process.start()
             processes.append(process)
         yield exchange
@@ -111,11 +113,13 @@ def _runs_tensorflow_or_jax() -> bool:
     return bool(getattr(context, "_initialized", False) or backends)
 
 
-def _serve(clients: Clients, pipe: Connection, inherited: list[Connection]) -> None:
+def _serve(clients: Clients, local_rank: int, pipe: Connection, inherited: list[Connection]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()  # A collection would copy every inherited page that holds an object.
     for other in inherited:  # Otherwise this process would not notice its parent's death.
         other.close()
+    clients.local_rank = local_rank
+    assign_device(local_rank)
     with contextlib.suppress(EOFError, ConnectionError):
         while True:
             replies = answer_all(clients, pipe.recv_bytes(), {})

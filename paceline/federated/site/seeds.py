@@ -37,4 +37,4 @@ def apply(seed: int) -> None:
     random.seed(seed)
     np.random.seed(seed % 2**32)
     # torch.manual_seed records a stack trace for each absent device type, which takes longer than a small step.
-    (torch.manual_seed if torch.accelerator.is_available() else torch.default_generator.manual_seed)(seed)
+    (torch.manual_seed if torch.accelerator.current_accelerator() else torch.default_generator.manual_seed)(seed)

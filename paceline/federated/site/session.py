@@ -20,7 +20,7 @@ from paceline.federated import messages as m
 from paceline.federated.algorithms import LocalRound
 from paceline.federated.model_tensors import ModelTensors, copies, load
 from paceline.federated.settings import Settings
-from paceline.federated.site import seeds
+from paceline.federated.site import garbage, seeds
 from paceline.federated.site.loop import LocalLoop
 from paceline.federated.site.state import State
 from paceline.model.optimizers.introspection import is_optimizer
@@ -65,6 +65,7 @@ class Session:
         if self.is_prepared or not models:
             what = "prepare() was called twice" if self.is_prepared else "prepare() got no model"
             raise ModelError(what, "prepare the model, optimizer and loader in one call")
+        garbage.watch([*models, *filter(is_optimizer, things)])
         prepared = list(things)
         for position, each in enumerate(things):
             if is_optimizer(each):
@@ -93,7 +94,7 @@ class Session:
         seeds.apply(self.seeds.training)
         return prepared
 
-    def keep(self, name: str, thing: Any, device: torch.device) -> None:
+    def keep(self, name: str, thing: Any, device: state_dicts.Target) -> None:
         """See `FederatedWorker.keep`."""
         if not (isinstance(thing, dict) or (hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict"))):
             what = f"keep({name!r}): a {type(thing).__name__} has no state_dict()"

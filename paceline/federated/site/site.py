@@ -18,7 +18,7 @@ from paceline.errors import Interrupted, SaveError, ScriptError
 from paceline.federated import boundary, compression
 from paceline.federated import messages as m
 from paceline.federated.settings import Settings
-from paceline.federated.site import seeds
+from paceline.federated.site import garbage, seeds
 from paceline.federated.site.masking import Masking
 from paceline.federated.site.privacy_budget import Charge
 from paceline.federated.site.session import Session
@@ -46,6 +46,7 @@ class Site:
         store: Holds the durable state; by default `folder/state`, or memory if there is no folder.
         limits: The client's conditions for taking part.
         seed: Makes training reproducible. By default the seeds are secret.
+        local_rank: The index of this process on its host, which selects `worker.device`.
 
     Attributes:
         error: The exception behind the last answer, if that was a `Failure`.
@@ -66,8 +67,9 @@ class Site:
         store: Store | None = None,
         limits: boundary.Limits | None = None,
         seed: int | None = None,
+        local_rank: int = 0,
     ) -> None:
-        self.name, self.limits = name, limits or boundary.Limits()
+        self.name, self.limits, self._local_rank = name, limits or boundary.Limits(), local_rank
         self.folder = None if folder is None else Path(folder).absolute()
         self.store: Store = store if store is not None else FileStore(self.folder / "state") if self.folder else {}
         self.error: Exception | None = None
@@ -144,11 +146,12 @@ class Site:
 
     def _run(self, task: m.Task, settings: Settings, state: State) -> Session:
         """Call the train function once."""
+        garbage.collect()
         session = Session(task, settings, state, seeds.choose(task, self._seed, settings.seed, self.store), self._log)
         seeds.apply(session.seeds.setup)
         try:
             with session.cleanup, torch.enable_grad():
-                self._train(FederatedWorker(session, self.name, self._data, dict(self._args)))
+                self._train(FederatedWorker(session, self.name, self._data, dict(self._args), self._local_rank))
         except SystemExit as exit:
             if exit.code:
                 raise ScriptError(f"the train function called sys.exit({exit.code!r})") from exit

@@ -47,8 +47,8 @@ class FederatedWorker(BaseWorker):
         seed: A seed that differs between clients and is the same in every round. Do not draw privacy noise from it.
     """
 
-    def __init__(self, session: Session, name: str, data: Any, args: dict[str, Any]) -> None:
-        self.name, self.data, self.args = name, data, args
+    def __init__(self, session: Session, name: str, data: Any, args: dict[str, Any], local_rank: int = 0) -> None:
+        self.name, self.data, self.args, self.local_rank = name, data, args, local_rank
         self.index = self.rank = self.data_rank = session.task.index
         self.record_weight = session.loop.add_weight
         self.round = session.task.round
@@ -158,7 +158,7 @@ class FederatedWorker(BaseWorker):
         Raises:
             ModelError: The object has no state, or the name is in use.
         """
-        self._session.keep(name, thing, self.device)
+        self._session.keep(name, thing, lambda: self.device)
         return thing
 
     def weight(self, amount: float) -> None:

@@ -8,6 +8,10 @@ if not (find_spec("accelerate") and find_spec("transformers")):
     )
 
 from paceline.integrations.huggingface.accelerator import Accelerator
+from paceline.integrations.huggingface.devices import keep_arguments_on_device
 from paceline.integrations.huggingface.trainer import distributed
+from paceline.train.lockstep import on_assignment
+
+on_assignment(keep_arguments_on_device)
 
 __all__ = ["Accelerator", "distributed"]

@@ -12,7 +12,7 @@ import transformers
 from torch import Tensor
 
 from paceline.errors import ScriptError
-from paceline.integrations.huggingface import fused_head, process_state
+from paceline.integrations.huggingface import devices, fused_head, process_state
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
 from paceline.integrations.huggingface.trainer_files import TrainerFiles
@@ -108,7 +108,7 @@ class DistributedTrainer(TrainerFiles):
         for each in (*args, *kwargs.values()):
             if isinstance(each, transformers.TrainingArguments):
                 self._configure(each)  # TRL uses the arguments before it calls Trainer's constructor.
-        with process_state.launcher_hidden():
+        with process_state.launcher_hidden(), devices.loading_on_one_device(type(self), self.worker):
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self))
         self._deferred = DeferredMetrics(self, self._lockstep)

@@ -8,7 +8,11 @@ except ModuleNotFoundError as error:
     ) from error
 
 from paceline.integrations.keras.callback import PacelineCallback
+from paceline.integrations.keras.devices import use_own_device
 from paceline.integrations.keras.mirror import load_weights
 from paceline.integrations.keras.sharding import shard
+from paceline.train.lockstep import on_assignment
+
+on_assignment(use_own_device)
 
 __all__ = ["PacelineCallback", "load_weights", "shard"]

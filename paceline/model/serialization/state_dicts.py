@@ -41,6 +41,9 @@ KIND = "="
 TREE = "=tree"
 """The byte tensor that holds the JSON tree. Older files have it in the header, which safetensors limits to 100 MB."""
 
+Target = torch.device | Callable[[], torch.device] | None
+"""Where an accelerator's tensors go. A function is called only if there are any, so that no GPU starts in vain."""
+
 
 def is_storable(value: Tensor | np.ndarray | np.generic) -> bool:
     """Return whether the file format supports the dtype and layout of a tensor or array."""
@@ -102,7 +105,7 @@ class EncodedState:
         return tensor_writer.write(path, items, {"complex128": json.dumps(pairs)})
 
 
-def read(path: Path, device: torch.device | None = None) -> Any:
+def read(path: Path, device: Target = None) -> Any:
     """Read a state dict that `EncodedState.write` wrote. Tensors that were on an accelerator move to `device`."""
     from safetensors import safe_open
 
@@ -114,7 +117,7 @@ def read(path: Path, device: torch.device | None = None) -> Any:
     return _decode(tree, tensors, device)
 
 
-def from_bytes(data: bytes, device: torch.device | None = None) -> Any:
+def from_bytes(data: bytes, device: Target = None) -> Any:
     """Like `read`, for the result of `EncodedState.to_bytes`."""
     tree, raw = msgspec.msgpack.decode(data, type=tuple[str, dict[str, tuple[str, list[int], bytes]]])
     tensors = {
@@ -124,7 +127,7 @@ def from_bytes(data: bytes, device: torch.device | None = None) -> Any:
     return _decode(json.loads(tree), tensors, device)
 
 
-def _decode(value: Any, tensors: Mapping[str, Tensor], device: torch.device | None = None) -> Any:
+def _decode(value: Any, tensors: Mapping[str, Tensor], device: Target = None) -> Any:
     if isinstance(value, list):
         return [_decode(item, tensors, device) for item in value]
     if not isinstance(value, dict):
@@ -135,5 +138,5 @@ def _decode(value: Any, tensors: Mapping[str, Tensor], device: torch.device | No
     if kind in NAMES:
         return NAMES[kind](_decode(of, tensors, device))
     if kind == "tensor":
-        return tensors[of].to(device) if "device" in value else tensors[of]
+        return tensors[of].to(device() if callable(device) else device) if "device" in value else tensors[of]
     return tensors[of].numpy() if kind == "array" else tensors[of].numpy()[()]

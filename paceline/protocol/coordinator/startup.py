@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice
 
 import msgspec
@@ -14,7 +14,7 @@ from paceline.model.spec import ModelSpec, difference
 from paceline.policies import ASP
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo, notice
-from paceline.protocol.agreement import setups
+from paceline.protocol.agreement import devices, setups
 from paceline.protocol.backends.allreduce import AllReduceBackend
 from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
@@ -238,7 +238,7 @@ class Startup:
         self._failed.clear()
         return self.run.review_missing() + self._admit(sorted(self.run.registered))
 
-    def _admit(self, ranks: Iterable[int]) -> list[Action]:
+    def _admit(self, ranks: Collection[int]) -> list[Action]:
         """Add registered workers to training, at the current versions."""
         run, out = self.run, list[Action]()
         assert run.training is not None
@@ -254,6 +254,8 @@ class Startup:
                 out.append(SendTo(("worker", rank), m.Archived(run.initial.archived)))
             if register.digests:
                 out += run.training.backend.command(m.HoldsInitial(rank, incarnation, run.initial.held_by(register)))
+        if not run.loading and not run.training_stage:  # A worker that is still loading may take the free device.
+            out += devices.warn_of_sharing(run.registered, ranks)
         return out + run.training.end_turn()
 
 

@@ -38,6 +38,8 @@ class Hello(Message, frozen=True, tag="Hello"):
     """A random ID of the server process, by which a reconnecting worker detects a restart."""
     leads_machines: bool = False
     """Whether the joining process leads a complete group of `machines`."""
+    processes: int = 0
+    """The number of ranks of a joining worker that has its own `parallel` settings."""
 
 
 class Welcome(Message, frozen=True, tag="Welcome"):
@@ -57,6 +59,8 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     """As in `Hello`, for a worker that must rejoin before it has been greeted."""
     run: str = ""
     """Set, with an `index` of -1, if the process must first meet other `machines`. It is an id of the run folder."""
+    local_rank: int = -1
+    """The index of the worker's first process among the run's processes on its host. Older servers omit it."""
 
 
 class Rejoin(Message, frozen=True, tag="Rejoin"):
@@ -91,6 +95,7 @@ class Leader(Message, frozen=True, tag="Leader"):
     address: str
     worker: int
     job: dict[str, Any]
+    local_rank: int = -1
 
 
 class Heartbeat(Message, frozen=True, tag="Beat"):

@@ -32,6 +32,14 @@ class Gpu(Struct, frozen=True):
     address: str
 
 
+class Devices(Struct, frozen=True):
+    """The unique ids of the accelerators that hold a worker's model, and of all that its process sees."""
+
+    kind: str
+    used: tuple[str, ...]
+    visible: tuple[str, ...]
+
+
 class Register(Message, frozen=True, tag="Register"):
     """The worker has called `prepare()`. Peers reach it at `address` for all-reduce or gossip."""
 
@@ -56,6 +64,8 @@ class Register(Message, frozen=True, tag="Register"):
     training_stage: int = 0
     """The number of this worker's earlier calls of `prepare()`."""
     setup: Setup | None = None
+    devices: Devices | None = None
+    """None if the whole model is on the CPU."""
 
 
 class ArchiveWritten(Message, frozen=True, tag="ArchiveWritten"):

@@ -36,6 +36,8 @@ class Roster(Message, frozen=True, tag="Roster"):
     rank: int
     hosts: tuple[str, ...]
     addresses: tuple[str, ...]
+    local_rank: int = -1
+    """The machine's index among the run's machines on its host. Older servers omit it."""
 
 
 class Segment(Message, frozen=True, tag="Segment"):

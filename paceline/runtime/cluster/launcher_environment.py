@@ -43,6 +43,8 @@ class RankInfo:
     run: str = ""
     has_store: bool = False
     """Whether the launcher hosts the TCPStore. Otherwise rank 0 does."""
+    has_local_rank: bool = True
+    """Whether the launcher has set `local_rank`. A user who exports the variables by hand may leave it out."""
 
     @property
     def restarts(self) -> bool:
@@ -129,6 +131,7 @@ def _of_torch(launcher: str, variables: Mapping[str, str]) -> RankInfo:
         _number(variables, "MASTER_PORT"),
         variables.get("TORCHELASTIC_RUN_ID", ""),
         variables.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
+        "LOCAL_RANK" in variables,
     )
 
 
@@ -161,7 +164,8 @@ def _of_mpi(variables: Mapping[str, str], *names: str) -> RankInfo:
         )
     run = _mpi_job_id(variables, is_one_host=local_world == world)
     port = _number(variables, "MASTER_PORT", 0)
-    return RankInfo("mpirun", rank, world, _number(variables, names[2], 0), local_world, host, port, f"mpi-{run}")
+    local_rank, is_set = _number(variables, names[2], 0), names[2] in variables
+    return RankInfo("mpirun", rank, world, local_rank, local_world, host, port, f"mpi-{run}", has_local_rank=is_set)
 
 
 def _mpi_job_id(variables: Mapping[str, str], is_one_host: bool) -> str:

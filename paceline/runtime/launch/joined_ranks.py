@@ -112,11 +112,12 @@ def lead(
     assert slot.link is not None
     key = key or secrets.token_hex(8)
     with slot.released_on_error():
-        group = _create_group(job, spec.index, 0, place)
+        group = _create_group(job, spec.index, 0, spec.local_rank, place)
         with group.starting():
             host = reachable_host(slot.link, job) if may_span_hosts else "127.0.0.1"
             listener, address = transport.bind(transport.network_address(host, 0, job.tls))
-            with holding_slot(slot.link, m.Leader(key, address, spec.index, spec.job), job.lease_s / 4):
+            leader = m.Leader(key, address, spec.index, spec.job, spec.local_rank)
+            with holding_slot(slot.link, leader, job.lease_s / 4):
                 check = start_followers(key, group) if start_followers is not None else lambda: None
                 group.lead(listener, _token(spec.token, key), functools.partial(_check_start, slot.link, check))
                 spec = share_spec(group, spec, spec.token, place)
@@ -157,7 +158,7 @@ def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) 
         job = jobs.job(**leader.job)
         if leader.address:
             configure_process(job.threads)
-            group = _create_group(job, leader.worker, rank, place)
+            group = _create_group(job, leader.worker, rank, leader.local_rank, place)
             try:
                 group.follow(leader.address, _token(run.token, key))
             except (AddressError, AuthError, RankLost) as error:
@@ -172,8 +173,9 @@ def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) 
         time.sleep(POLL_S)
 
 
-def _create_group(job: Job, worker: int, rank: int, place: RankInfo | None) -> RankGroup:
-    return RankGroup(job, worker, rank, worker * job.parallel.ranks + rank if place is None else place.local_rank)
+def _create_group(job: Job, worker: int, rank: int, leader_local_rank: int, place: RankInfo | None) -> RankGroup:
+    first = leader_local_rank if leader_local_rank >= 0 else worker * job.parallel.ranks
+    return RankGroup(job, worker, rank, place.local_rank if place and place.has_local_rank else first + rank)
 
 
 def share_spec(group: GroupLifetime, spec: ProcessSpec | None, token: bytes, place: RankInfo | None) -> ProcessSpec:

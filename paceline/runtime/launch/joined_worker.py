@@ -118,11 +118,13 @@ def has_run_folder(welcome: m.Welcome) -> bool:
     return welcome.host == transport.host() and os.access(f"{welcome.folder}/events", os.W_OK)
 
 
-def acquire_slot(where: str, rank: int = -1, link: socket.socket | None = None, leads_machines: bool = False) -> Slot:
+def acquire_slot(
+    where: str, rank: int = -1, link: socket.socket | None = None, leads_machines: bool = False, processes: int = 0
+) -> Slot:
     """Perform the join handshake, and fetch the checkpoint if a remote run is resuming. Raises MachinesRequired."""
     found = invitation.find(where)
     asked_s = time.time()
-    link, welcome = request_slot(found.address, found.token, rank, link, leads_machines)
+    link, welcome = request_slot(found.address, found.token, rank, link, leads_machines, processes)
     if welcome.run:
         link.close()
         required = MachinesRequired(f"the run has machines = {welcome.job['machines']}", "use `paceline join`")
@@ -149,6 +151,7 @@ def acquire_slot(where: str, rank: int = -1, link: socket.socket | None = None, 
         threads=configure_process(welcome.job["threads"]),
         checkpoint=checkpoint,
         session=welcome.session,
+        local_rank=welcome.local_rank,
     )
     records = folder.append_path(f"events/worker-{spec.index}.jsonl")
     return Slot(spec, link, folder, EventLog(records, time.time if is_local else lambda: time.time() + skew_s))

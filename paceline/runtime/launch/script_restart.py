@@ -51,7 +51,7 @@ class RestartableJoin:
         self._invitation = invited = str(invitation.find(where))
 
         def acquire(_index: int = 0) -> Slot:
-            slot = wait_for_slot(invited, rank, wait_s)
+            slot = wait_for_slot(invited, rank, wait_s, job.parallel.ranks if split else 0)
             return slot._replace(spec=msgspec.structs.replace(slot.spec, job=jobs.to_table(job))) if split else slot
 
         place = launcher_environment.find(os.environ)
@@ -125,9 +125,9 @@ class RestartableJoin:
             atexit.register(lambda: self.restart_after(_uncaught_error()))
 
 
-def wait_for_slot(invited: str, rank: int, wait_s: float) -> Slot:
+def wait_for_slot(invited: str, rank: int, wait_s: float, processes: int = 0) -> Slot:
     """Repeat the join handshake for up to `wait_s` seconds while the run is unreachable, full or restarting."""
-    return _retry(lambda: acquire_slot(invited, rank), wait_s)
+    return _retry(lambda: acquire_slot(invited, rank, processes=processes), wait_s)
 
 
 def _retry(request: Callable[[], Result], wait_s: float) -> Result:

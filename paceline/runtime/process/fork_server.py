@@ -105,6 +105,7 @@ def warm_up() -> None:
 
     for name in (".server_session", ".worker_session", "paceline.split_worker.ranks.group", "safetensors.torch"):
         importlib.import_module(name, "paceline.runtime.process")
+    importlib.import_module("torch._dynamo")  # It would otherwise keep the mock in its table of PyTorch's functions.
     with mock.patch.object(torch.cuda, "is_available", return_value=False):
         setup.warm_up_optimizers()
 

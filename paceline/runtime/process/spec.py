@@ -47,6 +47,8 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     """The process's rank within a multi-rank worker. Rank 0 is the leader, and the others are followers."""
     leader: str = ""
     """The address at which a launched leader waits for its followers."""
+    local_rank: int = -1
+    """The index that server 0 has given a joined worker's first process within its host."""
 
     @property
     def name(self) -> str:

@@ -37,6 +37,7 @@ from paceline.runtime.process.worker_parts import WorkerParts
 from paceline.runtime.script import globals_transfer
 from paceline.split_worker.ranks.root_cause import is_broken_collective
 from paceline.train import rng_state
+from paceline.train.device import assign_device, misplaced_tensor_fix
 from paceline.train.resume.worker_state import REPLAY_FIX
 from paceline.train.worker import Worker
 
@@ -118,13 +119,17 @@ class Session:
         self._state = state = parts.state(rank, self._client, log, folder, any(job.saves), checkpoint)
         self.worker = parts.worker_class(kind)(rank, job, self._client, self._exchange, log, self._meter, state)
         self.worker.new_exchange = self._replace_exchange
-        if LAUNCHED not in os.environ and (place := launcher_environment.find(os.environ)) is not None:
+        place = None if LAUNCHED in os.environ else launcher_environment.find(os.environ)
+        if place is not None and place.has_local_rank:
             self.worker.local_rank = place.local_rank
+        elif spec.local_rank >= 0 and mesh is None:
+            self.worker.local_rank = spec.local_rank
+        self._mesh = mesh
         if not self.is_guest:
             interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._client.suspend
 
     def begin(self, in_script: bool = False) -> None:
-        """Connect, and seed all workers alike until `prepare`. With `in_script`, an earlier manual seed is kept."""
+        """Connect, assign the device, and seed all workers alike. With `in_script`, an earlier manual seed is kept."""
         is_seeded = in_script and globals_transfer.is_seeded()
         self._client.start(self._job.start_s, self._heartbeat)
         if self.is_guest and self._job.machines > 1:  # The machine's group handles the signal.
@@ -132,6 +137,7 @@ class Session:
         elif self.is_guest and not self.worker.process_rank and any(self._job.saves):
             use_exit_codes()
             self._signals.enter_context(deferring_sigterm(self._suspend_alone, GUEST_DELAY_S))
+        assign_device(self.worker.local_rank if self._mesh is None else self._mesh.device.index or 0)
         rng_state.seed(torch.initial_seed() if is_seeded else self._job.seed, with_torch=not is_seeded)
         self.before_script()
 
@@ -156,14 +162,16 @@ class Session:
 
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""
-        text = ""
+        text, device_fix = "", "" if self._mesh is None else misplaced_tensor_fix(error, self._mesh.device)
         if isinstance(error, PacelineError):
             mine = error
+            mine.fix = device_fix or mine.fix
         else:
             text = "".join(traceback.format_exception(error))
             rank = self.worker.rank
             where = f"the traceback is in {self._output}"
             where = f"{REPLAY_FIX}; {where}" if self._state.is_replaying else where
+            where = f"{device_fix}; {where}" if device_fix else where
             mine = TrainError(f"worker {rank}: {type(error).__name__}: {error}", where)
             mine.__cause__ = error
         if (cause := self._parts.fail_ranks(mine)) is not None:

@@ -198,7 +198,9 @@ class MachineHub:
         hosts, addresses = tuple(each.hello.host for each in group), tuple(each.hello.address for each in group)
         for rank, machine in enumerate(group):
             machine.group, machine.stream = group, MachineStream(m.SERVER, rank)
-            machine.roster = m.Roster(key, rank, hosts, addresses)
+            neighbours = (each.roster for each in self._machines.values() if each.hello.host == machine.hello.host)
+            taken = {roster.local_rank for roster in neighbours if roster is not None}
+            machine.roster = m.Roster(key, rank, hosts, addresses, min(set(range(len(taken) + 1)) - taken))
         self._send_rosters(group)
         if self._job.is_pooled and group[0].hello.rank < 0:
             self._notice(f"all {len(group)} machines have joined")

@@ -30,6 +30,7 @@ from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS, Member, name
+from paceline.protocol.membership.local_ranks import LocalRanks
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.protocol.messages import DECODER
 from paceline.runtime.script.loading import SCRIPT_MODULE
@@ -82,6 +83,7 @@ class Server:
         self._checkpoint = checkpoint
         own = admission.launched if admission.slots else job.workers
         self._logs = LogLocations(str(folder / "log"), job.servers.placement == "colocated", own)
+        self._local_ranks = LocalRanks(transport.host(), own * job.parallel.ranks)
         self._loop = transport.EventLoop()
         self._links: dict[Member, Link] = {}
         self._incarnations: dict[Member, int] = {("server", index): 0}
@@ -313,7 +315,11 @@ class Server:
         except (NoPlace, JobError) as error:
             link.send(m.Abort(type(error).__name__, error.what, error.fix))
             return
+        local_rank = -1
         if not must_meet:
+            connected = {rank for role, rank in self._links if role == "worker"}
+            processes = hello.processes if hello.processes > 0 else self.job.parallel.ranks
+            local_rank = self._local_ranks.assign(index, hello.host, processes, connected)
             self._on_hello(link, msgspec.structs.replace(hello, index=index, incarnation=incarnation))
         link.send(
             m.Welcome(
@@ -330,6 +336,7 @@ class Server:
                 m.PROTOCOL,
                 self._session,
                 run_id(self._folder) if must_meet else "",
+                local_rank,
             )
         )
 

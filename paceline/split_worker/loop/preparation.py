@@ -17,6 +17,7 @@ from paceline.model.tensor_bytes import remove_gradient_hooks
 from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
+from paceline.protocol import messages as m
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.agreement import can_replace_machine, compare_setups
 from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
@@ -25,6 +26,7 @@ from paceline.split_worker.loop.step import SplitStepper
 from paceline.split_worker.machines.group import MachineRefused
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_sources import END, BatchSource, FsdpSlice
+from paceline.train.device import describe_devices
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.sparse_gradients import SparseGradients
@@ -66,6 +68,10 @@ class SplitPreparation(Preparation):
     def _make_source(self) -> BatchSource:
         source = super()._make_source()
         return PerRankSource(source.loader, self._mesh) if self._per_rank else source
+
+    def _describe_devices(self) -> m.Devices | None:
+        own = describe_devices([self._mesh.device])
+        return own and replace(own, visible=own.used)  # The host's other devices are those of the other ranks.
 
     def _shares_data(self) -> bool:
         return not self._per_rank

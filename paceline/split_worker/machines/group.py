@@ -97,7 +97,7 @@ class MachineGroup(GroupLifetime):
             if timeout_s is not None and time.monotonic() - began_s > timeout_s:
                 what = f"the {self._job.machines} machines of a worker did not all start within {timeout_s:g} s"
                 raise TimedOut(what, "check their output, or raise start_s")
-        device = select_device(roster.hosts[: roster.rank].count(transport.host()))
+        device = select_device(max(roster.local_rank, roster.hosts[: roster.rank].count(transport.host())))
         self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
         self.links.loop.call(self._attach_mesh)
         if device.type == "cpu":

@@ -13,8 +13,9 @@ import torch.distributed as dist
 
 from paceline.comm import transport
 from paceline.comm.transport.advertised_address import interface_of
-from paceline.errors import AddressError, JobError, PacelineError, ScriptError
+from paceline.errors import AddressError, JobError, PacelineError, ScriptError, TrainError
 from paceline.job import Job
+from paceline.log import notice
 from paceline.model.allocator import LARGE_TENSOR_BYTES, PIPELINE_TENSOR_BYTES, release_freed_tensors
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.split_worker.ranks.lifetime import GroupLifetime
@@ -67,9 +68,8 @@ class RankGroup(GroupLifetime):
         try:
             yield
         except BaseException as error:
-            what = f"the ranks of worker {self.links.worker} cannot connect: {error!r}"
-            fix = "open all TCP ports between their hosts, or choose the network with GLOO_SOCKET_IFNAME"
-            failure.report(error if isinstance(error, PacelineError) else failure.wait(0.5) or AddressError(what, fix))
+            explained = explain_start_error(self.links.worker, error)
+            failure.report(error if isinstance(error, PacelineError) else failure.wait(0.5) or explained)
             self.close()
             if failure.error is None or failure.error is error or not isinstance(error, Exception):
                 raise
@@ -81,6 +81,9 @@ class RankGroup(GroupLifetime):
 
     def _form_mesh(self, store: dist.Store, host: str) -> None:
         device = select_device(self._local_rank)
+        if not has_collectives(device):
+            notice(f"torch.distributed does not support {device.type}, so the split model trains on the CPU")
+            device = torch.device("cpu")
         if device.type == "cpu":
             is_only_pipeline = self._job.parallel.pipeline == self._job.parallel.ranks
             release_freed_tensors(PIPELINE_TENSOR_BYTES if is_only_pipeline else LARGE_TENSOR_BYTES)
@@ -92,6 +95,21 @@ class RankGroup(GroupLifetime):
         name = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
         self.mesh.spans_hosts = not transport.is_loopback(host)
         check_devices(self.mesh.all_gather("devices", name))
+
+
+def has_collectives(device: torch.device) -> bool:
+    """PyTorch lists Gloo as the backend of Apple's MPS, but implements no collective for it."""
+    return device.type != "mps" and device.type in dist.Backend.default_device_backend_map
+
+
+def explain_start_error(worker: int, error: BaseException) -> PacelineError:
+    """Blame the network only for the errors of sockets and of torch.distributed. Gloo raises plain RuntimeErrors."""
+    is_gloo = isinstance(error, RuntimeError) and "gloo" in str(error).lower()
+    if is_gloo or isinstance(error, OSError | dist.DistError):
+        fix = "open all TCP ports between their hosts, or choose the network with GLOO_SOCKET_IFNAME"
+        return AddressError(f"the ranks of worker {worker} cannot connect: {error!r}", fix)
+    fix = "if their devices are at fault, set PACELINE_DEVICE=cpu to train on the CPU"
+    return TrainError(f"the ranks of worker {worker} cannot start: {error!r}", fix)
 
 
 def check_devices(gpus: list[str]) -> None:

@@ -7,6 +7,7 @@ steps. Read `peers.py`, `steps.py` and `training_loader.py` first. `checkpoints.
 
 from paceline.train import rng_state
 from paceline.train.checks.schedule_length import ScheduleLengthCheck, numbers_in
+from paceline.train.device import on_assignment, select_device
 from paceline.train.lockstep.checkpoints import LoopCheckpoints
 from paceline.train.lockstep.evaluation_loader import EvaluationLoader
 from paceline.train.lockstep.peers import TIMEOUT_S, of_source
@@ -28,7 +29,9 @@ __all__ = [
     "ShardedLoader",
     "numbers_in",
     "of_source",
+    "on_assignment",
     "reduce",
     "register_missed_schedulers",
     "rng_state",
+    "select_device",
 ]

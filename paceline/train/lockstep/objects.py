@@ -32,7 +32,7 @@ def encode(name: str, value: Any) -> bytes:
         raise ScriptError(what, fix) from None
 
 
-def decode(data: bytes, device: torch.device | None = None) -> Any:
+def decode(data: bytes, device: state_dicts.Target = None) -> Any:
     """Invert `encode`. It imports nothing, and calls no constructor."""
     return _unpack(state_dicts.from_bytes(data, device))
 

@@ -74,7 +74,7 @@ class Peers:
     def gather_state(self, name: str, value: Any) -> dict[int, Any]:
         """Like `gather`, for nested tensors, arrays and plain values. Raises ScriptError for other objects."""
         found = self.gather_bytes(name, encode(name, value))
-        return {rank: decode(data, self.worker.device) for rank, data in found.items()}
+        return {rank: decode(data, lambda: self.worker.device) for rank, data in found.items()}
 
     @staticmethod
     def are_equal(values: Sequence[Any]) -> bool:

@@ -218,7 +218,7 @@ def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]
     def to_object(tensor: Tensor, size: Any, used: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
             return unpickle(tensor, size, used)
-        return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), group._peers.worker.device)
+        return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), lambda: group._peers.worker.device)
 
     return _replaced(distributed_c10d, {"_object_to_tensor": to_tensor, "_tensor_to_object": to_object})
 
