@@ -40,28 +40,28 @@ class Bucket:
     dtype: torch.dtype
 
 
-def plan_buckets(spec: ModelSpec, optimizer_index: int) -> list[Bucket]:
-    """Return buckets in reverse parameter order, as backward fills them. Half precision is summed in float32."""
-    return list(_split(spec, optimizer_index))
+def plan_buckets(spec: ModelSpec, optimizer_index: int, keeps_bfloat16: bool = False) -> list[Bucket]:
+    """Return buckets in the order in which backward completes them, which is the reverse of the parameters'.
 
-
-def _split(spec: ModelSpec, optimizer_index: int) -> Iterator[Bucket]:
-    tensors: list[int] = []
-    starts: list[int] = []
-    numel, dtype, buffer = 0, torch.float32, FIRST_BUCKET_BYTES
+    Half precision is summed in float32. Only bfloat16 has the range to be summed as it is, with `keeps_bfloat16`.
+    """
+    groups: list[tuple[torch.dtype, list[int], list[int]]] = []
+    filling: dict[torch.dtype, tuple[list[int], list[int]]] = {}
     for index in reversed(range(len(spec.tensors))):
         tensor = spec.tensors[index]
         if tensor.optimizer_index != optimizer_index or tensor.group == FROZEN:
             continue
-        own = sum_dtype(dtype_of(tensor.dtype))
-        if tensors and (own != dtype or (numel + tensor.numel) * own.itemsize > buffer):
-            yield Bucket(tuple(tensors), tuple(starts), numel, dtype)
-            tensors, starts, numel, buffer = [], [], 0, BUCKET_BYTES
+        dtype = dtype_of(tensor.dtype)
+        dtype = dtype if keeps_bfloat16 and dtype is torch.bfloat16 else sum_dtype(dtype)
+        tensors, offsets = filling.get(dtype, ([], [0]))
+        limit = FIRST_BUCKET_BYTES if groups and tensors is groups[0][1] else BUCKET_BYTES
+        if not tensors or (offsets[-1] + tensor.numel) * dtype.itemsize > limit:
+            tensors, offsets = filling[dtype] = [], [0]
+            groups.append((dtype, tensors, offsets))
         tensors.append(index)
-        starts.append(numel)
-        numel, dtype = numel + tensor.numel, own
-    if tensors:
-        yield Bucket(tuple(tensors), tuple(starts), numel, dtype)
+        offsets.append(offsets[-1] + tensor.numel)
+    buckets = [Bucket(tuple(tensors), tuple(offsets[:-1]), offsets[-1], dtype) for dtype, tensors, offsets in groups]
+    return sorted(buckets, key=lambda bucket: -bucket.tensors[-1])
 
 
 class GradientReducer:
@@ -81,7 +81,8 @@ class GradientReducer:
     ) -> None:
         self.overlaps = expected_weight is not None
         self.buckets = plan_buckets(replica.spec, optimizer_index)
-        self._replica = replica
+        self._replica, self._optimizer_index = replica, optimizer_index
+        self._bucket_numbers: dict[int, int] = {}
         self._expected_weight = expected_weight or (lambda: 0.0)
         self._on_first = on_first
         self._group: Group | None = None
@@ -93,12 +94,14 @@ class GradientReducer:
         self._total_weight = 1.0
         self._sums: list[Tensor] = []
         self._ready_counts = [0] * len(self.buckets)
+        self._norm: float | None = None
+        """The norm of the buckets, if it is known without reading them."""
         self._resent_steps = 0
         self._lock = threading.Lock()
         self._is_on_cpu = replica.device.type == "cpu"
-        for number, bucket in enumerate(self.buckets if self.overlaps else ()):
+        for bucket in self.buckets if self.overlaps else ():
             for index in bucket.tensors:
-                hook = functools.partial(_gradient_hook, weakref.ref(self), number)
+                hook = functools.partial(_gradient_hook, weakref.ref(self), index)
                 on_gradient(replica.parameter(index), hook)
 
     def __len__(self) -> int:
@@ -113,6 +116,9 @@ class GradientReducer:
     def set_group(self, group: Group) -> None:
         """Allocate the buckets in a new group, and abandon the current sum."""
         self._group = group
+        self.buckets = plan_buckets(self._replica.spec, self._optimizer_index, group.device.type != "cpu")
+        self._bucket_numbers = {index: number for number, each in enumerate(self.buckets) for index in each.tensors}
+        self._buffers, self._views = [], []  # Free the old buckets first.
         self._buffers = [self._empty(group, bucket) for bucket in self.buckets]
         self._views = [list(self._split(*both)) for both in zip(self.buckets, self._buffers, strict=True)]
         self._total_weight = 1.0
@@ -138,10 +144,11 @@ class GradientReducer:
 
     # Sending ----------------------------------------------------------------------------------------------------------
 
-    def on_gradient(self, number: int) -> None:
-        """Record that backward has produced one more gradient of bucket `number`."""
+    def on_gradient(self, index: int) -> None:
+        """Record that backward has produced the gradient of the parameter at `index`."""
         with self._lock:  # PyTorch has a thread for each device of a model
-            self._mark_ready(number)
+            if self._bucket_numbers:
+                self._mark_ready(self._bucket_numbers[index])
 
     def _mark_ready(self, number: int) -> None:
         self._ready_counts[number] += 1
@@ -199,10 +206,12 @@ class GradientReducer:
                 torch.mul(gradient, factor, out=view)
             else:
                 view.copy_(gradient.to_dense() if gradient.layout is not torch.strided else gradient).mul_(factor)
-            if gradient is not None:
+            if gradient is not None and self._is_on_cpu:
                 self._sums.append(view.sum())  # while it is in the processor's cache
-                if early and gradient.layout is torch.strided:
-                    self._sent.record(index, gradient)
+            if gradient is not None and early and gradient.layout is torch.strided:
+                self._sent.record(index, gradient)
+        if not self._is_on_cpu:
+            self._sums.append(memory.sum())
         self._sent_buckets += 1
         self._group.begin(torch.view_as_real(memory).view(-1) if memory.is_complex() else memory)
 
@@ -218,20 +227,38 @@ class GradientReducer:
 
     # The average ------------------------------------------------------------------------------------------------------
 
-    def sum(self) -> float:
-        """Return the sum of all sent elements, which is not finite if any element is not."""
-        return float(torch.stack([total.real for total in self._sums]).cpu().double().sum()) if self._sums else 0.0
+    def may_be_non_finite(self) -> Tensor:
+        """Return whether a sum of the sent elements is not finite, as a scalar on the model's device."""
+        if not self._sums:
+            return torch.zeros((), dtype=torch.bool, device=self._replica.device)
+        return torch.stack(self._sums).sum().isfinite().logical_not()
 
     @torch.no_grad()
-    def divide(self, weight: float) -> bool:
-        """Turn the sum into the average, given the total weight. Return False on overflow."""
+    def measure(self, is_norm: bool) -> Tensor:
+        """Return each bucket's L2 norm, or else its sum, which costs less. Neither is finite unless the bucket is."""
+        wide = torch.float32 if self._replica.device.type == "mps" else torch.float64  # MPS has no float64
+        found = [torch.linalg.vector_norm(part, dtype=wide) if is_norm else part.sum() for part in self._parts()]
+        return torch.stack(found).to(wide) if found else torch.zeros(0, dtype=wide, device=self._replica.device)
+
+    def _parts(self) -> list[Tensor]:
+        return [torch.view_as_real(memory) if memory.is_complex() else memory for memory in self._buffers]
+
+    @torch.no_grad()
+    def divide(self, weight: float, measured: Sequence[float] | None = None, is_norm: bool = False) -> bool:
+        """Turn the sum into the average, given the total weight. Return False on overflow.
+
+        With the values of `measure(is_norm)`, neither this nor `clip` has to wait for the device.
+        """
         assert self._group is not None
         before, self._total_weight = self._total_weight, 2.0 ** math.ceil(math.log2(weight))
-        if self._group.size == 1 or before == weight:  # an average of finite values
+        factor = 1.0 if self._group.size == 1 else before / weight
+        self._norm = math.hypot(*measured) * factor if measured is not None and is_norm else None
+        if factor == 1:  # an average of finite values
             return True
         for memory in self._buffers:
-            memory.mul_(before / weight)
-        return all(bool(memory.sum().isfinite()) or bool(memory.isfinite().all()) for memory in self._buffers)
+            memory.mul_(factor)
+        is_finite = all(map(math.isfinite, self.measure(is_norm=False).tolist() if measured is None else measured))
+        return is_finite or all(bool(memory.isfinite().all()) for memory in self._buffers)
 
     @torch.no_grad()
     def clip(self, max_norm: float, max_value: float, others_squared: float = 0.0) -> float | None:
@@ -239,12 +266,11 @@ class GradientReducer:
 
         Return the norm if `max_norm` is set. `others_squared` is added to the squared norm.
         """
-        parts, norm = [torch.view_as_real(m) if m.is_complex() else m for m in self._buffers], None
+        norm = None
         if max_norm:
-            wide = None if self._replica.device.type == "mps" else torch.float64  # MPS has no float64
-            squared = sum(float(torch.linalg.vector_norm(part, dtype=wide)) ** 2 for part in parts)
-            norm = (squared + others_squared) ** 0.5
-        clip_(parts, norm, max_norm, max_value or None)
+            norms = self.measure(is_norm=True).tolist() if self._norm is None else [self._norm]
+            norm = (sum(each**2 for each in norms) + others_squared) ** 0.5
+        clip_(self._parts(), norm, max_norm, max_value or None)
         return norm
 
     @contextlib.contextmanager
@@ -262,7 +288,7 @@ class GradientReducer:
                 parameter.grad = gradient
 
 
-def _gradient_hook(gradients: weakref.ref[GradientReducer], number: int, _: Tensor) -> None:
+def _gradient_hook(gradients: weakref.ref[GradientReducer], index: int, _: Tensor) -> None:
     """The reference is weak so that the model does not keep the buckets alive after the run."""
     if (found := gradients()) is not None:
-        found.on_gradient(number)
+        found.on_gradient(index)

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from paceline.exchange.groups.base import Group
-from paceline.exchange.groups.step_metadata import StepMetadata, byte_tensor, differ, digest, furthest, total_weight
+from paceline.exchange.groups.step_metadata import StepMetadata, differ, furthest, total_weight
 from paceline.model.replica.cpu import Replica, unversioned
-from paceline.model.tensor_bytes import as_bytes, flat, same_bytes
+from paceline.model.tensor_bytes import flat, same_bytes
+
+
+class BufferSum(NamedTuple):
+    """The weighted sum of the floating-point buffers at `indices`, which is valid after `Group.finish`."""
+
+    indices: list[int]
+    total: Tensor
 
 
 class BufferSync:
@@ -19,10 +28,13 @@ class BufferSync:
 
     Every step covers all persistent buffers, because a forward pass writes to them whichever optimizer steps. Such
     writes raise no version counter, so changes are found by comparing with a copy from the last update.
+
+    The buffers that are `expected` to change are summed and hashed together with the gradients. If the expectation
+    holds, the step needs no further exchange and no further wait for the device.
     """
 
     def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+        self._replica, self._device = replica, replica.device
         self._indices = range(len(replica.spec.buffers))
         self._synced: list[Tensor] = []
         self.mark_synced()
@@ -54,44 +66,78 @@ class BufferSync:
 
     def changed(self) -> list[bool]:
         """Return whether each buffer has changed on this worker."""
-        pairs = list(zip(self._current(), self._synced, strict=True))
-        if all(now.is_cpu and now.is_contiguous() and synced.is_contiguous() for now, synced in pairs):
-            return [not same_bytes(*both) for both in pairs]
-        found = [(now != synced).any().to(pairs[0][0].device) for now, synced in pairs]
-        return [bool(has_changed) for has_changed in torch.stack(found).tolist()]  # one wait for the device
+        return [bool(has_changed) for has_changed in self._changes().tolist()]
 
-    def counters_digest(self) -> float:
-        """Hash the buffers that are not averaged."""
-        counts = [flat(buffer).view(torch.uint8) for buffer in self._current() if not _is_averaged(buffer)]
-        return digest([as_bytes(torch.cat(counts))] if counts else [])
+    def _changes(self) -> Tensor:
+        pairs, device = list(zip(self._current(), self._synced, strict=True)), self._device
+        if all(now.is_cpu and now.is_contiguous() and synced.is_contiguous() for now, synced in pairs):
+            return torch.tensor([not same_bytes(*both) for both in pairs], dtype=torch.bool, device=device)
+        return torch.stack([(now != synced).any().to(device) for now, synced in pairs])
+
+    def measure(self, expected: Sequence[int], contributes: bool) -> Tensor:
+        """Return integers on the model's device: a hash of the expected counters, and whether each buffer changed."""
+        found = torch.zeros(1 + len(self), dtype=torch.int64, device=self._device)
+        if len(self) and contributes:
+            found[1:] = self._changes()
+        buffers = map(self._replica.buffer, expected)
+        if counters := [flat(each).view(torch.uint8).to(self._device) for each in buffers if not _is_averaged(each)]:
+            values = torch.cat(counters)
+            found[0] = (values * _multipliers(len(values), self._device)).sum() & (2**48 - 1)
+        return found
 
     @torch.no_grad()
-    def reduce(self, group: Group, rows: Sequence[StepMetadata], marks: Sequence[float]) -> list[tuple[Tensor, Tensor]]:
-        """Return (buffer, new value) pairs. `marks` counts the contributors that changed each. Raises GroupBroken."""
+    def begin(self, group: Group, expected: Sequence[int], weight: float) -> BufferSum | None:
+        """Start to sum the floating-point buffers among `expected`, if there are any. Raises GroupBroken."""
+        indices = self._averaged(expected)
+        if group.size == 1 or not indices:
+            return None
+        parts = [_real(self._replica.buffer(index)).reshape(-1).to(self._device) for index in indices]
+        total = torch.cat(parts).to(group.device).double()
+        group.begin(total.mul_(weight) if weight else total.zero_())
+        return BufferSum(indices, total)
+
+    def _averaged(self, indices: Sequence[int]) -> list[int]:
+        return [index for index in indices if _is_averaged(self._synced[index])]
+
+    @torch.no_grad()
+    def reduce(
+        self,
+        group: Group,
+        rows: Sequence[StepMetadata],
+        moved: Sequence[int],
+        expected: Sequence[int],
+        summed: BufferSum | None,
+    ) -> list[tuple[Tensor, Tensor]]:
+        """Return (buffer, new value) pairs. Raises GroupBroken.
+
+        `moved` lists the buffers that a contributor has changed, and `summed` is the result of `begin`.
+        """
         if group.size == 1:
             return []
-        before = list(zip(self._current(), self._synced, strict=True))
-        if not total_weight(rows):
-            return before
-        agreed = [(buffer, synced) for buffer, synced in before if _is_averaged(buffer)]
-        if moved := [b for b, mark in zip(self._current(), marks, strict=True) if mark and _is_averaged(b)]:
-            flats = [_real(buffer).reshape(-1).to(group.device).double() for buffer in moved]
-            total = torch.cat(flats)
-            weight = rows[group.rank].weight
-            group.begin(total.mul_(weight) if weight else total.zero_())
-            group.finish()
-            values = total.div_(total_weight(rows)).split([flat.numel() for flat in flats])
-            agreed += [(_real(b), v.view(_real(b).shape)) for b, v in zip(moved, values, strict=True)]
-        if differ(rows, "counts"):
-            source = furthest(rows)
-            for (buffer, synced), mark in zip(before, marks, strict=True):
-                if not _is_averaged(buffer) and not mark:
-                    agreed.append((buffer, synced))
-                elif not _is_averaged(buffer):
-                    memory = byte_tensor(as_bytes(buffer), group.device)
-                    group.broadcast(memory, source)
-                    agreed.append((buffer, memory.view(buffer.dtype).view(buffer.shape)))
+        buffers, changed = self._current(), set(moved)
+        agreed = [(buffers[index], self._synced[index]) for index in self._indices if index not in changed]
+        if averaged := self._averaged(moved):
+            if summed is None or summed.indices != averaged:
+                summed = self.begin(group, averaged, rows[group.rank].weight)
+                group.finish()
+            assert summed is not None
+            targets = [_real(buffers[index]) for index in averaged]
+            dtype = functools.reduce(torch.promote_types, (target.dtype for target in targets))
+            values = summed.total.div_(total_weight(rows)).to(dtype).to(self._device)
+            parts = values.split([target.numel() for target in targets])
+            agreed += [(target, part.view(target.shape)) for target, part in zip(targets, parts, strict=True)]
+        counters = changed.difference(averaged)
+        for index in sorted(counters) if differ(rows, "counts") or not counters.issubset(expected) else ():
+            memory = flat(buffers[index]).view(torch.uint8).to(group.device, copy=True)
+            group.broadcast(memory, furthest(rows))
+            agreed.append((buffers[index], memory.view(buffers[index].dtype).view(buffers[index].shape)))
         return agreed
+
+
+@functools.lru_cache(maxsize=4)
+def _multipliers(count: int, device: torch.device) -> Tensor:
+    """Return random integers that are the same on every worker. A sum weighted by them is a hash."""
+    return torch.randint(2**31, (count,), generator=torch.Generator().manual_seed(0), device="cpu").to(device)
 
 
 def _is_averaged(buffer: Tensor) -> bool:

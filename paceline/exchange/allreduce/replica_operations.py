@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -70,6 +69,8 @@ class Reduction:
     optimizer: Optimizer
     gradients: GradientReducer
     board: MetadataGather | None = None
+    moved: Sequence[int] = ()
+    """The model's buffers that changed before the last step in this group. All members know the same."""
 
 
 class ReplicaOperations(TensorOperations):
@@ -156,6 +157,7 @@ class ReplicaOperations(TensorOperations):
         for reduction in self._reductions:
             reduction.gradients.set_group(joined)
             reduction.board = MetadataGather(joined, len(reduction.gradients) + len(self._buffers))
+            reduction.moved = ()
         self._votes = joined.empty(len(self._reductions), torch.float64)
         if group.new:
             with training_mode(self.optimizers if self.progress.has_joined else ()):
@@ -193,7 +195,9 @@ class ReplicaOperations(TensorOperations):
         assert reduction.board is not None
         if len(self._reductions) > 1:
             self._check_same_optimizer(contribution.part, group)
-        is_finite, steps = weight > 0, sum(self.progress.steps)
+        is_finite, is_checked, steps = weight > 0, False, sum(self.progress.steps)
+        is_on_device, expected = group.device.type != "cpu", reduction.moved
+        reads_norm = bool(contribution.max_norm) and self._sharded_step is None
         while True:
             edits = self._edits.digest()
             if self.progress.is_late and edits:  # a late joiner reloaded the initial weights, so its gradient is stale
@@ -203,8 +207,6 @@ class ReplicaOperations(TensorOperations):
             if sum(self.progress.versions) % COMPARE_EVERY == COMPARE_EVERY - 1:
                 edits = self._edits.full_digest()
             is_current = gradients.finish(weight, override)
-            if weight and not math.isfinite(gradients.sum()) and self._is_non_finite(contribution):
-                weight, is_finite, is_current = 0.0, False, False
             metadata = StepMetadata(
                 weight=weight,
                 step=steps,
@@ -215,17 +217,24 @@ class ReplicaOperations(TensorOperations):
                 changed=self._repeats.last_new_edit,
                 edits=edits,
                 settings=digest([encode_settings(reduction.optimizer)]),
-                counts=self._buffers.counters_digest(),
                 co_clipped=digest([_listing(contribution.co_clipped)]) if contribution.co_clipped else 0.0,
             )
             sent_s = time.perf_counter()
-            moved = self._buffers.changed() if weight else [False] * len(self._buffers)
-            reduction.board.write(metadata, [*gradients.present(weight, override), *moved])
+            suspicion = gradients.may_be_non_finite().view(1)
+            if is_checked or not weight:
+                suspicion.zero_()
+            measured = torch.cat([suspicion, self._buffers.measure(expected, weight > 0)])
+            buffer_sum = self._buffers.begin(group, expected, weight)
+            reduction.board.write(metadata, gradients.present(weight, override), measured)
             self._meter.sent()
             group.finish()
             gradients.reset()
-            rows, marks = reduction.board.read()
-            if not any(row.again for row in rows):
+            rows, marks, sizes = reduction.board.read(gradients.measure(reads_norm) if is_on_device else None)
+            if rows[group.rank].may_be_non_finite:
+                is_checked = True
+                if self._is_non_finite(contribution):
+                    weight, is_finite = 0.0, False
+            if not any(row.again or row.may_be_non_finite for row in rows):
                 break
         self._repeats.update(rows)
         if differ(rows, "edits"):  # the workers made different edits
@@ -233,15 +242,17 @@ class ReplicaOperations(TensorOperations):
             warn_if_missed(rows, source)
             if group.rank != source:
                 self._edits.mark_adopted()
-        present, moved_by = marks[: len(gradients)], marks[len(gradients) :]
+        present = marks[: len(gradients)]
+        reduction.moved = [index for index, count in enumerate(marks[len(gradients) :]) if count]
+        buffers = self._buffers.reduce(group, rows, reduction.moved, expected, buffer_sum)
         total = total_weight(rows)
-        if total and not gradients.divide(total):
+        if total and is_on_device and not reads_norm and self._sharded_step is None and rows[furthest(rows)].max_norm:
+            sizes, reads_norm = gradients.measure(is_norm=True).tolist(), True  # All members must round alike.
+        if total and not gradients.divide(total, sizes, reads_norm):
             check_finite(self._job, self._client.rank, self.progress.steps[contribution.part], "all workers together")
             total = 0.0
         if not total:
-            return Update(
-                0.0, is_finite and not weight, None, None, self._buffers.reduce(group, rows, moved_by), sent_s
-            )
+            return Update(0.0, is_finite and not weight, None, None, buffers, sent_s)
         first = furthest(rows)
         others_squared = _co_clipped_squared_norm(group, rows, contribution.co_clipped)
         limits = rows[first].max_norm, rows[first].max_value
@@ -249,7 +260,6 @@ class ReplicaOperations(TensorOperations):
         groups = None
         if differ(rows, "settings"):
             groups = msgspec.msgpack.decode(broadcast_bytes(group, first, encode_settings(reduction.optimizer)))
-        buffers = self._buffers.reduce(group, rows, moved_by)
         is_due = self._sampler.is_due(sum(self.progress.versions)) and not differ(rows, "edits")
         sample = self._sample_weights(reduction.optimizer) if is_due else None
         return Update(weight, is_finite, present, groups, buffers, sent_s, norm, limits, sample)

@@ -22,6 +22,7 @@ from paceline.exchange.groups.base import GroupBroken
 from paceline.exchange.groups.regrouping import Regrouper
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, OptimizerHome, StepResult
 from paceline.log import notice
+from paceline.model.replica.device_transfer import read_all
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.protocol import messages as m
 
@@ -192,8 +193,10 @@ class AllReduceExchange(Exchange):
                 for i, t in enumerate(self.spec.tensors)
                 if t.optimizer_index == contribution.part
             )
-            return sum(float(p.grad.sum().real) for p in trained if p.grad is not None)
-        return sum(float(gradient.sum().real) for gradient in found.values())
+            sums = [p.grad.sum().real for p in trained if p.grad is not None]
+        else:
+            sums = [gradient.sum().real for gradient in found.values()]
+        return sum(map(float, read_all(sums)))
 
     def discard(self, optimizer_index: int) -> None:
         self._operations.discard(optimizer_index)

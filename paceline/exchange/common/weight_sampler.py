@@ -10,6 +10,8 @@ import torch
 import xxhash
 from torch import Tensor
 
+from paceline.model.device_identity import device_name
+from paceline.model.replica.device_transfer import read_all
 from paceline.model.tensor_bytes import as_bytes
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.schedule import INTERVAL, check_number
@@ -44,8 +46,9 @@ class WeightSampler:
         """Make the check that is due after so many steps. A tensor that is None is not compared."""
         self._number = number = check_number(steps)
         sampled, norms = [], []
+        parts = iter(read_all([_spaced_elements(each.detach(), number) for each in tensors if each is not None]))
         for tensor in tensors:
-            part = None if tensor is None else _spaced_elements(tensor.detach(), number)
+            part = None if tensor is None else next(parts)
             sampled.append(_digest(part))
             if self._is_stepped_here:
                 norms.append(0.0 if part is None or not part.is_floating_point() else float(part.float().norm()))
@@ -54,9 +57,11 @@ class WeightSampler:
         return m.WeightSample(number, tuple(versions), sampled, self._hash_whole(steps, large), norms, hardware)
 
     def _hash_whole(self, steps: int, tensors: Sequence[Tensor | None]) -> list[int]:
-        """Return the digests of all elements, or nothing if that would take too long at this check."""
+        """Return the digests of all elements, or nothing if they are on a device or would take too long now."""
         now_s = time.perf_counter()
         first_steps, first_s = self._began = self._began or (steps, now_s)
+        if any(each is not None and not each.is_cpu for each in tensors):
+            return []  # The whole model would pass through host memory.
         if self._whole_s is None:
             self._whole_s = sum(each.numel() * each.itemsize for each in tensors if each is not None) / BYTES_PER_S
         intervals = steps // INTERVAL
@@ -84,6 +89,6 @@ def _digest(tensor: Tensor | None) -> int:
 
 def _describe_hardware(tensors: Sequence[Tensor | None]) -> str:
     """Name everything that may change how an optimizer's step is rounded."""
-    gpu = next((each.device for each in tensors if each is not None and each.is_cuda), None)
+    gpu = next((each.device for each in tensors if each is not None and not each.is_cpu), None)
     cpu = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} x {torch.get_num_threads()}"
-    return f"{torch.__version__} {cpu if gpu is None else torch.cuda.get_device_name(gpu)}"
+    return f"{torch.__version__} {cpu if gpu is None else device_name(gpu)}"

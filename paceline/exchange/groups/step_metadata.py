@@ -10,6 +10,7 @@ import xxhash
 from torch import Tensor
 
 from paceline.exchange.groups.base import Group
+from paceline.model.replica.device_transfer import upload
 from paceline.model.tensor_bytes import Bytes
 
 
@@ -31,11 +32,16 @@ class StepMetadata(NamedTuple):
     """A digest of the script's edits to weights and optimizer state."""
     settings: float = 0.0
     """A digest of the optimizer's hyperparameters."""
-    counts: float = 0.0
-    """A digest of the buffers that are not averaged."""
     co_clipped: float = 0.0
     """A digest of the list of other gradients that count towards the clipping norm."""
+    may_be_non_finite: float = 0.0
+    """Whether a sum of this worker's gradient is not finite, so that it must look closer and all must resend."""
+    counts: float = 0.0
+    """A digest of the changing buffers that are not averaged."""
 
+
+MEASURED_FIELDS = 2
+"""The number of fields at the end of a row that the model's device computes."""
 
 ADOPTED = 1.0
 """Replaces the digest of a member that holds another member's edit."""
@@ -54,25 +60,33 @@ class MetadataGather:
 
     def __init__(self, group: Group, marks: int) -> None:
         self._group = group
-        self._marks = marks
         self._memory = group.empty(group.size * len(StepMetadata._fields) + marks, torch.float64)
 
-    def write(self, metadata: StepMetadata, marks: Sequence[float]) -> None:
-        """Start the all-reduce. Raises GroupBroken."""
-        width = len(StepMetadata._fields)
-        start = self._group.rank * width
-        self._memory.zero_()
-        self._memory[start : start + width] = torch.tensor(metadata, dtype=torch.float64)
-        if marks:
-            self._memory[-self._marks :] = torch.tensor(marks, dtype=torch.float64)
-        self._group.begin(self._memory)
+    def write(self, metadata: StepMetadata, marks: Sequence[float], measured: Tensor) -> None:
+        """Start the all-reduce. Raises GroupBroken.
 
-    def read(self) -> tuple[list[StepMetadata], list[float]]:
-        """Return the rows by rank and the summed marks. Call this after `Group.finish`."""
-        width = len(StepMetadata._fields)
-        values: list[float] = self._memory.tolist()
+        `measured` has the row's `MEASURED_FIELDS`, and then the last marks. On the group's device, it is not read.
+        """
+        width, memory = len(StepMetadata._fields), self._memory
+        stop, rows = (self._group.rank + 1) * width, self._group.size * width
+        values = [0.0] * len(memory)
+        values[stop - width : stop], values[rows : rows + len(marks)] = metadata, marks
+        upload(torch.tensor(values, dtype=torch.float64, device="cpu"), memory)
+        measured = measured.to(memory.device)
+        memory[stop - MEASURED_FIELDS : stop] = measured[:MEASURED_FIELDS]
+        if len(measured) > MEASURED_FIELDS:
+            memory[rows + len(marks) :] = measured[MEASURED_FIELDS:]
+        self._group.begin(memory)
+
+    def read(self, others: Tensor | None = None) -> tuple[list[StepMetadata], list[float], list[float] | None]:
+        """Return the rows by rank and the summed marks. Call this after `Group.finish`.
+
+        The values of `others`, a tensor on the group's device, are read in the same wait and returned too.
+        """
+        width, memory = len(StepMetadata._fields), self._memory
+        values: list[float] = (memory if others is None else torch.cat([memory, others])).tolist()
         rows = [StepMetadata(*values[rank * width : (rank + 1) * width]) for rank in range(self._group.size)]
-        return rows, values[self._group.size * width :]
+        return rows, values[self._group.size * width : len(memory)], None if others is None else values[len(memory) :]
 
 
 def differ(rows: Sequence[StepMetadata], name: str) -> bool:

@@ -93,6 +93,8 @@ class TorchGroup:
             self._start(values, lambda group: group.allreduce([values], options))
 
     def finish(self) -> None:
+        if self._works and has_nccl(self.device):
+            self._wait(self._works[-1][0])  # NCCL keeps their order, so only this wait blocks.
         while self._works:
             self._wait(self._works[0][0])
             del self._works[0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections import defaultdict
 from collections.abc import Sequence
 
 import torch
@@ -29,11 +30,30 @@ def can_overlap(device: torch.device) -> bool:
 
 def pinned(numel: int, dtype: torch.dtype) -> Tensor:
     """Allocate pinned memory. It can be released at any time, because PyTorch waits for copies before reusing it."""
-    return torch.empty(numel, dtype=dtype, pin_memory=True)
+    return torch.empty(numel, dtype=dtype, device="cpu", pin_memory=True)
 
 
 def pinned_copy(values: Tensor) -> Tensor:
     return pinned(values.numel(), values.dtype).copy_(values)
+
+
+def upload(values: Tensor, target: Tensor) -> None:
+    """Copy a flat CPU tensor into `target`. The host does not wait for a device that has streams."""
+    is_async = is_streamed(target.device)
+    target.copy_(pinned_copy(values) if is_async else values, non_blocking=is_async)
+
+
+def read_all(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the tensors on the CPU, with one wait for each device and dtype instead of one for each tensor."""
+    found, groups = list(tensors), defaultdict(list)
+    for position, tensor in enumerate(tensors):
+        if not tensor.is_cpu:
+            groups[tensor.device, tensor.dtype].append(position)
+    for positions in groups.values():
+        parts = [flat(tensors[position]) for position in positions]
+        for position, part in zip(positions, torch.cat(parts).cpu().split(list(map(len, parts))), strict=True):
+            found[position] = part.view(tensors[position].shape)
+    return found
 
 
 class HostCopy:
@@ -43,7 +63,7 @@ class HostCopy:
     def __init__(self, ranges: Sequence[TensorRange], dtype: torch.dtype) -> None:
         numel = sum(stop - start for _, start, stop in ranges)
         is_async = any(is_streamed(tensor.device) for tensor, _, _ in ranges)
-        self._values = pinned(numel, dtype) if is_async else torch.empty(numel, dtype=dtype)
+        self._values = pinned(numel, dtype) if is_async else torch.empty(numel, dtype=dtype, device="cpu")
         self._sources = ranges  # keep their memory from being reused during the copy
         self._events: list[Event] = []
         targets = list(zip(ranges, self._values.split([stop - start for _, start, stop in ranges]), strict=True))

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor, nn
 
+from paceline.model.replica.device_transfer import read_all
 from paceline.train.checks.local_gradients import Report
 
 CHECKED_AVERAGES = 6
@@ -51,4 +52,5 @@ class AveragedBufferCheck:
     @torch.no_grad()
     def _norms(self) -> dict[str, Tensor]:
         buffers = {name: self._model.get_buffer(name) for name in self._names}
-        return {name: each.float().norm() for name, each in buffers.items() if not each.is_sparse}
+        norms = {name: each.float().norm() for name, each in buffers.items() if not each.is_sparse}
+        return dict(zip(norms, read_all(list(norms.values())), strict=True))

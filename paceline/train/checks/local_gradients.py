@@ -14,6 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from paceline.model.replica.device_transfer import read_all
 from paceline.train.optim.loss_scaling import local
 from paceline.train.resume import object_registry
 
@@ -129,8 +130,8 @@ def _norms(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _first_changed(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> str | None:
-    differences = ((name, value - before[name]) for name, value in now.items() if name in before)
-    return next((name for name, difference in differences if difference.abs() > 0), None)
+    changes = {name: (value - before[name]).abs() > 0 for name, value in now.items() if name in before}
+    return next(itertools.compress(changes, read_all(list(changes.values()))), None)
 
 
 class _WatchedHook(functools.partial[Tensor | None]):

@@ -23,7 +23,9 @@ class RunningStatsGuard:
         """Roll back non-finite buffers before they are sent."""
         for name, kept in self._snapshots.items():
             buffer = unversioned(self._model.get_buffer(name))
-            if not buffer.isfinite().all():
+            if not buffer.is_cpu:
+                buffer.copy_(torch.where(buffer.isfinite().all(), buffer, kept))  # An `if` would wait for the device.
+            elif not buffer.isfinite().all():
                 buffer.copy_(kept)
 
     def snapshot(self) -> None:
