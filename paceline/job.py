@@ -34,6 +34,9 @@ _DEFAULT_POLICY = BSP()  # Its identity tells an omitted `when` from an explicit
 _NAMES_WORKERS = "_names_workers"
 """The attribute that tells whether a job was given `workers`, whose default depends on `machines`."""
 
+_NAMES_VIA = "_names_via"
+"""The attribute that tells whether a job was given a backend, rather than none or "auto"."""
+
 _FIRST_RELEASE_ORDER = (
     "script when workers via servers assignment accumulate seed on_loss on_nan slow lease_s start_s piece_bytes link "
     "link_bits_per_s lanes overlap host port threads name runs args"
@@ -50,6 +53,10 @@ def _accepting_aliases(cls: Any) -> Any:
         order = _FIRST_RELEASE_ORDER.split() if is_first_release else values.field_types(cls)
         named, keys = dict(zip(order, positional, strict=False)), canonical_keys(keys)
         vars(self)[_NAMES_WORKERS] = "workers" in named | keys
+        for given in (named, keys):
+            if str(given.get("via")).strip().lower() == "auto":
+                del given["via"]
+        vars(self)[_NAMES_VIA] = "via" in named | keys
         init(self, **named, **keys)
 
     cls.__init__ = wrapper
@@ -81,7 +88,8 @@ class Job:
     """The maximum number of workers in an elastic run; 0 means the same as `workers`."""
     via: str = "servers"
     """The aggregation backend: parameter `servers`, `allreduce`, lock-free `shared` memory on one host (Hogwild), or
-    `gossip:GRAPH`, where the graph is `ring`, `exponential`, `complete`, `random` or edges such as `0-1,1-2`."""
+    `gossip:GRAPH`, where the graph is `ring`, `exponential`, `complete`, `random` or edges such as `0-1,1-2`. If it is
+    omitted or "auto", synchronous workers that each have their own accelerator use `allreduce` instead of `servers`."""
     every: int | str = 1
     """The number of local steps between exchanges. With 1, every step exchanges gradients; with more, workers exchange
     model deltas (local SGD). A schedule is written "1, 8 from 500"; "auto" means "2, 4 from 10%, 16 from 30%"."""
@@ -152,7 +160,7 @@ class Job:
     tls: Literal["auto", "on", "off"] = "auto"
     """Whether TCP links are encrypted with TLS 1.3. "auto" encrypts those that may leave this host."""
     threads: int = 0
-    """PyTorch threads per process; 0 divides the cores among the workers."""
+    """PyTorch threads per process; 0 divides the cores among the workers, and lets servers use those that are free."""
     save_every: int | str = 0
     """The checkpoint interval, in updates (500) or as a time ("60s"). 0 saves only the final weights."""
     keep: int = 2
@@ -248,6 +256,11 @@ class Job:
     def exchange(self) -> Via:
         """The parsed `via` setting."""
         return parse(self.via)
+
+    @property
+    def chooses_backend(self) -> bool:
+        """Whether `via` was omitted or "auto". It then reads "servers", but the run may choose all-reduce."""
+        return not vars(self)[_NAMES_VIA]
 
     @property
     def shards(self) -> int:
@@ -371,7 +384,7 @@ def job(base: Job | None = None, **changes: Any) -> Job:
             raise JobError(f"unknown setting {key!r}", nearest(key, known))
     base = base or Job()
     kept = {name: getattr(base, name) for name in names if name != "workers" or vars(base)[_NAMES_WORKERS]}
-    return type(base)(**kept | changes)
+    return type(base)(**kept | ({"via": "auto"} if base.chooses_backend else {}) | changes)
 
 
 def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
@@ -445,6 +458,7 @@ def to_table(value: Job | Policy) -> dict[str, Any]:
         return {"kind": value.kind, **{f.name: getattr(value, f.name) for f in dataclasses.fields(value)}}
     table = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
     table["when"] = to_table(value.when)
+    table["via"] = "auto" if value.chooses_backend else value.via
     table["servers"] = to_plain(value.servers)
     table["parallel"] = value.parallel.to_table()
     table["slow"] = {str(rank): factor for rank, factor in value.slow.items()}

@@ -262,6 +262,12 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
 }
 """For each feature, those that it does not support, each with the reason and the fix. The first match is reported."""
 
+_KEEP_SERVERS = {
+    "several servers", "colocated servers", "remote servers", "elastic joining", "local steps", "split models",
+    "machines", "automatic compression", "radial merging", "network emulation",
+}  # fmt: skip
+"""Features with which a job without `via` uses the servers, in addition to those that all-reduce excludes."""
+
 _CHECKED_WITHOUT = "The check runs two synchronous workers instead."
 
 LIMITS = {
@@ -293,6 +299,13 @@ def conflicts(names: Iterable[str]) -> Iterator[Exclusion]:
     for first, row in EXCLUSIONS.items():
         if first in used:
             yield from (Exclusion(first, second, *cell) for second, cell in row.items() if second in used)
+
+
+def may_choose_allreduce(job: Any) -> bool:
+    """Return whether a job uses all-reduce if every worker turns out to have its own accelerator."""
+    used = features(job)
+    is_only_copy = job.max_workers == 1 and "surviving a failure" in used  # The model would be lost with its worker.
+    return job.chooses_backend and not (is_only_copy or used & _KEEP_SERVERS or used & EXCLUSIONS["all-reduce"].keys())
 
 
 def require(name: str, job: Any, *others: str) -> None:

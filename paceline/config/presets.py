@@ -10,7 +10,7 @@ from paceline.errors import JobError, nearest
 from paceline.user_input import canonical
 
 PLAIN: dict[str, Any] = {
-    "when": "bsp", "via": "servers", "every": 1, "outer": "", "parts": 1, "delay": 0, "mix": 1.0, "codec": "none",
+    "when": "bsp", "via": "auto", "every": 1, "outer": "", "parts": 1, "delay": 0, "mix": 1.0, "codec": "none",
     "codec_down": "none", "merge": "mean", "autotune": False,
 }  # fmt: skip
 """The settings that define an algorithm, with the values that a preset gets unless it names others."""

@@ -24,8 +24,8 @@ from tests.support.models import OPTIMIZERS, difference, mse, regression, small_
 from tests.support.raw_events import read
 from tests.train.test_resume import back_to, numbers
 
-launch = functools.partial(launch_threads, lease_s=1000.0)
-"""Nobody is lost because the machine is slow."""
+launch = functools.partial(launch_threads, lease_s=1000.0, via="servers")
+"""The long lease keeps a slow machine from losing workers. `test_default_backend.py` omits `via`."""
 
 
 @pytest.fixture

@@ -241,6 +241,12 @@ class MissingData(_Tagged):
     worker: int = 0
 
 
+class Backend(_Tagged):
+    """The backend that a job without `via` has chosen, if that is not the servers."""
+
+    via: str = ""
+
+
 class TrainingStage(_Tagged):
     index: int = 0
 
@@ -327,7 +333,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | TrainingStage,
+    | (TrainingStage | Backend),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

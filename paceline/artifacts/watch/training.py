@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from statistics import fmean
 
+import msgspec
+
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import numbered
 from paceline.artifacts.events.totals import Throughput
@@ -27,6 +29,8 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     launcher, coordinator = logs["launcher"], logs["server-0"]
     workers, servers = numbered(logs, "worker"), numbered(logs, "server")
     job = launcher.last(ev.Job) or ev.Job(0.0)
+    if job.via == "auto":
+        job = msgspec.structs.replace(job, via=chosen.via if (chosen := coordinator.last(ev.Backend)) else "servers")
     steps = {rank: log.history(ev.Step) for rank, log in workers.items()}
     losses = {rank: [e for e in log.history(ev.Log) if "loss" in e.values] for rank, log in workers.items()}
     recent = {rank: _recent_steps(log) for rank, log in workers.items()}

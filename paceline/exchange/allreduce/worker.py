@@ -37,6 +37,7 @@ class AllReduceExchange(Exchange):
         self._progress = operations.progress
         self.steps = self._progress.steps
         self._regrouper = Regrouper(client)
+        self._fallbacks = 0
         self._announced: tuple[int, Update] | None = None
         """The optimizer and update for which this worker awaits the coordinator's commit."""
         self._saved: SavedModel | None = None
@@ -70,9 +71,6 @@ class AllReduceExchange(Exchange):
         self._client.send(self._operations.archive.with_digests(self._register))
         release: m.Release = self._client.wait_for(m.Release, others=True)
         self._on_admitted(release)
-        assert release.group is not None
-        if self._client.rank == release.group.source and len(release.group.members) > 1:
-            notice(f"gradients are summed among the workers; {self._operations.describe(release.group)}")
         if not (
             self._progress.is_late or self._progress.has_joined
         ):  # verify that all workers start from the same weights
@@ -91,7 +89,7 @@ class AllReduceExchange(Exchange):
                     self._operations.apply(optimizer_index, update)
         self._progress.versions = list(release.versions)
         self._progress.is_late = any(self._progress.versions)
-        self._regroup(release.group)
+        self._regroup(release.group, is_entering=True)
 
     def rejoin(self) -> JoinResult | None:
         if not self._progress.has_joined:
@@ -103,7 +101,7 @@ class AllReduceExchange(Exchange):
     def close(self) -> None:
         self._operations.close()
 
-    def _regroup(self, group: m.Group) -> None:
+    def _regroup(self, group: m.Group, is_entering: bool = False) -> None:
         """Switch to a new group, and bring its new members up to date."""
         self._announced = None
         while True:
@@ -113,6 +111,9 @@ class AllReduceExchange(Exchange):
                 break
             except GroupBroken:
                 group = self._wait_for_group()
+        is_news, self._fallbacks = is_entering or group.fallbacks > self._fallbacks, group.fallbacks
+        if is_news and self._client.rank == group.source and len(group.members) > 1:
+            notice(f"gradients are summed among the workers; {self._operations.describe(group)}")
         if self._client.rank in group.new:
             self._client.send(m.WeightsDigest("", self._progress.generation))
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 import msgspec
+import torch
 from torch import Tensor
 
 from paceline.artifacts.checkpoint_folder import verify_download
@@ -45,8 +46,9 @@ class FrozenArchive:
         """Add the model's current hashes and this worker's location to its registration."""
         client, replica = self._client, self._replica
         near = tuple(filter(client.is_local, range(replica.layout.shards)))
+        cores = torch.get_num_threads() if replica.device.type == "cpu" else 1
         return msgspec.structs.replace(
-            register, digests=replica.digests(), near=near, has_folder=client.folder.is_local
+            register, digests=replica.digests(), near=near, cores=cores, has_folder=client.folder.is_local
         )
 
     def unchanged(self, layout: Layout) -> set[int]:

@@ -16,6 +16,7 @@ from paceline.exchange.groups.native.group import NativeGroup
 from paceline.exchange.groups.native.peer_links import PeerEndpoint
 from paceline.exchange.groups.nccl import has_nccl
 from paceline.exchange.groups.torch_distributed import TorchGroupFactory
+from paceline.model.device_identity import device_id
 from paceline.protocol import messages as m
 
 
@@ -57,31 +58,53 @@ class NativeGroupFactory:
 
 
 class DeviceGroupFactory:
-    """Uses NCCL if every member has its own GPU, and otherwise stages tensors in host memory for `inner`."""
+    """Uses NCCL if every member has its own GPU and it connects. Otherwise `inner` sums copies in host memory."""
 
     def __init__(self, inner: GroupFactory, host: str, device: torch.device, may_use_nccl: bool) -> None:
         self._inner = inner
         self._gpus = TorchGroupFactory(host, device) if may_use_nccl and has_nccl(device) else None
+        self._is_nccl_off = has_nccl(device) and not may_use_nccl
         self.address = inner.address
-        self.gpu: m.Gpu | None = None
-        if self._gpus is not None:
-            properties = torch.get_device_module(device).get_device_properties(device)
-            self.gpu = m.Gpu(str(properties.uuid), self._gpus.address)
+        self.gpu = None if self._gpus is None else m.Gpu(device_id(device), self._gpus.address)
 
     def group(self, group: m.Group, rank: int) -> Group:
-        if self._gpus is not None and have_distinct_gpus(group.members):
+        if self._gpus is not None and have_distinct_gpus(group.members) and not group.fallbacks:
             return self._gpus.group(group, rank)
         return StagedGroup(self._inner.group(group, rank))
 
     def describe(self, group: m.Group, payload: Bytes) -> str:
+        staged = f"{self._inner.describe(group, payload)}; device tensors are staged in host memory"
         if self._gpus is not None and have_distinct_gpus(group.members):
-            return self._gpus.describe(group, payload)
-        return f"{self._inner.describe(group, payload)}; device tensors are staged in host memory"
+            failed = f"{staged}, because NCCL could not connect (see NCCL_DEBUG=WARN and NCCL_SOCKET_IFNAME)"
+            return failed if group.fallbacks else self._gpus.describe(group, payload)
+        return f'{staged}; via = "allreduce" allows NCCL, which is not encrypted' if self._is_nccl_off else staged
 
     def close(self) -> None:
         if self._gpus is not None:
             self._gpus.close()
         self._inner.close()
+
+
+class RelayFallback:
+    """Uses `relayed` once NCCL, if the members can use it, and the links of `direct` have both failed to connect."""
+
+    def __init__(self, direct: GroupFactory, relayed: GroupFactory) -> None:
+        self._direct, self._relayed = direct, relayed
+        self.address, self.gpu = direct.address, direct.gpu
+
+    def _is_relayed(self, group: m.Group) -> bool:
+        return group.fallbacks >= (2 if have_distinct_gpus(group.members) else 1)
+
+    def group(self, group: m.Group, rank: int) -> Group:
+        return (self._relayed if self._is_relayed(group) else self._direct).group(group, rank)
+
+    def describe(self, group: m.Group, payload: Bytes) -> str:
+        if self._is_relayed(group):
+            return "they cannot reach each other, so the server relays the sums"
+        return self._direct.describe(group, payload)
+
+    def close(self) -> None:
+        self._direct.close()
 
 
 def have_distinct_gpus(members: Sequence[m.GroupMember]) -> bool:

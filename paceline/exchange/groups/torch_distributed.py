@@ -130,6 +130,10 @@ class TorchGroup:
         try:
             if self._process_group is None:
                 self._process_group = self._create()
+                if has_nccl(self.device):
+                    self._store.set(f"arrived-{self.rank}", "")
+                    self._store.wait([f"arrived-{rank}" for rank in range(self.size)])
+                    nccl.connect(self._process_group, self.device, self._store.is_aborted, ABORT_POLL_S)
             self._works.append((start(self._process_group), values))
         except RuntimeError as error:
             raise self._broken(error) from None
@@ -137,7 +141,7 @@ class TorchGroup:
     def _create(self) -> Any:
         host = self._addresses[self.rank].rpartition(":")[0]
         if has_nccl(self.device):
-            return nccl.create_group(self._store, self.rank, self.size)
+            return nccl.create_group(self._store, self.rank, self.size, host)
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
         options._timeout = timedelta(seconds=CONNECT_TIMEOUT_S)
@@ -216,10 +220,13 @@ class AbortableStore(dist.Store):
         shutdown_sockets(self._listeners)
 
     def _open(self) -> dist.Store:
+        until_s = time.monotonic() + CONNECT_TIMEOUT_S
         while self._store is None:
             if self._aborted.is_set():
                 raise RuntimeError("aborted before the rendezvous")
             host, _, port = self._address
+            if time.monotonic() > until_s:  # The store has listened since its worker registered.
+                raise RuntimeError(f"cannot reach the first member at {host}:{port}")
             with contextlib.suppress(RuntimeError):
                 self._store = dist.TCPStore(host, int(port), wait_for_workers=False, timeout=timedelta(seconds=1))
         return self._store

@@ -16,6 +16,7 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.codecs import parse
 from paceline.codecs.core import BLOCK
 from paceline.comm import transport
+from paceline.exchange import allreduce
 from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client, ShardFrame
@@ -31,6 +32,7 @@ from paceline.exchange.interfaces import (
     SwitchableExchange,
     check_finite,
 )
+from paceline.exchange.servers.backend_choice import choose_backend
 from paceline.exchange.servers.compression import ChunkCodec
 from paceline.exchange.servers.device_push import DevicePusher
 from paceline.exchange.servers.frozen_tensors import FrozenTensors
@@ -86,6 +88,8 @@ class ServerExchange(SwitchableExchange):
 
     def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> Exchange:
         job, client = self._job, self._client
+        if (chosen := choose_backend(job, client, model, optimizers)).is_allreduce:
+            return allreduce.in_place_of_servers(job, client, self._meter, chosen.is_local)
         if runs_on_workers(job, model, optimizers, client.rank):
             operations = ReplicaOperations(
                 job, client, self._meter, lambda device: RelayedGroupFactory(client, job.shards, device)

@@ -3,6 +3,7 @@ still active at the next write, the chunk moves to a copy."""
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -25,6 +26,7 @@ class ShardMemory:
 
     def __init__(self, chunks: Sequence[Chunk], make: Callable[[Chunk], Tensor] | None = None) -> None:
         self._allocate = make or (lambda chunk: torch.zeros(block_numel(chunk), dtype=dtype_of(chunk.dtype)))
+        self._allocation_lock = threading.Lock()
         self._chunks = {chunk.index: chunk for chunk in chunks}
         self.blocks = {chunk.index: self._allocate(chunk) for chunk in chunks}
         self.flats = {chunk.index: self.blocks[chunk.index][: chunk.numel] for chunk in chunks}
@@ -79,7 +81,8 @@ class ShardMemory:
             if all(done() for done in readers):
                 del spare[position]
                 return flat
-        return self._allocate(self._chunks[index])
+        with self._allocation_lock:  # Different chunks may be updated in different threads.
+            return self._allocate(self._chunks[index])
 
     def remember(self, worker: int, indices: Iterable[int]) -> None:
         """Retain the current values of these chunks as the weights that `worker` has read."""

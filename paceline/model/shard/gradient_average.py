@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -29,10 +30,10 @@ class PendingUpdate:
     chunks: dict[int, list[Packed]] = field(default_factory=dict)
     rows: dict[int, Rows] | None = None
 
-    def squared_norm(self) -> float:
+    def squared_norm(self, map_: Callable[..., Iterable[float]] = map) -> float:
         everything = [packed.values for found in self.chunks.values() for packed in found]
         everything += [gradients.view(-1) for _, gradients in (self.rows or {}).values()]
-        return sum(map(weighted_sums.squared_norm, everything), 0.0)
+        return sum(map_(weighted_sums.squared_norm, everything), 0.0)
 
 
 class GradientReducer:
@@ -42,7 +43,7 @@ class GradientReducer:
         self._memory = memory
         self._tables = tables
         self._combine = combine
-        self._scratch: dict[torch.dtype, torch.Tensor] = {}
+        self._scratch: dict[tuple[int, torch.dtype], torch.Tensor] = {}
 
     def chunk(self, chunk: Chunk, staged: Sequence[StagedTerm], scratch: torch.Tensor | None = None) -> list[Packed]:
         """Reduce one chunk into `scratch` or new memory. Raises FrameError if a term's data is missing."""
@@ -55,11 +56,11 @@ class GradientReducer:
         return self._combine(chunk, terms, scratch)
 
     def in_scratch(self, chunk: Chunk, staged: Sequence[StagedTerm]) -> list[Packed]:
-        """Reduce one chunk into a reused, zero-padded buffer, which stays in cache. The next call overwrites it."""
+        """Reduce one chunk into a reused, zero-padded buffer, which this thread's next call overwrites."""
         dtype, numel = weighted_sums.sum_dtype(dtype_of(chunk.dtype)), block_numel(chunk)
-        scratch = self._scratch.get(dtype)
+        scratch = self._scratch.get(key := (threading.get_ident(), dtype))
         if scratch is None or scratch.numel() < numel:
-            scratch = self._scratch[dtype] = torch.empty(numel, dtype=dtype)
+            scratch = self._scratch[key] = torch.empty(numel, dtype=dtype)
         found = self.chunk(chunk, staged, scratch)
         whole = len(found) == 1 and len(found[0].positions) == len(chunk.slices)
         if whole and found[0].values.data_ptr() == scratch.data_ptr():

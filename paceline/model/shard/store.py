@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any, TypeVar
 
 import torch
 
@@ -24,6 +26,11 @@ from paceline.model.weighted_sums import Packed
 EVICT_EVERY = 100
 """The number of versions between evictions of sparse rows."""
 
+MIN_THREADED_BYTES = 4_000_000
+"""Handing a smaller shard's chunks to other threads would take longer than updating them."""
+
+Result = TypeVar("Result")
+
 
 class ShardStore:
     """One shard's weights (zero until set) and optimizers. `versions` has each optimizer group's latest update.
@@ -31,6 +38,8 @@ class ShardStore:
     With `updates=False`, workers update the weights and no optimizer is built. `decode` decompresses payloads, and
     `combine` merges an update's gradients. `archive` has the initial buffers and the frozen parameters, which stay on
     disk until a script edits them. Raises OptimizerError if the user's optimizer cannot be built.
+
+    Up to `threads` chunks are updated at once. Each is computed by one thread, so their number changes no result.
     """
 
     def __init__(
@@ -43,6 +52,7 @@ class ShardStore:
         decode: Decode = decode_raw,
         combine: Combine = weighted_sums.combine,
         archive: TensorReader | None = None,
+        threads: int = 1,
     ) -> None:
         self.versions = [0 for _ in spec.optimizers]
         self._spec = spec
@@ -61,6 +71,17 @@ class ShardStore:
         self.tables = [TableShard(table, shard, layout.shards) for table in spec.tables]
         self._reducer = GradientReducer(self.memory, self.tables, combine)
         self._pending: dict[int, PendingUpdate] = {}
+        is_large = sum(chunk.nbytes for chunk in self.chunks if chunk.kind == "param") >= MIN_THREADED_BYTES
+        self.threads = max(1, min(threads, len(self.units))) if is_large else 1
+        self._pool = ThreadPoolExecutor(self.threads, "paceline-update")
+
+    def _map(self, function: Callable[[Any], Result], items: Sequence[Any]) -> list[Result]:
+        """Return the results in order, once all calls have finished."""
+        if self.threads == 1 or len(items) == 1:
+            return list(map(function, items))
+        calls = [self._pool.submit(function, item) for item in items]
+        wait(calls)
+        return [call.result() for call in calls]
 
     def _make_units(self, spec: ModelSpec) -> list[OptimizerUnit]:
         groups: list[list[Chunk]] = []
@@ -190,12 +211,11 @@ class ShardStore:
         """Reduce the gradient ahead of `update`, and return its squared L2 norm on this shard. Raises FrameError."""
         total = self._pending[optimizer_index] = PendingUpdate(self.staged.take(terms))
         if total.terms:
-            total.chunks = {
-                chunk.index: self._reducer.chunk(chunk, total.terms)
-                for chunk in self._chunks_of("param", optimizer_index)
-            }
+            chunks = self._chunks_of("param", optimizer_index)
+            reduced = self._map(lambda chunk: self._reducer.chunk(chunk, total.terms), chunks)
+            total.chunks = {chunk.index: each for chunk, each in zip(chunks, reduced, strict=True)}
         total.rows = self._reducer.rows(optimizer_index, total.terms)
-        return total.squared_norm()
+        return total.squared_norm(self._map)
 
     def update(
         self,
@@ -223,9 +243,14 @@ class ShardStore:
             self._average_buffers(chunk, total.terms)
         self._update_tables(optimizer_index, total, version, table_lrs, lr_scale, grad_scale, clip_value)
         yield tuple(self._chunks_of("buffer", optimizer_index))
-        for unit in [unit for unit in self.units if unit.chunks[0].optimizer_index == optimizer_index]:
+
+        def step(unit: OptimizerUnit) -> tuple[Chunk, ...]:
             self._step(unit, self._gradients(unit, total), groups, lr_scale, grad_scale, clip_value)
-            yield unit.chunks
+            return unit.chunks
+
+        units = [unit for unit in self.units if unit.chunks[0].optimizer_index == optimizer_index]
+        for start in range(0, len(units), self.threads):  # No thread is at work while the caller uses the store.
+            yield tuple(itertools.chain(*self._map(step, units[start : start + self.threads])))
         self.versions[optimizer_index] = version
 
     def _gradients(self, unit: OptimizerUnit, total: PendingUpdate) -> Mapping[int, Sequence[Packed]]:

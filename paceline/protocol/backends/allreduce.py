@@ -34,7 +34,10 @@ class AllReduceBackend(CoordinatorBackend):
         return send_each(self.peers.begin(rank, started.optimizer_index, started.generation))
 
     def group_broken(self, generation: int) -> list[Action]:
-        return broadcast(self.peers.members, self._regroup({})) if generation == self.peers.generation else []
+        if generation != self.peers.generation:
+            return []
+        self.peers.record_break()
+        return broadcast(self.peers.members, self._regroup({}))
 
     def announce(self, key: Key, announce: m.Announce) -> list[RoundEvent]:
         """A worker that contributed zeros, but has received data since, is paused for this round only."""

@@ -21,6 +21,8 @@ class GroupState:
     Member `first` began a sum for `optimizer_index`, which is None between sums. `filling` maps idle members to the
     negative step numbers under which they contribute zeros. `absent` maps workers that were synced when their link
     dropped to the time until which they may return. Their replicas are current until the others change the model.
+
+    A transport is `is_proven` once these members have committed a sum over it. Otherwise a break counts in `fallbacks`.
     """
 
     generation: int = -1
@@ -33,6 +35,8 @@ class GroupState:
     announced: dict[int, tuple[Key, m.Announce]] = field(default_factory=dict)
     fills: int = 0
     absent: dict[int, float] = field(default_factory=dict)
+    is_proven: bool = False
+    fallbacks: int = 0
 
     @property
     def awaits_holder(self) -> bool:
@@ -54,6 +58,7 @@ class GroupState:
         if self.generation < 0:
             self.synced = {min(newcomers)}
         self.synced |= {rank for rank in newcomers if self.absent.pop(rank, None) is not None}
+        self.is_proven &= not newcomers
         both = {**self.members, **newcomers}
         self.members = {rank: both[rank] for rank in sorted(both)}
         self.dissolve()
@@ -61,7 +66,12 @@ class GroupState:
         if not holders:
             raise model_lost_error()
         new = tuple(rank for rank in self.members if rank not in holders)
-        return m.Group(self.generation, tuple(self.members.values()), min(holders), new)
+        return m.Group(self.generation, tuple(self.members.values()), min(holders), new, self.fallbacks)
+
+    def record_break(self) -> None:
+        """Record that the group broke although no member has failed. A proven transport gets one more try."""
+        self.fallbacks += not self.is_proven
+        self.is_proven = False
 
     def dissolve(self) -> None:
         """End the current generation, so that its messages are ignored."""
@@ -108,6 +118,7 @@ class GroupState:
         announced = [self.announced[rank] for rank in self.members]
         self._end()
         self.absent.clear()
+        self.is_proven = True
         return announced
 
     def _fill(self) -> dict[int, m.ContributeZeros]:

@@ -157,6 +157,8 @@ class Coordinator:
         match message:
             case m.Register():
                 return self.departures.refuse_early_guests(rank, message, now_s) + self.startup.register(rank, message)
+            case m.ProposeBackend():
+                return self.startup.backend_choice.propose(rank, incarnation, message)
             case m.ArchiveWritten(problem) if rank == run.initial.writer:
                 return run.initial.archive_written(problem) + self.startup.set_up_if_ready()
             case m.Interrupted():

@@ -20,6 +20,7 @@ from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
 from paceline.protocol.backends.servers import ServerBackend, SharedMemoryBackend
 from paceline.protocol.coordinator.autotune import Autotuner
+from paceline.protocol.coordinator.backend_choice import BackendChoice
 from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.coordinator.training import Training
 from paceline.protocol.coordinator.updates import UpdateLoop
@@ -35,6 +36,7 @@ class Startup:
     def __init__(self, run: RunState) -> None:
         self.run = run
         self.provider = -1
+        self.backend_choice = BackendChoice(run)
         self._began_s: float | None = None
         self._all_connected_s = 0.0
         self._reference: dict[int, m.Register] = {}  # checks joiners even after all initial workers have left
@@ -90,6 +92,9 @@ class Startup:
 
     def set_up_if_ready(self) -> list[Action]:
         """Set up training and the shards, once all expected workers have registered and all servers have connected."""
+        return self.backend_choice.advance() + self._set_up()
+
+    def _set_up(self) -> list[Action]:
         run = self.run
         if run.phase != "gathering" or run.expected or not run.registered:
             return []
@@ -97,7 +102,7 @@ class Startup:
             return []
         first = run.registered[min(run.registered)]
         self._reference = {min(run.registered): first}
-        complete: Complete = "summed" if first.address == m.RELAYED else run.complete
+        complete: Complete = "summed" if first.address and run.complete == "staged" else run.complete
         layout = None if complete in AMONG_WORKERS else lay_out(first.spec, run.servers, run.piece_bytes)
         requests = self._request_archive(first, has_shards=layout is not None)
         if run.initial.writer is not None:
@@ -112,7 +117,8 @@ class Startup:
             return self._start_training()
         run.phase, self._awaited_shards = "setting up", set(range(run.servers))
         setup = m.SetUpShard(first.spec, run.servers, run.piece_bytes, has_archive=bool(run.initial.archived))
-        return [SendTo(("server", index), setup) for index in range(run.servers)]
+        busy = [sum(each.cores for each in run.registered.values() if i in each.near) for i in range(run.servers)]
+        return [SendTo(("server", i), msgspec.structs.replace(setup, busy_cores=count)) for i, count in enumerate(busy)]
 
     def on_shard_ready(self, shard: int) -> list[Action]:
         """After the last shard is set up, request the initial weights that the shards cannot read from disk."""
@@ -143,6 +149,7 @@ class Startup:
     def begin_stage(self) -> None:
         """Accept another model, optimizers and data than those of the training stage that has ended."""
         self.provider, self._began_s, self._reference, self._digest = -1, None, {}, ""
+        self.backend_choice = BackendChoice(self.run)
 
     def verify_weights(self, rank: int, message: m.WeightsDigest) -> None:
         """Record that a worker has the weights. Raise ModelError if its initial weights differ from the others'."""
@@ -162,8 +169,8 @@ class Startup:
             self._began_s = self._all_connected_s = now_s
         if run.phase != "gathering" or not run.expected:
             return []
-        if ended := self._check_replacement(now_s):
-            return ended
+        if out := self._check_replacement(now_s) or self.backend_choice.advance():
+            return out
         loading = run.loading & run.expected if run.admission.launched else run.loading
         if len(loading) < len(run.expected):
             if now_s - self._all_connected_s <= wait_s:
@@ -173,6 +180,7 @@ class Startup:
             absent = sorted(run.expected - loading)[: len(run.expected) - len(loading)]
             return self._time_out(absent, f"connect within {wait_s:g} s")
         self._all_connected_s = now_s  # a worker that is restarted later gets the whole time to connect
+        loading = loading - self.backend_choice.waiting.keys()
         if now_s - self._began_s > run.admission.loading_s:
             return self._time_out(sorted(loading), f"call prepare() within {run.admission.loading_s:g} s")
         return run.name_loading(loading) if now_s - self._began_s > wait_s else []
@@ -287,6 +295,9 @@ def check_same_model_and_data(registered: Mapping[int, m.Register], rank: int, m
     if (registered[first].address == m.RELAYED) != (message.address == m.RELAYED):
         what = f"only one of workers {first} and {rank} lets the servers run its optimizer"
         raise ModelError(what, "give rebuild_on_servers the same value on every worker")
+    if bool(registered[first].address) != bool(message.address):
+        what = f"only one of workers {first} and {rank} can use all-reduce"
+        raise ModelError(what, 'give all workers the same `parallel`, or use via = "servers"')
     if registered[first].split != message.split:
         raise ModelError(
             f"all-reduce needs equally split workers, but worker {rank} has parallel = {message.split or 'none'} and "

@@ -6,6 +6,7 @@ import msgspec
 
 from paceline.protocol.messages.agreement import *
 from paceline.protocol.messages.autotune import *
+from paceline.protocol.messages.backend_choice import *
 from paceline.protocol.messages.base import *
 from paceline.protocol.messages.connection import *
 from paceline.protocol.messages.from_worker import *
@@ -31,6 +32,7 @@ MESSAGES = (
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
+    | ProposeBackend | BackendChosen
     | Mismatch
 )  # fmt: skip
 

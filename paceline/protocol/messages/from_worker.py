@@ -53,6 +53,8 @@ class Register(Message, frozen=True, tag="Register"):
     """The hash of each parameter and buffer, by name."""
     near: tuple[int, ...] = ()
     """The servers on this worker's host."""
+    cores: int = 1
+    """The number of cores on which each process of this worker computes."""
     has_folder: bool = True
     """Whether this worker writes to the run folder directly."""
     reconnect_s: float = 0.0

@@ -19,6 +19,8 @@ class SetUpShard(Message, frozen=True, tag="Setup"):
     piece_bytes: int
     has_archive: bool = False
     """Whether frozen parameters and initial buffers are in the archive, and are not uploaded."""
+    busy_cores: int = 0
+    """The number of cores that workers use on this server's host."""
 
 
 class HoldsInitial(Message, frozen=True, tag="HoldsInitial"):

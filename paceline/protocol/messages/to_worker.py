@@ -44,6 +44,8 @@ class Group(Message, frozen=True, tag="Group"):
     members: tuple[GroupMember, ...]
     source: int
     new: tuple[int, ...] = ()
+    fallbacks: int = 0
+    """The number of transports that have failed to connect. Members that have another one skip so many."""
 
 
 class AverageModels(Message, frozen=True, tag="Average"):

@@ -84,6 +84,7 @@ class _Check:
         self._script, self._steps, self._scratch, self._report = script, steps, scratch, Report()
         backend = ("via", "servers", "overlap") if job.via in ("servers", "allreduce") else ()
         kept = {key: getattr(job, key) for key in (*KEPT, *backend)}
+        kept |= {"via": "auto"} if job.chooses_backend else {}
         self._job = jobs.job(**kept, workers=2, threads=job.threads or 1, runs=str(scratch / "runs"))
         if job.servers.hosts:
             self._job = jobs.job(self._job, servers=1)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
@@ -19,6 +20,7 @@ from paceline.atomic_files import ARCHIVE
 from paceline.codecs import parse
 from paceline.comm import transport
 from paceline.comm.transport import BufferPool, Link
+from paceline.config.cpu_count import cores
 from paceline.errors import FrameError
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.servers.compression import ChunkCodec
@@ -60,6 +62,14 @@ class ActiveUpdate:
     recipients: Recipients
 
 
+def update_threads(job: Job, busy_cores: int) -> int:
+    """Return a server's share of the cores that the workers on its host leave free."""
+    if job.threads or torch.get_num_threads() > 1 or job.servers.placement == "colocated":
+        return 1  # The user has set the number, or the server is a thread of a process that computes.
+    neighbours = -(-job.shards // max(1, len(set(job.servers.hosts))))
+    return max(1, (cores() - busy_cores * job.parallel.ranks) // neighbours)
+
+
 class ShardDriver:
     """Runs shard `index`. `notify` sends a message to the coordinator, and `soon` defers a call on the event loop.
     Raises OptimizerError if the user's optimizer cannot be rebuilt here."""
@@ -92,9 +102,8 @@ class ShardDriver:
         updates, decode = job.via == "servers", ChunkCodec(parse(job.codec), setup.spec).decode
         combine = RadialMerge(setup.spec).combine if job.merge == "radial" else weighted_sums.combine
         archive = TensorReader(folder / ARCHIVE) if setup.has_archive else None
-        self._store = loop.run_blocking(
-            ShardStore, setup.spec, self._layout, index, self._slots.allocate, updates, decode, combine, archive
-        )
+        options = self._slots.allocate, updates, decode, combine, archive, update_threads(job, setup.busy_cores)
+        self._store = loop.run_blocking(ShardStore, setup.spec, self._layout, index, *options)
         self._deltas: DeltaEncoder | None = None
         if job.codec_down != "none":
             coded = ChunkCodec(parse(job.codec_down), setup.spec)

@@ -1,0 +1,73 @@
+"""Choose the backend of a job without `via`: all-reduce if every worker has its own accelerator, and else servers."""
+
+from __future__ import annotations
+
+from paceline.protocol import messages as m
+from paceline.protocol.actions import Action, LogEvent, SendTo, notice
+from paceline.protocol.coordinator.state import RunState
+
+
+class BackendChoice:
+    """Answers the proposals of one training stage. A worker that registers without proposing has chosen the servers.
+
+    Workers that arrive after the choice follow it, whatever their device.
+    """
+
+    def __init__(self, run: RunState) -> None:
+        self.run = run
+        self._waiting: dict[int, tuple[int, m.ProposeBackend]] = {}
+        self._is_allreduce: bool | None = None
+        self._hosts: set[str] = set()
+        self._obstacle = ""
+
+    @property
+    def waiting(self) -> dict[int, m.ProposeBackend]:
+        """The unanswered proposals of workers that are still connected."""
+        connected, incarnations = self.run.connected, self.run.membership.incarnations
+        return {
+            rank: proposal
+            for rank, (incarnation, proposal) in sorted(self._waiting.items())
+            if rank in connected and incarnations["worker", rank] == incarnation
+        }
+
+    def propose(self, rank: int, incarnation: int, proposal: m.ProposeBackend) -> list[Action]:
+        self._waiting[rank] = incarnation, proposal
+        return self.advance()
+
+    def advance(self) -> list[Action]:
+        """Choose as soon as that is possible, and answer the workers that wait."""
+        run, waiting, out = self.run, self.waiting, list[Action]()
+        if self._is_allreduce is None and (waiting or run.registered):
+            self._obstacle = self._find_obstacle(waiting)
+            if not self._obstacle and not run.expected <= waiting.keys():
+                return []
+            self._is_allreduce, self._hosts = not self._obstacle, {each.host for each in waiting.values()}
+            if self._is_allreduce:
+                what = "every worker has its own accelerator, so the run uses all-reduce and steps the optimizer there"
+                out += [LogEvent("backend", {"via": "allreduce"}), notice(f'{what}; via = "servers" turns this off')]
+        if self._obstacle and any(each.device for each in waiting.values()):
+            what = f"the run uses parameter servers, which are slow for large models on GPUs, because {self._obstacle}"
+            out.append(notice(what))
+            self._obstacle = ""
+        self._waiting.clear()
+        for rank, proposal in waiting.items():
+            is_local = bool(proposal.host) and self._hosts == {proposal.host}
+            out.append(SendTo(("worker", rank), m.BackendChosen(bool(self._is_allreduce), is_local)))
+        return out
+
+    def _find_obstacle(self, waiting: dict[int, m.ProposeBackend]) -> str:
+        """Return the reason to use the servers, or "" if there is none so far."""
+        run = self.run
+        owners: dict[str, int] = {}
+        if on_cpu := [*run.registered, *(rank for rank, each in waiting.items() if not each.device)]:
+            return f"the model of worker {min(on_cpu)} is not on one accelerator"
+        for rank, proposal in waiting.items():
+            if proposal.obstacle:
+                return proposal.obstacle
+            if (owner := owners.setdefault(proposal.device, rank)) != rank:
+                return f"workers {owner} and {rank} share an accelerator"
+        if run.resumed is not None and any(part.file.startswith("server-") for part in run.resumed.parts):
+            return 'they saved the checkpoint that it resumes; via = "allreduce" changes the backend'
+        if run.autotune and len({each.host for each in waiting.values()}) > 1:
+            return 'preset = "auto" needs them to switch to local steps between hosts; on a fast link, remove it'
+        return ""

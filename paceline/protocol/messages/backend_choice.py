@@ -1,0 +1,24 @@
+"""Messages that choose the backend of a job without `via`, before its workers register."""
+
+from __future__ import annotations
+
+from paceline.protocol.messages.base import Message
+
+
+class ProposeBackend(Message, frozen=True, tag="ProposeBackend"):
+    """A worker has called `prepare()`, and waits for `BackendChosen`.
+
+    `device` identifies the accelerator that holds its model, and is empty for the CPU. `obstacle` says why its model
+    needs the servers, if it does.
+    """
+
+    device: str
+    host: str
+    obstacle: str = ""
+
+
+class BackendChosen(Message, frozen=True, tag="BackendChosen"):
+    """The run's backend. `is_local` means that the first workers and the receiver are all on one host."""
+
+    is_allreduce: bool
+    is_local: bool = False
