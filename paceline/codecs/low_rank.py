@@ -60,7 +60,7 @@ def _warm_start(previous: Tensor | None, rows: int, rank: int) -> Tensor:
     Power iteration never finds a direction that is exactly orthogonal to its start, as all are after a zero gradient.
     Rescaling keeps the product with a very small or very large gradient within the range of float32.
     """
-    noise = torch.randn(rows, rank, generator=torch.Generator().manual_seed(0))
+    noise = torch.randn(rows, rank, generator=torch.Generator().manual_seed(0), device="cpu")
     if previous is None or not previous.numel():
         return noise
     return (previous / previous.abs().amax(dim=0)).nan_to_num_(0.0).add_(noise, alpha=NOISE)

@@ -53,8 +53,8 @@ class Quantized(Blockwise):
 
     def quantize(self, values: Tensor, error: Tensor | None, left: Tensor) -> tuple[Tensor, Tensor]:
         """Return the scales and one int8 per element."""
-        scales = torch.empty(math.ceil(left.numel() / self.size), dtype=torch.float32)
-        steps = torch.empty(left.numel(), dtype=torch.int8)
+        scales = torch.empty(math.ceil(left.numel() / self.size), dtype=torch.float32, device="cpu")
+        steps = torch.empty(left.numel(), dtype=torch.int8, device="cpu")
         if kernels.quantize(values, error, left, self.size, self.levels, TINY, scales, steps):
             return scales, steps
         residual, row = add_error(values, error, left), 0

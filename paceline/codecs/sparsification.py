@@ -57,7 +57,7 @@ class TopK(Sparse):
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
         count = self.count(form.numel)
-        top, indices = torch.empty(count, dtype=left.dtype), torch.empty(count, dtype=torch.int16)
+        top, indices = (torch.empty(count, dtype=dtype, device="cpu") for dtype in (left.dtype, torch.int16))
         if not kernels.top_k(values, error, left, self.kept(BLOCK), self.kept(form.numel % BLOCK), top, indices):
             residual, at = add_error(values, error, left), 0
             for blocks in block_rows(residual, BLOCK):
@@ -80,11 +80,11 @@ class TopK(Sparse):
         where = self._flat_indices(payload[-2 * count :].view(torch.int16), form.numel)
         if int(where[-self.kept(BLOCK) :].max()) >= form.numel:
             raise FrameError(f"a top-k index is beyond the tensor's {form.numel} elements")
-        return torch.zeros(form.numel).index_put_((where,), values)
+        return torch.zeros(form.numel, device="cpu").index_put_((where,), values)
 
     def _flat_indices(self, indices: Tensor, numel: int) -> Tensor:
         """Convert indices within blocks to indices in the tensor."""
-        blocks = torch.arange(indices.numel()).div_(self.kept(BLOCK), rounding_mode="floor")
+        blocks = torch.arange(indices.numel(), device="cpu").div_(self.kept(BLOCK), rounding_mode="floor")
         return (indices.long() & (BLOCK - 1)).add_(blocks, alpha=BLOCK)
 
 
@@ -104,7 +104,7 @@ class RandK(Sparse):
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
         seed = own or 0
-        residual, sent = add_error(values, error, left), [torch.tensor([seed])]
+        residual, sent = add_error(values, error, left), [torch.tensor([seed], device="cpu")]
         for blocks, indices in self._sample(seed, residual):
             found = blocks[:, indices].float()
             blocks[:, indices] -= found
@@ -113,7 +113,7 @@ class RandK(Sparse):
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
         seed, values = int(payload[:8].view(torch.int64)), payload[8:].view(torch.float32)
-        found = torch.zeros(form.numel)
+        found = torch.zeros(form.numel, device="cpu")
         for blocks, indices in self._sample(seed, found):
             blocks[:, indices] = values[: len(blocks) * len(indices)].view(len(blocks), -1)
             values = values[len(blocks) * len(indices) :]

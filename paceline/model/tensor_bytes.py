@@ -74,7 +74,7 @@ def from_bytes(buffer: Bytes, dtype: torch.dtype, shape: Sequence[int]) -> Tenso
     if view.nbytes != expected:
         raise FrameError(f"a payload of {view.nbytes} bytes came where {expected} bytes of {dtype} were expected")
     if expected == 0:
-        return torch.empty(tuple(shape), dtype=dtype)
+        return torch.empty(tuple(shape), dtype=dtype, device="cpu")
     raw = torch.frombuffer(bytearray(view) if view.readonly else view, dtype=torch.uint8)
     return raw.view(dtype).view(tuple(shape))
 

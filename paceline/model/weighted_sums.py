@@ -36,7 +36,11 @@ def weighted_sum(terms: Sequence[tuple[float, Tensor]], scratch: Tensor | None =
     (coefficient, first), *rest = terms
     if coefficient == 1.0 and not rest:
         return first
-    total = torch.empty(first.shape, dtype=sum_dtype(first.dtype)) if scratch is None else scratch[: first.numel()]
+    total = (
+        torch.empty(first.shape, dtype=sum_dtype(first.dtype), device="cpu")
+        if scratch is None
+        else scratch[: first.numel()]
+    )
     if first.dtype == total.dtype:
         torch.mul(first, coefficient, out=total)
     else:

@@ -112,7 +112,7 @@ class RankMesh(ABC):
 
     @abstractmethod
     def broadcast_bytes(self, raw: Tensor, source: int = 0) -> None:
-        """Fill a contiguous CPU tensor of bytes with that of rank `source`."""
+        """Fill a contiguous tensor of bytes, on the CPU or on `device`, with that of rank `source`."""
 
     # Failures ---------------------------------------------------------------------------------------------------------
 

@@ -92,7 +92,7 @@ class TorchMesh(RankMesh):
         dist.recv(raw, peer, self.control_group if raw.is_cpu else None)
 
     def broadcast_bytes(self, raw: Tensor, source: int = 0) -> None:
-        dist.broadcast(raw, source, self.control_group)
+        dist.broadcast(raw, source, self.control_group if raw.is_cpu else None)
 
     def close(self) -> None:
         """Destroy the process groups."""

@@ -14,13 +14,16 @@ from paceline.model.random_states import RNG_LOCK, seed_python
 States = dict[str, Any]
 
 
-def states() -> States:
-    """Return the current states as plain values and tensors."""
+def states(with_devices: bool = True) -> States:
+    """Return the current states as plain values and tensors.
+
+    The accelerators' states start with the current one's, because a resumed worker may get another accelerator.
+    """
     with RNG_LOCK:
         numpy, python = np.random.get_state(legacy=False), random.getstate()
         found = {"torch": torch.get_rng_state(), "numpy": numpy, "python": python}
-        if (devices := _devices()) is not None:
-            found["devices"] = [devices.get_rng_state(device) for device in range(devices.device_count())]
+        if with_devices and (devices := accelerator_module()) is not None:
+            found["devices_from_current"] = [devices.get_rng_state(index) for index in _from_current(devices)]
         return found
 
 
@@ -39,12 +42,19 @@ def restore(found: Mapping[str, Any]) -> None:
         torch.set_rng_state(found["torch"])
         np.random.set_state(found["numpy"])
         random.setstate(found["python"])
-        if "devices" in found and (devices := _devices()) is not None:
-            for device, state in enumerate(found["devices"][: devices.device_count()]):
-                devices.set_rng_state(state, device)
+        if (devices := accelerator_module()) is not None:
+            by_index = zip(range(devices.device_count()), found.get("devices", ()), strict=False)  # older checkpoints
+            from_current = zip(_from_current(devices), found.get("devices_from_current", ()), strict=False)
+            for index, state in (*by_index, *from_current):
+                devices.set_rng_state(state, index)
 
 
-def _devices() -> Any:
+def _from_current(devices: Any) -> list[int]:
+    count, current = devices.device_count(), getattr(devices, "current_device", int)()  # MPS has no such function.
+    return [(current + offset) % count for offset in range(count)]
+
+
+def accelerator_module() -> Any:
     """Return PyTorch's module for the accelerator, if one is in use."""
     kind = torch.accelerator.current_accelerator()  # Asking whether CUDA is available would poison later forks.
     devices = None if kind is None else torch.get_device_module(kind)

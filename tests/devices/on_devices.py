@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -53,9 +55,28 @@ def on_own_device(worker: Any) -> None:
     assert not books.waits
 
 
+def count_steps(worker: Any) -> None:
+    """Write the counts of a step in which none of the periodic checks is due."""
+    layers = [layer for _ in range(3) for layer in (nn.Linear(600, 600), nn.BatchNorm1d(600))]
+    model, loader = nn.Sequential(*layers).to(worker.device), DataLoader(torch.randn(144, 600), batch_size=6)
+    model, optimizer, loader = worker.prepare(model, torch.optim.AdamW(model.parameters()), loader)
+    for x in loader:
+        x = x.to(worker.device)
+        with fake_device.counting() as counts:
+            fake_device.queue_work(0.08)
+            model(x).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+    books.check()
+    assert not books.waits
+    found = counts.waits, {str(dtype): count for dtype, count in counts.host_bytes.items()}
+    Path(worker.args["folder"], f"counts-{worker.rank}.json").write_text(json.dumps(found))
+
+
 def lose_one(worker: Any) -> None:
-    """Worker 0 is on a device, and worker 1 kills itself in the middle of a step."""
-    where = fake_device.install() if worker.rank == 0 else CPU
+    """Worker 0 or "all" are on a device, and worker 1 kills itself in the middle of a step."""
+    where = worker.device if worker.args.get("all") else fake_device.install() if worker.rank == 0 else CPU
     loader: Any = DataLoader(TensorDataset(*regression(60)), batch_size=4)
     model = small_model().to(where)
     model, opt, loader = worker.prepare(model, OPTIMIZERS["momentum"](model.parameters()), loader)

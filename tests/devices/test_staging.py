@@ -112,19 +112,16 @@ def test_queued_work_delays_the_next_read_and_is_counted(device: torch.device) -
     assert (counts.waits, counts.host_bytes) == ({"script": 1}, {torch.float32: 12})
 
 
-def test_each_device_has_its_own_memory_and_generator(device: torch.device) -> None:
-    fake_device.install(devices=2)
-    try:
-        torch.manual_seed(0)
-        host = torch.get_rng_state()
-        first, second = torch.rand(3, device="fake:0"), torch.rand(3, device="fake:1")
-        assert torch.equal(torch.get_rng_state(), host)
-        assert second.device == torch.device("fake", 1)
-        assert first.tolist() == second.tolist() != torch.rand(3, device="fake:0").tolist()
-        with pytest.raises(RuntimeError, match="same device"):
-            first + second
-    finally:
-        fake_device.install(devices=1)
+@pytest.mark.usefixtures("two_devices")
+def test_each_device_has_its_own_memory_and_generator() -> None:
+    torch.manual_seed(0)
+    host = torch.get_rng_state()
+    first, second = torch.rand(3, device="fake:0"), torch.rand(3, device="fake:1")
+    assert torch.equal(torch.get_rng_state(), host)
+    assert second.device == torch.device("fake", 1)
+    assert first.tolist() == second.tolist() != torch.rand(3, device="fake:0").tolist()
+    with pytest.raises(RuntimeError, match="same device"):
+        first + second
 
 
 # Replicas on it -------------------------------------------------------------------------------------------------------

@@ -7,11 +7,13 @@ import torch
 from torch import nn
 
 from paceline.errors import FrameError, OptimizerError
+from paceline.job import job
 from paceline.model.describe import hyperparameters
 from paceline.model.layout import lay_out
 from paceline.model.shard.store import ShardStore
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import from_bytes
+from paceline.runtime.server import shard_driver
 from tests.support.shards import Cluster, random_gradients
 
 
@@ -303,3 +305,32 @@ def test_an_update_is_the_same_whether_its_norm_is_known_first():
                 list(store.update(terms, step + 1, hyperparameters(optimizer)))
     first, second = (cluster.pull() for cluster in clusters)
     assert all(torch.equal(first[name], second[name]) for name in first)
+
+
+@pytest.mark.parametrize("clips", [False, True])
+def test_threads_change_no_bit_of_an_update(clips):
+    """Readers keep the old weights, so the threads also allocate memory."""
+    model, found = nn.Sequential(nn.Linear(1001, 1003), nn.Linear(7, 5)), []
+    for threads in (1, 3):
+        optimizer, generator = torch.optim.AdamW(model.parameters()), torch.Generator().manual_seed(0)
+        cluster = Cluster(model, optimizer, shards=1, piece_bytes=300_000, threads=threads)
+        (store,), norms = cluster.stores, []
+        assert store.threads == threads
+        for step in range(3):
+            readers = [store.values(chunk) for chunk in store.chunks]
+            terms = [(cluster.push(0, 2 * step + i, random_gradients(model, generator)), 0.5, 0.0) for i in range(2)]
+            norms.append(store.reduce(terms) if clips else None)
+            updated = store.update(terms, step + 1, hyperparameters(optimizer), grad_scale=0.7)
+            assert [chunk for chunks in updated for chunk in chunks] == list(store.chunks)
+            assert all(old != store.values(chunk) for old, chunk in zip(readers, store.chunks, strict=True))
+        found.append((norms, [bytes(store.values(chunk)) for chunk in store.chunks]))
+    assert found[0] == found[1]
+
+
+@pytest.mark.parametrize(("settings", "busy", "expected"), [
+    ({}, 2, 14), ({}, 16, 1), ({"servers": 2}, 2, 7), ({"fsdp": 4}, 2, 8), ({"threads": 1}, 2, 1),
+    ({"servers": "colocated"}, 2, 1),
+])  # fmt: skip
+def test_a_server_takes_its_share_of_the_free_cores(monkeypatch, settings, busy, expected):
+    monkeypatch.setattr(shard_driver, "cores", lambda: 16)
+    assert shard_driver.update_threads(job(**settings), busy) == expected

@@ -23,13 +23,15 @@ torch.set_num_threads(1)
 class Cluster:
     """The shards of a model, and one replica a worker. Specs and hyperparameters cross a msgpack round trip."""
 
-    def __init__(self, model: nn.Module, *optimizers: torch.optim.Optimizer, shards=2, piece_bytes=64, workers=1):
+    def __init__(
+        self, model: nn.Module, *optimizers: torch.optim.Optimizer, shards=2, piece_bytes=64, workers=1, threads=1
+    ):
         self.optimizers = optimizers
         spec = describe(model, optimizers)
         self.spec = msgspec.msgpack.decode(msgspec.msgpack.encode(spec), type=ModelSpec)
         assert self.spec == spec
         self.layout = lay_out(self.spec, shards, piece_bytes)
-        self.stores = [ShardStore(self.spec, self.layout, shard) for shard in range(shards)]
+        self.stores = [ShardStore(self.spec, self.layout, shard, threads=threads) for shard in range(shards)]
         self.models = [copy.deepcopy(model) for _ in range(workers)]
         self.replicas = [Replica(each, self.layout, self.spec) for each in self.models]
         for chunk in self.layout.chunks:

@@ -70,7 +70,7 @@ class FlatWeights:
     @torch.no_grad()
     def read(self, memory: Tensor | None = None) -> Tensor:
         """Copy the model's weights into `memory` or a new buffer."""
-        memory = torch.empty(self.nbytes, dtype=torch.uint8) if memory is None else memory
+        memory = torch.empty(self.nbytes, dtype=torch.uint8, device="cpu") if memory is None else memory
         for tensor, values in self._each(memory):
             values.view(tensor.shape).copy_(tensor)
         return memory

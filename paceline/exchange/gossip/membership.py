@@ -109,8 +109,8 @@ class GossipMembership:
     def average(self, group: m.Group, steps: int) -> None:
         """Set every model to the global average, with the counters of the member that has made the most `steps`."""
         joined = self.open(group, [member.rank for member in group.members])
-        metadata = torch.zeros(2, joined.size, dtype=torch.float64)
-        metadata[:, joined.rank] = torch.tensor([self.weight, steps], dtype=torch.float64)
+        metadata = torch.zeros(2, joined.size, dtype=torch.float64, device="cpu")
+        metadata[:, joined.rank] = torch.tensor([self.weight, steps], dtype=torch.float64, device="cpu")
         try:
             if self.neighbours is not None:
                 self.neighbours.wait()

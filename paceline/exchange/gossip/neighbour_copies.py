@@ -50,7 +50,7 @@ class NeighbourCopies:
         if last is None:
             self._mine[peer] = values if self.is_compressed else values.clone()  # uncoded rounds reuse the memory
             return values, values
-        is_omitted = torch.zeros(self._flags, dtype=torch.uint8)
+        is_omitted = torch.zeros(self._flags, dtype=torch.uint8, device="cpu")
         chunks = [is_omitted]
         tensors = zip(self._forms, self.weights.split(values), self.weights.split(last), strict=True)
         for index, (form, now, before) in enumerate(tensors):

@@ -118,7 +118,11 @@ class SynchronousGossip:
 
     def _new_buffer(self) -> Tensor:
         nbytes = self._weights.nbytes
-        return self._buffers.empty(nbytes, torch.uint8) if self._same_host else torch.empty(nbytes, dtype=torch.uint8)
+        return (
+            self._buffers.empty(nbytes, torch.uint8)
+            if self._same_host
+            else torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+        )
 
     def wait(self) -> None:
         """No reply is outstanding between rounds."""

@@ -72,7 +72,7 @@ class RelayedGroup:
         self._is_aborted = False
 
     def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
-        return torch.empty(numel, dtype=dtype)
+        return torch.empty(numel, dtype=dtype, device="cpu")
 
     def begin(self, values: Tensor) -> None:
         for number, chunk in self._split(values):

@@ -74,7 +74,7 @@ class ChunkCodec:
                 tensor = self._tensors[part.tensor]
                 if each.error is not None:
                     if tensor.name not in found:
-                        error = offload(torch.zeros(tensor.numel, dtype=each.error.dtype))
+                        error = offload(torch.zeros(tensor.numel, dtype=each.error.dtype, device="cpu"))
                         found[tensor.name] = {"error": error, "own": each.codec_state}
                     found[tensor.name]["error"][part.start : part.stop] = each.error
         return {"codec": label(self._codec), "kept": found}
@@ -111,4 +111,4 @@ class ChunkCodec:
         for i, data in zip(positions, from_bytes(payload, torch.uint8, (sum(sizes),)).split(sizes), strict=True):
             data, form = data.clone(), forms[i]  # aligns the data for any dtype
             parts.append(data.view(dtype) if form is None else self._codec.decode(data, form).to(dtype))
-        return torch.cat(parts) if parts else torch.empty(0, dtype=dtype)
+        return torch.cat(parts) if parts else torch.empty(0, dtype=dtype, device="cpu")

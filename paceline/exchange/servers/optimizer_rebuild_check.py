@@ -65,7 +65,7 @@ def _trial(optimizer: Optimizer, spec: OptimizerSpec) -> str | None:
     before, generator = hyperparameters(copies[0]), torch.Generator().manual_seed(2)
     for _ in range(TRIAL_STEPS):
         for one, other in pairs:
-            one.grad = torch.randn(one.shape, dtype=one.dtype, generator=generator)
+            one.grad = torch.randn(one.shape, dtype=one.dtype, generator=generator, device="cpu")
             other.grad = one.grad.clone()
         for copy in copies:
             copy.step()
@@ -82,7 +82,7 @@ def _samples(optimizer: Optimizer, seed: int) -> list[list[Parameter]]:
     generator = torch.Generator().manual_seed(seed)
     return [
         [
-            Parameter(torch.randn((TRIAL_WIDTH,) * ndim, generator=generator))
+            Parameter(torch.randn((TRIAL_WIDTH,) * ndim, generator=generator, device="cpu"))
             for ndim in sorted({parameter.ndim for parameter in group["params"]})
         ]
         for group in optimizer.param_groups

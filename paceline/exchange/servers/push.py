@@ -88,7 +88,11 @@ class Pusher:
         dtype = dtype_of(chunk.dtype)
         if segment is not None and chunk.shard in self._shared:
             return from_bytes(segment.gradient(chunk.index, chunk.nbytes), dtype, (chunk.numel,))
-        return offload(torch.empty(chunk.numel, dtype=dtype)) if self._overlaps or len(chunk.slices) > 1 else None
+        return (
+            offload(torch.empty(chunk.numel, dtype=dtype, device="cpu"))
+            if self._overlaps or len(chunk.slices) > 1
+            else None
+        )
 
     def _install_hooks(self) -> None:
         chunks: dict[int, list[Chunk]] = {}

@@ -174,7 +174,7 @@ class RemoteRows:
         requests = self._requests.pull(self._index, wanted, after)
 
         def gather() -> Tensor:
-            rows = torch.empty((len(ids), dim), dtype=dtype)
+            rows = torch.empty((len(ids), dim), dtype=dtype, device="cpu")
             for (shard, part), payload in zip(wanted, self._requests.wait(requests), strict=True):
                 rows[torch.from_numpy(places[shard])] = from_bytes(payload, dtype, (len(part), dim))
             return rows
@@ -192,7 +192,7 @@ class RowCache:
 
     def _clear(self) -> None:
         self._index = RowIndex()
-        self._rows = torch.empty((0, self._dim), dtype=self._dtype)
+        self._rows = torch.empty((0, self._dim), dtype=self._dtype, device="cpu")
         self._versions = np.empty(0, np.int64)
 
     def find(self, ids: np.ndarray, version: int) -> tuple[Tensor, np.ndarray]:
@@ -200,7 +200,7 @@ class RowCache:
         slots = self._index.find(ids)
         known = slots >= 0
         known[known] = self._versions[slots[known]] >= version - self._max_staleness
-        rows = torch.empty((len(ids), self._dim), dtype=self._dtype)
+        rows = torch.empty((len(ids), self._dim), dtype=self._dtype, device="cpu")
         if known.any():
             rows[torch.from_numpy(known)] = self._rows[torch.from_numpy(slots[known].astype(np.int64))]
         return rows, known
@@ -213,7 +213,9 @@ class RowCache:
         most = int(slots.max(initial=-1)) + 1
         if most > len(self._rows):
             grown = max(most, 2 * len(self._rows))
-            self._rows = torch.cat([self._rows, torch.empty((grown - len(self._rows), self._dim), dtype=self._dtype)])
+            self._rows = torch.cat(
+                [self._rows, torch.empty((grown - len(self._rows), self._dim), dtype=self._dtype, device="cpu")]
+            )
             self._versions = np.concatenate([self._versions, np.zeros(grown - len(self._versions), np.int64)])
         self._rows[torch.from_numpy(slots)] = rows
         self._versions[slots] = version

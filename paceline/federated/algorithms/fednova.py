@@ -19,10 +19,10 @@ class FedNova(Algorithm):
 
     def finish(self, local: LocalRound, delta: Tensors) -> Tensors:
         delta.update({name: delta[name] / max(local.steps, 1) for name in local.parameters})
-        return {"steps": torch.tensor(float(local.steps))}
+        return {"steps": torch.tensor(float(local.steps), device="cpu")}
 
     def extras_like(self, parameters: Tensors) -> Tensors:
-        return {"steps": torch.zeros(())}
+        return {"steps": torch.zeros((), device="cpu")}
 
     def step(self, average: Average, state: Tensors) -> Tensors:
         return {name: average.extras["steps"] * delta for name, delta in average.delta.items()}

@@ -33,8 +33,8 @@ class Scaffold(FedAvg):
         scratch = local.scratch
         for name, gradient in local.gradients(optimizer):
             if name not in scratch:
-                scratch[name], scratch[f"steps/{name}"] = _zeros(gradient), torch.zeros(())
-                mean = local.received.get(name, torch.zeros(()))
+                scratch[name], scratch[f"steps/{name}"] = _zeros(gradient), torch.zeros((), device="cpu")
+                mean = local.received.get(name, torch.zeros((), device="cpu"))
                 if gradient.is_complex() and name in local.received:
                     mean = torch.view_as_complex(mean.clone())
                 scratch[f"correction/{name}"] = (mean - _variate(local, name)).to(gradient)
@@ -68,7 +68,7 @@ class Scaffold(FedAvg):
         # The sum would pull toward the revoked client's optimum forever, and the server cannot subtract its share.
         resets = int(state.get(RESETS, 0)) + 1
         state.clear()
-        state[RESETS] = torch.tensor(resets)
+        state[RESETS] = torch.tensor(resets, device="cpu")
 
 
 def _variate(local: LocalRound, name: str) -> Tensor:

@@ -85,7 +85,7 @@ class Replica:
                 return present, parts[0] if out is None else out[: parts[0].numel()].copy_(parts[0])
             total = sum(span.numel() for span in parts)
             if total == 0:
-                return present, torch.empty(0, dtype=dtype)
+                return present, torch.empty(0, dtype=dtype, device="cpu")
             return present, torch.cat(parts, out=None if out is None else out[:total])
 
     def contributed(self, chunk: Chunk, index: int, instead: Mapping[str, Tensor] | None) -> Tensor | None:

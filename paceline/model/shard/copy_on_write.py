@@ -25,7 +25,9 @@ class ShardMemory:
     views. `make(chunk)` allocates a block, by default in private memory."""
 
     def __init__(self, chunks: Sequence[Chunk], make: Callable[[Chunk], Tensor] | None = None) -> None:
-        self._allocate = make or (lambda chunk: torch.zeros(block_numel(chunk), dtype=dtype_of(chunk.dtype)))
+        self._allocate = make or (
+            lambda chunk: torch.zeros(block_numel(chunk), dtype=dtype_of(chunk.dtype), device="cpu")
+        )
         self._allocation_lock = threading.Lock()
         self._chunks = {chunk.index: chunk for chunk in chunks}
         self.blocks = {chunk.index: self._allocate(chunk) for chunk in chunks}

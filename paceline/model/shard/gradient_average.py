@@ -60,7 +60,7 @@ class GradientReducer:
         dtype, numel = weighted_sums.sum_dtype(dtype_of(chunk.dtype)), block_numel(chunk)
         scratch = self._scratch.get(key := (threading.get_ident(), dtype))
         if scratch is None or scratch.numel() < numel:
-            scratch = self._scratch[key] = torch.empty(numel, dtype=dtype)
+            scratch = self._scratch[key] = torch.empty(numel, dtype=dtype, device="cpu")
         found = self.chunk(chunk, staged, scratch)
         whole = len(found) == 1 and len(found[0].positions) == len(chunk.slices)
         if whole and found[0].values.data_ptr() == scratch.data_ptr():
@@ -90,4 +90,4 @@ class GradientReducer:
 def _merge_rows(table: TableShard, terms: Sequence[tuple[float, np.ndarray, torch.Tensor]]) -> Rows:
     if terms:
         return merge(terms)
-    return np.empty(0, np.int64), torch.empty((0, table.spec.dim), dtype=table.dtype)
+    return np.empty(0, np.int64), torch.empty((0, table.spec.dim), dtype=table.dtype, device="cpu")

@@ -42,7 +42,7 @@ class TableShard:
         self._index = RowIndex()
         self._width = spec.dim + row_optimizers.state_width(spec.rule, spec.dim)
         self._memory = _RowArena(self._width * self.dtype.itemsize)
-        self._rows = torch.empty((0, self._width), dtype=self.dtype)
+        self._rows = torch.empty((0, self._width), dtype=self.dtype, device="cpu")
         self._touched = np.empty(0, np.int32)
 
     def __len__(self) -> int:
@@ -60,7 +60,7 @@ class TableShard:
         stored = slots >= 0
         if stored.all():
             return self._gather(slots)
-        rows = torch.empty((len(ids), self.spec.dim), dtype=self.dtype)
+        rows = torch.empty((len(ids), self.spec.dim), dtype=self.dtype, device="cpu")
         there, new = np.flatnonzero(stored), np.flatnonzero(~stored)
         rows[torch.from_numpy(there)] = self._gather(slots[there])
         rows[torch.from_numpy(new)] = initial_rows(self.spec, ids[new])
@@ -102,7 +102,7 @@ class TableShard:
         dim = self.spec.dim
         for start in range(0, len(ids), BLOCK_ROWS):
             rows = initial_rows(self.spec, ids[start : start + BLOCK_ROWS])
-            both = torch.empty((len(rows), self._width), dtype=self.dtype)
+            both = torch.empty((len(rows), self._width), dtype=self.dtype, device="cpu")
             both[:, :dim] = rows
             row_optimizers.init_state(self.spec.rule, rows, both[:, dim:])
             self._rows.index_copy_(0, torch.from_numpy(slots[start : start + BLOCK_ROWS]), both)
@@ -201,7 +201,7 @@ def initial_rows(spec: TableSpec, ids: np.ndarray) -> Tensor:
     """Generate rows [n, dim] by hashing the seed, id and column. Normal values use the Box-Muller transform."""
     dtype = dtype_of(spec.dtype)
     if spec.init == "zeros" or not len(ids):
-        return torch.zeros((len(ids), spec.dim), dtype=dtype)
+        return torch.zeros((len(ids), spec.dim), dtype=dtype, device="cpu")
     seeds = _mix(ids, _mix(np.array([spec.seed], np.int64), 0x5851F42D4C957F2D)[0])
     pairs = spec.dim if spec.init == "uniform" else -(-spec.dim // 2) * 2
     counters = np.arange(pairs, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
@@ -223,7 +223,7 @@ def merge(terms: Sequence[tuple[float, np.ndarray, Tensor]]) -> tuple[np.ndarray
     ids = np.concatenate([term[1] for term in terms])
     unique, inverse = np.unique(ids, return_inverse=True)
     first = terms[0][2]
-    total = torch.zeros((len(unique), first.shape[1]), dtype=first.dtype)
+    total = torch.zeros((len(unique), first.shape[1]), dtype=first.dtype, device="cpu")
     end = 0
     for coefficient, some, gradients in terms:
         where = torch.from_numpy(inverse[end : end + len(some)].astype(np.int64))

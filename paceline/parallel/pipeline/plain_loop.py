@@ -52,7 +52,7 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientS
 
 def attach(backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any) -> Sequence[Tensor]:
     """Return the tensors that `makers` create, with a graph that calls `backward` and continues into `arguments`."""
-    anchor = torch.empty(0, requires_grad=True)
+    anchor = torch.empty(0, requires_grad=True, device="cpu")
     return _PipelineBackward.apply(backward, makers, anchor, *trees.differentiable(arguments)) if makers else ()
 
 

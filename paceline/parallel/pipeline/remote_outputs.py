@@ -38,7 +38,7 @@ def can_send(output: Any) -> bool:
         message = trees.map_tensors(
             lambda each: Placeholder(each.shape, each.dtype), huggingface.without_caches(output)
         )
-        rebuilt = decode(encode(message, []), lambda *_: torch.empty(0))
+        rebuilt = decode(encode(message, []), lambda *_: torch.empty(0, device="cpu"))
     except Exception:  # A record's constructor may reject the placeholders in any way.
         return False
     return list(map(type, trees.leaves(rebuilt))) == list(map(type, trees.leaves(message)))

@@ -43,7 +43,7 @@ class TensorSplit:
 
     def indices(self, rank: int) -> torch.Tensor:
         """Return every index in `ranges(rank)`."""
-        return torch.cat([torch.arange(start, stop) for start, stop in self.ranges(rank)])
+        return torch.cat([torch.arange(start, stop, device="cpu") for start, stop in self.ranges(rank)])
 
     def take(self, whole: torch.Tensor, rank: int) -> torch.Tensor:
         """Copy the shard of a tensor rank out of the whole tensor."""

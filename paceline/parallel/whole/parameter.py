@@ -84,7 +84,7 @@ class Binding:
         shard, handle = self.shard, self.shard.handle
         shard.parameter.requires_grad, handle.grad = handle.requires_grad, None
         with torch.inference_mode(False):
-            blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype)
+            blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype, device="cpu")
             PLAIN_DATA.__set__(handle, blank.to(shard.mesh.device).expand(shard.shape))
         vars(handle)["binding"], handle.__class__, self.is_open = self, WholeParameter, False
 

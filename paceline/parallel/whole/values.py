@@ -53,7 +53,7 @@ class SplitValues:
             for rank in layout.primaries:
                 region = layout.regions[rank]
                 assert region is not None
-                part = torch.empty(region.local_shape, dtype=layout.dtype, device="cpu")
+                part = torch.empty(region.local_shape, dtype=layout.dtype, device=mesh.device)
                 if rank == mesh.rank and local is not None:
                     part.copy_(local)
                 _broadcast(part, mesh, rank)
@@ -94,7 +94,7 @@ def shares_tensors(mesh: RankMesh) -> bool:
 def copy_from_rank(tensor: Tensor, mesh: RankMesh, source: int = 0) -> None:
     """Overwrite a tensor with that of rank `source`."""
     with torch.inference_mode(False), torch.no_grad():
-        staged = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+        staged = torch.empty(tensor.shape, dtype=tensor.dtype, device=mesh.device).copy_(tensor)
     _broadcast(staged, mesh, source)
     tensor.detach().copy_(staged)
 

@@ -56,8 +56,8 @@ def warm_up_optimizers() -> None:
     """Trigger the slow imports of the first optimizer step before any peer is waiting."""
     import torch
 
-    parameter = torch.nn.Parameter(torch.zeros(1))
-    parameter.grad = torch.zeros(1)
+    parameter = torch.nn.Parameter(torch.zeros(1, device="cpu"))
+    parameter.grad = torch.zeros(1, device="cpu")
     for kind in (torch.optim.SGD, torch.optim.Adam):
         kind([parameter], lr=0.0).step()
 

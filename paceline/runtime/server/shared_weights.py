@@ -28,7 +28,7 @@ class SharedWeights:
         """Return zeroed memory for another copy of a chunk, shared if possible."""
         dtype = dtype_of(chunk.dtype)
         if chunk.index not in self._offsets:
-            return torch.zeros(block_numel(chunk), dtype=dtype)
+            return torch.zeros(block_numel(chunk), dtype=dtype, device="cpu")
         slot = self._made.get(chunk.index, 0)
         if self._shared and slot == len(self.segments):
             try:
@@ -36,7 +36,7 @@ class SharedWeights:
             except AddressError as error:
                 self.problem, self._shared = str(error), False
         if slot >= len(self.segments) or chunk.nbytes == 0:
-            return torch.zeros(block_numel(chunk), dtype=dtype)
+            return torch.zeros(block_numel(chunk), dtype=dtype, device="cpu")
         self._made[chunk.index] = slot + 1
         numel = block_numel(chunk)
         view = self.segments[slot].view(self._offsets[chunk.index], numel * dtype.itemsize)

@@ -82,7 +82,7 @@ def adopt(offered: bytes, batch: Any, has_other_batch: bool, has_other_rng: bool
 
 
 def _host_states() -> rng_state.States:
-    return {name: state for name, state in rng_state.states().items() if name != "devices"}
+    return rng_state.states(with_devices=False)
 
 
 def _with_tensors(batch: Any, shared: Sequence[Tensor]) -> Any:

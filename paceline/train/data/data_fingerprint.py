@@ -188,7 +188,9 @@ def _summaries(value: Any, path: str = "") -> Iterator[tuple[str, m.Summary]]:
         yield path, (float(zlib.crc32(value)), 0.0)
     elif is_tokens or isinstance(value, torch.Tensor | int | float) or hasattr(value, "__array_interface__"):
         with contextlib.suppress(TypeError, RuntimeError):  # not numeric, or sparse
-            flat = (value.detach() if isinstance(value, torch.Tensor) else torch.tensor(np.array(value))).reshape(-1)
+            flat = (
+                value.detach() if isinstance(value, torch.Tensor) else torch.tensor(np.array(value), device="cpu")
+            ).reshape(-1)
             numbers = flat[:: len(flat) // MAX_ELEMENTS + 1].cpu().real.double().nan_to_num(0, 0, 0)
             terms = numbers * (1 + torch.arange(len(numbers), dtype=torch.float64, device="cpu").sin() / 2)
             yield path, (terms.sum().item(), terms.abs().sum().item())

@@ -37,7 +37,10 @@ MAX_ORDER_LENGTH = 10_000_000
 
 
 class IsolatedRng:
-    """A reusable context with its own seeded state for torch, NumPy and `random`. The global state is preserved."""
+    """A reusable context with its own seeded state for the CPU, the current accelerator, NumPy and `random`.
+
+    The global state is preserved.
+    """
 
     def __init__(self, seed: int) -> None:
         self._seed = seed % 2**63
@@ -53,6 +56,8 @@ class IsolatedRng:
         torch.default_generator.manual_seed(self._seed)
         np.random.set_bit_generator(np.random.MT19937(self._seed))  # type: ignore[attr-defined]
         random.seed(self._seed)
+        if (devices := rng_state.accelerator_module()) is not None:
+            devices.manual_seed(self._seed)
 
     def __exit__(self, *_: object) -> None:
         self._state = _random_state()
@@ -61,13 +66,16 @@ class IsolatedRng:
 
 
 def _random_state() -> tuple[Any, ...]:
-    return torch.get_rng_state(), np.random.get_bit_generator(), random.getstate()  # type: ignore[attr-defined]
+    on_device = None if (devices := rng_state.accelerator_module()) is None else devices.get_rng_state()
+    return torch.get_rng_state(), np.random.get_bit_generator(), random.getstate(), on_device  # type: ignore[attr-defined]
 
 
 def _set_random_state(state: tuple[Any, ...]) -> None:
     torch.set_rng_state(state[0])
     np.random.set_bit_generator(state[1])  # type: ignore[attr-defined]
     random.setstate(state[2])
+    if state[3] is not None:
+        rng_state.accelerator_module().set_rng_state(state[3])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -176,7 +184,7 @@ def _unsharded(sampler: Any, seed: int) -> Iterator[None]:
             "build it for one process (num_replicas=1), or pass shard=False",
         )
     elif type(sampler) in (RandomSampler, SubsetRandomSampler, WeightedRandomSampler) and sampler.generator is None:
-        changes = {"generator": torch.Generator().manual_seed(seed)}
+        changes = {"generator": torch.Generator(torch.get_default_device()).manual_seed(seed)}
     before = {name: getattr(sampler, name) for name in changes}
     with contextlib.ExitStack() as stack:
         for member in vars(sampler).values():
@@ -212,7 +220,7 @@ def consume_base_seed(loader: Any, is_first: bool) -> None:
     while "batch_sampler" not in vars(loader):
         loader = next(member for member in vars(loader).values() if isinstance(member, DataLoader))
     if loader.generator is not None and (is_first or not loader.persistent_workers):
-        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+        torch.empty((), dtype=torch.int64, device=loader.generator.device).random_(generator=loader.generator)
 
 
 def _copy_sampler(sampler: Any) -> Any:

@@ -154,8 +154,7 @@ class LoaderBookmarks:
 
     def _random(self) -> dict[str, Any]:
         """Return the states of the random generators that loading may use."""
-        of_host = {name: state for name, state in rng_state.states().items() if name != "devices"}
-        return {"global": of_host, "private": [generators.get_state(each) for each in self._generators]}
+        return {"global": rng_state.states(), "private": [generators.get_state(each) for each in self._generators]}
 
     def _set_random(self, random: Mapping[str, Any]) -> None:
         rng_state.restore(random["global"])

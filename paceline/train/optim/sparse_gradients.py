@@ -78,4 +78,4 @@ class SparseGradients:
 
 
 def _empty_gradient(module: Embedding) -> tuple[np.ndarray, Tensor]:
-    return np.empty(0, np.int64), torch.empty((0, module.spec.dim), dtype=dtype_of(module.spec.dtype))
+    return np.empty(0, np.int64), torch.empty((0, module.spec.dim), dtype=dtype_of(module.spec.dtype), device="cpu")

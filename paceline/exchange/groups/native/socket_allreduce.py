@@ -67,7 +67,7 @@ class SocketAllReduce:
         self._plan = lru_cache(1024)(self._find_plan)
 
     def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
-        return self._buffers.empty(numel, dtype) if self._same_host else torch.empty(numel, dtype=dtype)
+        return self._buffers.empty(numel, dtype) if self._same_host else torch.empty(numel, dtype=dtype, device="cpu")
 
     def begin(self, values: Tensor) -> None:
         self._peers.check(self.begun + 1)
@@ -85,7 +85,9 @@ class SocketAllReduce:
         if is_ready and (not self._same_host or self._buffers.handle(values)):
             return values.as_strided((values.numel(),), (1,))  # `view` may keep other strides of a single element
         buffer = (
-            self._buffers.borrow(values.numel(), dtype) if self._same_host else torch.empty(values.numel(), dtype=dtype)
+            self._buffers.borrow(values.numel(), dtype)
+            if self._same_host
+            else torch.empty(values.numel(), dtype=dtype, device="cpu")
         )
         self._staged.append((values, buffer.view(values.shape).copy_(values)))
         return buffer
