@@ -9,7 +9,7 @@ from paceline.comm import transport
 
 def device_id(device: torch.device) -> str:
     """Return a text that is unique among all hosts, whichever devices a process can see."""
-    properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device)
+    properties = getattr(torch.get_device_module(device), "get_device_properties", lambda _: None)(device.index or 0)
     return str(getattr(properties, "uuid", "")) or f"{transport.host()} {device.type}:{device.index or 0}"
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from paceline.comm import transport
 from paceline.errors import JobError
+from paceline.model.device_identity import device_id
 from paceline.protocol import messages as m
 
 VARIABLE = "PACELINE_DEVICE"
@@ -70,7 +70,7 @@ def describe_devices(devices: Iterable[torch.device]) -> m.Devices | None:
     kind = torch.accelerator.current_accelerator()
     if kind is None or not (used := {each.index or 0 for each in devices if each.type == kind.type}):
         return None
-    visible = tuple(_identify(kind.type, index) for index in range(torch.accelerator.device_count()))
+    visible = tuple(device_id(torch.device(kind.type, index)) for index in range(torch.accelerator.device_count()))
     return m.Devices(kind.type, tuple(visible[index] for index in sorted(used)), visible)
 
 
@@ -82,12 +82,6 @@ def misplaced_tensor_fix(error: BaseException, device: torch.device) -> str:
         f"prepare() has put the split model on {device}: move each batch with .to(worker.device) and results back with "
         f".cpu(), or set {VARIABLE}=cpu to train on the CPU"
     )
-
-
-def _identify(kind: str, index: int) -> str:
-    """Prefer the UUID, because each process may number the devices differently."""
-    properties = getattr(torch.get_device_module(kind), "get_device_properties", lambda _: None)(index)
-    return str(getattr(properties, "uuid", f"{transport.host()} {kind}:{index}"))
 
 
 def _starts_lazily(backend: Any) -> bool:

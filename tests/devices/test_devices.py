@@ -257,7 +257,7 @@ def test_a_model_that_is_moved_after_prepare_is_named(tmp_path: Path, device: to
 
 
 def test_without_an_accelerator_a_workers_device_is_the_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available: None)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: None)
 
     def train(worker: Any) -> None:
         assert worker.device == CPU

@@ -46,7 +46,7 @@ class FrozenArchive:
         """Add the model's current hashes and this worker's location to its registration."""
         client, replica = self._client, self._replica
         near = tuple(filter(client.is_local, range(replica.layout.shards)))
-        cores = torch.get_num_threads() if replica.device.type == "cpu" else 1
+        cores = torch.get_num_threads() if client.devices is None else 1
         return msgspec.structs.replace(
             register, digests=replica.digests(), near=near, cores=cores, has_folder=client.folder.is_local
         )
