@@ -47,25 +47,27 @@ class Residual(nn.Module):
         return self.last(x)
 
 
-def build(args: dict, batch: int) -> tuple[nn.Module, torch.optim.Optimizer, DataLoader, TensorDataset]:
+def build(
+    args: dict, batch: int, device: torch.device | str = "cpu"
+) -> tuple[nn.Module, torch.optim.Optimizer, DataLoader, TensorDataset]:
     """Build the same model, data order and held-out split in every process."""
     torch.manual_seed(0)
     digits = load_digits()
     images, labels = torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target)
     order = torch.randperm(len(labels))
     held_out, rest = order[:HELD_OUT], order[HELD_OUT:]
-    model = Residual()
+    model = Residual().to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=args["lr"], momentum=0.9)
     generator = torch.Generator().manual_seed(0)
     loader = DataLoader(TensorDataset(images[rest], labels[rest]), batch_size=batch, shuffle=True, generator=generator)
-    return model, optimizer, loader, TensorDataset(images[held_out], labels[held_out])
+    return model, optimizer, loader, TensorDataset(images[held_out].to(device), labels[held_out].to(device))
 
 
 def step(
     model: nn.Module, optimizer: torch.optim.Optimizer, scaler: torch.amp.GradScaler, x: torch.Tensor, y: torch.Tensor
 ) -> torch.Tensor:
     """Take one float16 step. Loss scaling keeps small gradients from underflowing."""
-    with torch.autocast("cpu", dtype=torch.float16):
+    with torch.autocast(x.device.type, dtype=torch.float16):
         loss = F.cross_entropy(model(x), y)
     scaler.scale(loss).backward()
     scaler.step(optimizer)
@@ -81,12 +83,12 @@ def accuracy_of(model: nn.Module, held_out: TensorDataset) -> float:
 
 def train(worker: paceline.Worker) -> None:
     args = DEFAULTS | worker.args
-    model, optimizer, loader, held_out = build(args, args["batch"])
+    model, optimizer, loader, held_out = build(args, args["batch"], worker.device)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
-    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
+    scaler = torch.amp.GradScaler(worker.device.type, init_scale=1024.0)
     for epoch in range(args["epochs"]):
         for x, y in loader:
-            worker.log(loss=step(model, optimizer, scaler, x, y))
+            worker.log(loss=step(model, optimizer, scaler, x.to(worker.device), y.to(worker.device)))
         if worker.rank == 0:
             with worker.evaluate():
                 accuracy = accuracy_of(model, held_out)

@@ -104,11 +104,11 @@ def loss_of(model: nn.Module, bytes_BT: torch.Tensor, next_BT: torch.Tensor) -> 
     return F.cross_entropy(logits_BTV.flatten(0, 1), next_BT.flatten(), ignore_index=NOTHING)
 
 
-def bits_per_byte(model: nn.Module, loader: DataLoader) -> float:
+def bits_per_byte(model: nn.Module, loader: DataLoader, device: torch.device | str = "cpu") -> float:
     nats, count = 0.0, 0
     for bytes_BT, next_BT in loader:
         targets = int((next_BT != NOTHING).sum())
-        nats += loss_of(model, bytes_BT, next_BT).item() * targets
+        nats += loss_of(model, bytes_BT.to(device), next_BT.to(device)).item() * targets
         count += targets
     return nats / count / math.log(2)
 
@@ -116,7 +116,7 @@ def bits_per_byte(model: nn.Module, loader: DataLoader) -> float:
 def train(worker: paceline.Worker) -> None:
     args = DEFAULTS | worker.args
     examples, held_out = data(args["megabytes"], args["context"])
-    model = GPT(args["context"], args["width"], args["layers"], args["heads"])
+    model = GPT(args["context"], args["width"], args["layers"], args["heads"]).to(worker.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=args["lr"], betas=(0.9, 0.95), weight_decay=0.1)
     loader = DataLoader(examples, batch_size=args["batch"], shuffle=True)
     steps = args["epochs"] * math.ceil(len(loader) / (worker.world * worker.job.accumulate))
@@ -133,7 +133,7 @@ def train(worker: paceline.Worker) -> None:
     def validate(epoch: int) -> None:
         if worker.rank == 0:
             with worker.evaluate():
-                bits = bits_per_byte(model, validation)
+                bits = bits_per_byte(model, validation, worker.device)
             worker.log(bits_per_byte=bits)
             print(f"after {epoch} epochs: {bits:.3f} bits per byte of the held-out files")
 
@@ -142,7 +142,7 @@ def train(worker: paceline.Worker) -> None:
         for bytes_BT, next_BT in loader:
             with worker.accumulate():  # the job's `accumulate` sets the micro-batches per step
                 worker.weight(int((next_BT != NOTHING).sum()))
-                loss = loss_of(model, bytes_BT, next_BT)
+                loss = loss_of(model, bytes_BT.to(worker.device), next_BT.to(worker.device))
                 loss.backward()
                 worker.clip_grad_norm_(model.parameters(), 1.0)
                 optimizer.step()

@@ -47,12 +47,13 @@ def build() -> nn.Module:
 def train(worker: paceline.Worker) -> None:
     args = {"epochs": 10, "batch": 16, "lr": 0.001} | worker.args
     examples, images, labels = data()
-    model = build()
+    model = build().to(worker.device)
     optimizer = torch.optim.Adam(model.parameters(), lr=args["lr"])
     loader = DataLoader(examples, batch_size=args["batch"], shuffle=True)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
     for epoch in range(args["epochs"]):
         for x, y in loader:
+            x, y = x.to(worker.device), y.to(worker.device)
             loss = F.cross_entropy(model(x), y, label_smoothing=0.1)  # steadies Adam under stale gradients
             loss.backward()
             optimizer.step()
@@ -60,7 +61,7 @@ def train(worker: paceline.Worker) -> None:
             worker.log(loss=loss)
         if worker.rank == 0:
             with worker.evaluate():
-                accuracy = (model(images).argmax(1) == labels).float().mean().item()
+                accuracy = (model(images.to(worker.device)).argmax(1).cpu() == labels).float().mean().item()
             worker.log(accuracy=accuracy)
             print(f"epoch {epoch + 1}: {accuracy:.1%} of the held-out digits are right")
 

@@ -45,7 +45,7 @@ METHODS = {
 def train(worker: paceline.Worker) -> None:
     args = DEFAULTS | worker.args
     examples, _ = data(args["megabytes"], args["context"])
-    model = GPT(args["context"], args["width"], args["layers"], args["heads"])
+    model = GPT(args["context"], args["width"], args["layers"], args["heads"]).to(worker.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=args["lr"], betas=(0.9, 0.95))
     loader = DataLoader(examples, batch_size=args["batch"], shuffle=True)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
@@ -54,7 +54,7 @@ def train(worker: paceline.Worker) -> None:
             if worker.rank == 1 and step == len(loader) // 2:
                 leave_once(Path(args["away"]))
             worker.weight(int((next_BT != NOTHING).sum()))
-            loss = loss_of(model, bytes_BT, next_BT)
+            loss = loss_of(model, bytes_BT.to(worker.device), next_BT.to(worker.device))
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()

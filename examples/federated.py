@@ -20,8 +20,8 @@ digits = load_digits()
 images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
 
 
-def accuracy(model: nn.Module, rows: list[int]) -> Tensor:
-    return (model(images[rows]).argmax(1) == labels[rows]).float().mean()
+def accuracy(model: nn.Module, rows: list[int], device: torch.device) -> Tensor:
+    return (model(images[rows].to(device)).argmax(1).cpu() == labels[rows]).float().mean()
 
 
 def split(sites: int) -> list[tuple[list[int], list[int]]]:
@@ -33,18 +33,18 @@ def split(sites: int) -> list[tuple[list[int], list[int]]]:
 def train(worker: FederatedWorker) -> None:
     """Run one round at one site. From the command line, where no data is given, the site picks its own rows."""
     train_rows, test_rows = worker.data or split(worker.world)[worker.index]
-    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)).to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
     loader = DataLoader(TensorDataset(images[train_rows], labels[train_rows]), batch_size=16, shuffle=True)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
     if worker.evaluating:
         with worker.evaluate():
-            worker.report(accuracy=accuracy(model, test_rows), weight=len(test_rows))
+            worker.report(accuracy=accuracy(model, test_rows, worker.device), weight=len(test_rows))
         return
     for _ in worker.epochs():
         for x, y in loader:
             optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(model(x), y)
+            loss = nn.functional.cross_entropy(model(x.to(worker.device)), y.to(worker.device))
             loss.backward()
             optimizer.step()
             worker.report(loss=loss, weight=len(y))

@@ -61,7 +61,7 @@ def train(worker: paceline.Worker) -> None:
     args = DEFAULTS | worker.args
     count = args["steps"] * args["batch"] * worker.job.workers
     examples, held_out = source_tokens(args["length"], count, args["held_out"])
-    model = build()
+    model, held_out = build().to(worker.device), held_out.to(worker.device)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=args["lr"])
     loader = DataLoader(examples, batch_size=args["batch"], shuffle=True)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
@@ -77,7 +77,7 @@ def train(worker: paceline.Worker) -> None:
     evaluate("before")
     for _ in worker.epochs(1):
         for ids in loader:
-            loss = loss_of(model, ids)
+            loss = loss_of(model, ids.to(worker.device))
             loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()

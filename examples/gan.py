@@ -47,11 +47,11 @@ def mlp(inputs: int, outputs: int, width: int = 64) -> nn.Module:
 
 
 def build(
-    args: dict, batch: int
+    args: dict, batch: int, device: torch.device | str = "cpu"
 ) -> tuple[nn.Module, nn.Module, torch.optim.Optimizer, torch.optim.Optimizer, DataLoader]:
     """Build identical objects in every process. The noise is in the dataset, so any number of workers sees the same."""
     torch.manual_seed(0)
-    generator, critic = mlp(NOISE, 2), mlp(2, 1)
+    generator, critic = mlp(NOISE, 2).to(device), mlp(2, 1).to(device)
     opt_g, opt_c = (torch.optim.Adam(m.parameters(), lr=args["lr"], betas=(0.5, 0.9)) for m in (generator, critic))
     random = torch.Generator().manual_seed(0)
     points = TensorDataset(ring(POINTS, random), torch.randn(POINTS, NOISE, generator=random))
@@ -79,23 +79,24 @@ def step(
 
 
 @torch.no_grad()
-def distance(generator: nn.Module) -> float:
+def distance(generator: nn.Module, device: torch.device | str = "cpu") -> float:
     """Return the energy distance between generated and real points, which is 0 for equal distributions."""
     random = torch.Generator().manual_seed(1)
-    real, fake = ring(1000, random), generator(torch.randn(1000, NOISE, generator=random))
+    real, fake = ring(1000, random), generator(torch.randn(1000, NOISE, generator=random).to(device)).cpu()
     between, among = torch.cdist(real, fake), torch.cdist(real, real) + torch.cdist(fake, fake)
     return (2 * between - among).mean().item()
 
 
 def train(worker: paceline.Worker) -> None:
     args = DEFAULTS | worker.args
-    generator, critic, opt_g, opt_c, loader = worker.prepare(*build(args, args["batch"]))
+    generator, critic, opt_g, opt_c, loader = worker.prepare(*build(args, args["batch"], worker.device))
     for epoch in range(args["epochs"]):
         for real, noise in loader:
+            real, noise = real.to(worker.device), noise.to(worker.device)
             worker.log(loss=step(generator, critic, opt_g, opt_c, real, noise))
         if worker.rank == 0:
             with worker.evaluate():
-                found = distance(generator)
+                found = distance(generator, worker.device)
             worker.log(distance=found)
             print(f"epoch {epoch + 1}: the drawn points are {found:.3f} from the ring")
 

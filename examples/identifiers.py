@@ -62,6 +62,7 @@ class SkipGram(nn.Module):
         self.bias = nn.Parameter(torch.zeros(()))
 
     def forward(self, center_B: torch.Tensor, contexts_BK: torch.Tensor) -> torch.Tensor:
+        center_B, contexts_BK = center_B.to(self.bias.device), contexts_BK.to(self.bias.device)
         return torch.einsum("bd,bkd->bk", self.center(center_B), self.context(contexts_BK)) + self.bias
 
 
@@ -142,7 +143,7 @@ def score(model: nn.Module, corpus: Corpus) -> float:
     center, context = corpus.held_out.tensors
     true_B, other_B = context[first], context[other]
     logits_B2 = model(center[first], torch.stack([true_B, other_B], 1))
-    return (logits_B2[:, 0] > logits_B2[:, 1])[true_B != other_B].float().mean().item()
+    return (logits_B2[:, 0] > logits_B2[:, 1]).cpu()[true_B != other_B].float().mean().item()
 
 
 def neighbours(model: nn.Module, corpus: Corpus, count: int = 5) -> str:
@@ -165,7 +166,7 @@ def train(worker: paceline.Worker) -> None:
     def embedding(rows: int | None, dim: int, name: str) -> nn.Module:
         return paceline.nn.Embedding(rows, dim, name=name, scale=0.01, rule=paceline.nn.Adagrad(lr=args["lr"]))
 
-    model = SkipGram(embedding, None, args["dim"])  # None: any 64-bit id
+    model = SkipGram(embedding, None, args["dim"]).to(worker.device)  # None: any 64-bit id
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)  # trains the bias; the tables use `rule`
     loader = DataLoader(corpus.train, batch_size=args["batch"], shuffle=True, collate_fn=tuple)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)

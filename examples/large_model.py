@@ -5,7 +5,7 @@
     python -m examples.large_model --parallel pipeline=2
 
 The text is the source of Python's `argparse`. The first run downloads the model (270 MB). The comparison is of host
-memory, so it runs on the CPU, and needs Linux and about 4 GB.
+memory, so it runs on the CPU, and needs about 4 GB.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, LlamaForCausalLM
 
 import paceline
+from paceline.artifacts.events.peak_memory import peak_bytes
 from paceline.model.allocator import release_freed_tensors
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -36,7 +37,9 @@ Report = dict[str, float]
 
 def memory_mb(field: str) -> float:
     """Read this process's resident memory ("VmRSS") or its peak ("VmHWM")."""
-    lines = Path("/proc/self/status").read_text().splitlines()
+    if not (status := Path("/proc/self/status")).exists():  # macOS reports only the peak so far.
+        return peak_bytes() / 1e6
+    lines = status.read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith(field)) * 1024 / 1e6
 
 
@@ -58,7 +61,7 @@ def fine_tune(args: dict[str, Any], worker: paceline.Worker | None = None) -> Re
         model, optimizer, loader = worker.prepare(model, optimizer, loader)
 
     def loss_of(ids: torch.Tensor) -> torch.Tensor:
-        ids = ids.to(model.device)
+        ids = ids.to(worker.device) if worker else ids
         return model(input_ids=ids, labels=ids, use_cache=False).loss
 
     with torch.no_grad():
@@ -99,7 +102,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=DEFAULTS["steps"])
     options = parser.parse_args()
     args = {"steps": options.steps, "batch": max(2, paceline.Job(parallel=options.parallel).parallel.fsdp)}
-    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    os.environ["PACELINE_DEVICE"] = "cpu"
     whole = run_whole(args)
     ranks = {f"rank {rank}": report for rank, report in enumerate(run_split(options.parallel, args))}
     print(f"\n{'':12} {'held-out loss':>16} {'before loading':>15} {'peak above that':>16} {'share':>6}")

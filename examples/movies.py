@@ -75,8 +75,8 @@ def loss_of(model: nn.Module, batch: tuple[torch.Tensor, ...], l2: float) -> tor
     return F.mse_loss(predicted, rating) + l2 * squares.mean()
 
 
-def rmse_of(model: nn.Module, held_out: Ratings) -> float:
-    user, movie, rating = held_out.tensors
+def rmse_of(model: nn.Module, held_out: Ratings, device: torch.device | str = "cpu") -> float:
+    user, movie, rating = (each.to(device) for each in held_out.tensors)
     return F.mse_loss(model(user, movie)[0], rating).sqrt().item()
 
 
@@ -88,20 +88,20 @@ def train(worker: paceline.Worker) -> None:
         return paceline.nn.Embedding(rows, dim, name=name, scale=0.01, rule=paceline.nn.Adagrad(lr=args["lr"]))
 
     mean = examples.tensors[2].mean().item()
-    model = Factors(embedding, None, None, args["dim"], mean)  # None: any 64-bit id
+    model = Factors(embedding, None, None, args["dim"], mean).to(worker.device)  # None: any 64-bit id
     optimizer = torch.optim.Adam(model.parameters(), lr=0.001)  # trains the mean; the tables use `rule`
     loader = DataLoader(examples, batch_size=args["batch"], shuffle=True, collate_fn=tuple)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
     for epoch in range(args["epochs"]):
         for batch in loader:
-            loss = loss_of(model, batch, args["l2"])
+            loss = loss_of(model, tuple(each.to(worker.device) for each in batch), args["l2"])
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             worker.log(loss=loss)
         if worker.rank == 0:
             with worker.evaluate():
-                rmse = rmse_of(model, held_out)
+                rmse = rmse_of(model, held_out, worker.device)
             worker.log(rmse=rmse)
             print(f"epoch {epoch + 1}: the held-out ratings are predicted with an RMSE of {rmse:.4f}")
 

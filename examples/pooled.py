@@ -77,7 +77,7 @@ def train(worker: paceline.Worker) -> None:
 
 def main() -> None:
     # Both runs use the CPU, and keep freed memory instead of faulting it in again at every step.
-    os.environ.update(CUDA_VISIBLE_DEVICES="", MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**31 - 1))
+    os.environ.update(PACELINE_DEVICE="cpu", MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**31 - 1))
     print(f"Training for {STEPS} steps in one plain process, and then on two machines.", flush=True)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         alone = pool.submit(fine_tune, STEPS).result(timeout=3600)
