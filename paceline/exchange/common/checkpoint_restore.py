@@ -12,6 +12,7 @@ from torch import Tensor
 from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.fused_kernels import align_state
+from paceline.model.optimizers.paged import page_state
 from paceline.model.optimizers.snapshot import restore
 from paceline.model.replica.cpu import Replica
 from paceline.model.serialization.model_checkpoint import SavedModel
@@ -39,7 +40,8 @@ def restore_replica(
         parameter = replica.parameter(index)
         if tensor.group != FROZEN and (state := saved.state(tensor.name, 0, tensor.numel)):
             is_elementwise = spec.optimizers[tensor.optimizer_index].elementwise
-            states[tensor.optimizer_index][parameter] = shaped_state(state, parameter, is_elementwise)
+            state = shaped_state(state, parameter, is_elementwise)  # Paged at once, since all may not fit the GPU.
+            states[tensor.optimizer_index][parameter] = page_state(optimizers[tensor.optimizer_index], parameter, state)
     for optimizer_index, (optimizer, found) in enumerate(zip(optimizers, states, strict=True)):
         if is_standard(optimizer):
             optimizer.state = found

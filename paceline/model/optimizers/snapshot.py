@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from paceline.errors import OptimizerError
 from paceline.model.optimizers import introspection as custom
+from paceline.model.optimizers.paged import is_page_registry, is_paged, page_state
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, from_bytes
 
@@ -75,6 +76,9 @@ def restore(optimizer: Optimizer, data: Bytes) -> None:
     for master, node in zip(_masters(optimizer), masters, strict=True):
         master.copy_(decoder.decode(node))
     usage.running |= {(index, key) for index, key in running}
+    for each in filter(is_paged, custom.nested(optimizer)):
+        for parameter in custom.parameters_of(each):
+            page_state(each, parameter, each.state.get(parameter, {}))
 
 
 def _parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -133,7 +137,7 @@ class _Encoder:
     def _is_helper(self, value: Any) -> bool:
         """Return True for an object from the optimizer's own package, such as a preconditioner."""
         is_own = _package(value) in self._packages and hasattr(value, "__dict__")
-        return is_own and not isinstance(value, torch.nn.Module | Enum | type)
+        return is_own and not isinstance(value, torch.nn.Module | Enum | type) and not is_page_registry(value)
 
 
 class _Decoder:
