@@ -16,16 +16,21 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from paceline.log import notice
+
 SOURCE = Path(__file__).with_name("kernels.c")
 FLAGS = ("-O3", "-march=native", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", "-fPIC", "-shared")
 COMPILE_TIMEOUT_S = 60
 
+SLOW = "compression is several times slower than it could be"
+
 
 @functools.cache
 def library() -> ctypes.CDLL | None:
-    """Return the compiled library, or None if it cannot be built."""
+    """Return the compiled library, or None if it cannot be built. A notice then says why."""
     compiler = shutil.which("cc")
     if compiler is None:
+        notice(f"{SLOW}, because this host has no C compiler; install one, so that the command `cc` exists")
         return None
     try:
         folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "paceline"
@@ -38,8 +43,19 @@ def library() -> ctypes.CDLL | None:
                 subprocess.run(command, check=True, capture_output=True, timeout=COMPILE_TIMEOUT_S)
                 output.replace(built)
         return ctypes.CDLL(str(built))
-    except (OSError, RuntimeError, subprocess.SubprocessError):
+    except (OSError, RuntimeError, subprocess.SubprocessError) as error:
+        notice(f"{SLOW}, because its C kernels could not be built: {_reason(error)}")
         return None
+
+
+def _reason(error: Exception) -> str:
+    """Describe a failure without the temporary path, so that the launcher shows all processes' notices as one."""
+    if isinstance(error, subprocess.CalledProcessError):
+        lines = error.stderr.decode(errors="replace").strip().splitlines() or [f"exit code {error.returncode}"]
+        return f"`cc` failed with: {next((line for line in lines if 'error' in line), lines[0])}"
+    if isinstance(error, subprocess.TimeoutExpired):
+        return f"`cc` took more than {COMPILE_TIMEOUT_S} s"
+    return f"{getattr(error, 'strerror', None) or error}; set XDG_CACHE_HOME to a folder that may hold programs"
 
 
 def _cache_key() -> str:

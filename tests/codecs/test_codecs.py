@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import shutil
 from math import prod
+from pathlib import Path
 
 import pytest
 import torch
@@ -130,6 +132,26 @@ def test_top_k_sends_the_largest_magnitudes(values: str, seed: int, share: float
         if (found == 0).any():
             assert block[found == 0].abs().max() <= block[found != 0].abs().min()
     assert (arrived - gradient).square().sum() <= (1 - share) * gradient.square().sum() + 1e-5 * numel
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"), [("", "has no C compiler"), ("echo 'a note\nerror: no stdint.h' >&2; exit 1", "no stdint.h")]
+)
+def test_a_missing_or_failing_compiler_gets_one_notice(
+    script: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if script:
+        (tmp_path / "cc").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "cc").chmod(0o700)
+    for name in ("PATH", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setattr(kernels, "library", kernels.library.__wrapped__)
+    monkeypatch.setattr(kernels, "notice", functools.cache(kernels.notice.__wrapped__))
+    for kind in ("int8", "topk:1%"):
+        sent(parse(kind), random(1, 100))
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "compression is several times slower" in line
+    assert reason in line
 
 
 @pytest.mark.parametrize("kind", ["int8", "int4", "topk:1%", "topk:0.1%,fp16", "topk:50%"])

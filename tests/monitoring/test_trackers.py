@@ -19,10 +19,11 @@ import torch
 import paceline
 from paceline.artifacts.events import resumed_runs
 from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.trackers import process
+from paceline.artifacts.trackers import forwarder, process
 from paceline.artifacts.trackers.points import PointReader
 from paceline.errors import JobError, TrainError
 from paceline.runtime.launch.threads import launch_threads
+from tests.support.deployment import WAIT_S, in_background, wait_for
 
 Series = dict[str, list[tuple[int, float]]]
 
@@ -99,9 +100,30 @@ def test_a_launched_run_and_its_resume_are_one_tracked_run(name: str, read: Any)
     assert read(run.folder)["loss/worker-1"] == [(2, 10), (4, 11)]
     paceline.launch(train, resume=run.folder, args={"epochs": 3}, progress=False)
     series = read(run.folder)
-    assert sorted(series["loss/worker-0"]) == [(2, 0), (4, 1), (4, 1), (6, 2)]  # The resume repeats one epoch.
+    repeated = [(4, 1)] * (1 if name == "tensorboard" else 2)  # The resume repeats one epoch.
+    assert sorted(series["loss/worker-0"]) == [(2, 0), *repeated, (6, 2)]
     assert max(series["run/staleness"]) == (6, 0)
     assert math.isnan(series["acc_1/worker-0" if name == "mlflow" else "acc@1/worker-0"][0][1])
+
+
+def test_tensorboard_drops_what_a_restart_undoes_and_keeps_other_series(tmp_path: Path, monkeypatch: Any) -> None:
+    def write(name: str, *steps: int, value: float = 0.0) -> None:
+        lines = [{"t": 1 + step, "kind": "log", "step": step, "epoch": 0, "values": {"x": value}} for step in steps]
+        (tmp_path / f"events/{name}.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+
+    (tmp_path / "events").mkdir()
+    (tmp_path / "trackers").mkdir()
+    (tmp_path / "job.toml").touch()
+    write("worker-0", 1, 2, 3)
+    write("worker-1", 5, 6)
+    monkeypatch.setattr(forwarder, "POLL_S", 0.01)
+    sender = forwarder.Forwarder("tensorboard", tmp_path / "job.toml", pytest.fail)
+    done = in_background(sender.run)
+    wait_for(lambda: len(sender._sent.until_s) == 2)
+    write("worker-0", 1, 2, value=1.0)
+    sender.end("ok")
+    done.result(WAIT_S)
+    assert read_tensorboard(tmp_path) == {"x/worker-0": [(1, 1), (2, 1)], "x/worker-1": [(5, 0), (6, 0)]}
 
 
 def test_a_failed_run_is_marked() -> None:

@@ -25,12 +25,23 @@ class Tracker(Protocol):
 
 
 class TensorBoard:
+    """Starts empty and gets the whole event log, so that the steps which a resume has undone disappear."""
+
     def __init__(self, folder: Path, settings: dict[str, Any], run_id: str) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
         self.run_id = folder.name
-        self._writer = SummaryWriter(str(folder / "tensorboard"))
-        self._writer.add_text("settings", f"```\n{json.dumps(settings, indent=2, default=str)}\n```")
+        self._writer: Any = SummaryWriter(str(folder / "tensorboard"))
+        self._settings = f"```\n{json.dumps(settings, indent=2, default=str)}\n```"
+        self.purge()
+
+    def purge(self) -> None:
+        """Discard all points, as `purge_step=0` does. No later step would do, because series count different steps."""
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+
+        for _ in range(2):  # TensorBoard ignores a folder's first such event, and older releases wrote none.
+            self._writer.file_writer.add_event(Event(session_log=SessionLog(status=SessionLog.START)), step=0)
+        self._writer.add_text("settings", self._settings)
 
     def log(self, points: Sequence[Point]) -> None:
         for point in points:

@@ -17,7 +17,7 @@ from typing import TypeVar
 import msgspec
 
 from paceline.artifacts.events.event_log import paths
-from paceline.artifacts.trackers.clients import TRACKERS
+from paceline.artifacts.trackers.clients import TRACKERS, TensorBoard
 from paceline.artifacts.trackers.points import PointReader
 from paceline.artifacts.trackers.process import FINISH_S, log_file
 from paceline.atomic_files import atomic_write
@@ -55,6 +55,8 @@ class Forwarder:
     def run(self) -> None:
         tracker = self._retry(lambda: TRACKERS[self._name](self._folder, self._settings, self._sent.run_id))
         self._sent.run_id = tracker.run_id
+        if isinstance(tracker, TensorBoard):
+            self._sent.until_s.clear()
         self._retry(self._save)
         readers: dict[str, PointReader] = {}
         while True:
@@ -62,6 +64,10 @@ class Forwarder:
             for name, path in paths(self._folder).items():
                 reader = readers.setdefault(name, PointReader(path, self._sent.until_s.get(name, 0.0)))
                 points = self._retry(reader.read)
+                if reader.was_rolled_back and isinstance(tracker, TensorBoard):
+                    self._retry(tracker.purge)
+                    readers, self._sent.until_s, is_idle = {}, {}, False
+                    break
                 is_idle &= points is None
                 if points:
                     self._retry(functools.partial(tracker.log, points))

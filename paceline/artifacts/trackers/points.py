@@ -31,13 +31,15 @@ class PointReader:
         self.until_s = until_s
         self.has_failure = False
         """Whether a federation finished because its clients failed."""
+        self.was_rolled_back = False
         self._follower, self._is_skipping = LogFollower(path), True
         self._window: list[ev.Update] = []
         self._throughput: Throughput | None = None
 
     def read(self) -> list[Point] | None:
         """Return the points of the next lines, or None if there is no new line."""
-        self._is_skipping |= self._follower.restart_if_rolled_back()
+        if self._follower.restart_if_rolled_back():
+            self._is_skipping = self.was_rolled_back = True
         events = self._follower.events()
         return None if events is None else [point for event in events for point in self._convert(event)]
 
