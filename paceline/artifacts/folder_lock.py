@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import platform
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 
 from paceline.errors import JobError
 from paceline.log import notice
+from paceline.posix import fcntl
 
 FILE = "lock"
 

@@ -30,14 +30,16 @@ OWN_FLAGS = {
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command line and exit. A closed output pipe, as with `head`, ends it quietly."""
+    is_supported = sys.platform != "win32"  # There, `run` reports the error of the commands that start processes.
     if argv is None:
         argv = sys.argv[1:]
-        _restart_if_needed(argv)
+        if is_supported:
+            _restart_if_needed(argv)
         warnings.formatwarning = _format_warning  # type: ignore[assignment]
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # An unprintable character must not end a run.
-    if set(argv[:1]) & OWN_FLAGS.keys() and not {"--help", "-h"} & set(argv):
+    if is_supported and set(argv[:1]) & OWN_FLAGS.keys() and not {"--help", "-h"} & set(argv):
         from paceline.runtime.cluster import launcher_environment
         from paceline.runtime.process import fork_client
 

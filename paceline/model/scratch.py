@@ -14,11 +14,12 @@ import torch
 from torch import Tensor
 
 from paceline.errors import SaveError
+from paceline.posix import libc
 
 MIN_FILE_BYTES = 256 << 10
 """Smaller tensors stay in memory, because a process can map only so many files."""
 
-_madvise = ctypes.CDLL(None).madvise
+_madvise = libc.madvise
 _madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 is_offloading = False

@@ -12,8 +12,9 @@ from torch import Tensor, nn
 
 from paceline.errors import FrameError
 from paceline.model.layout import ITEMSIZES
+from paceline.posix import libc
 
-_memcmp = ctypes.CDLL(None).memcmp
+_memcmp = libc.memcmp
 _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
 
 Bytes = bytes | bytearray | memoryview

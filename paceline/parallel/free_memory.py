@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import resource
 from collections.abc import Iterator
 from pathlib import Path
 
 import torch
+
+from paceline.posix import resource
 
 CGROUP_FILES = {
     "": ("", "memory.max", "memory.current", ("active_file", "inactive_file")),

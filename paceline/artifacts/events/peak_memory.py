@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import resource
 import sys
 from pathlib import Path
+
+from paceline.posix import resource
 
 
 def peak_bytes() -> int:

@@ -1,5 +1,6 @@
 """Authenticated messaging over Unix sockets, TCP, TLS and shared memory. Nothing is pickled."""
 
+from paceline import posix as posix  # It raises on Windows, before any other import can fail.
 from paceline.comm.transport.address import bind, connect, is_loopback, network_address, own_host
 from paceline.comm.transport.advertised_address import WILDCARD_HOSTS, as_reached, host_of, own_address, with_host
 from paceline.comm.transport.buffer_pool import BufferPool

@@ -16,7 +16,7 @@ from paceline.comm.transport import tls
 from paceline.comm.transport.auth import AUTH_TIMEOUT_S, authenticate
 from paceline.errors import AddressError, AuthError
 
-MAX_UNIX_PATH_BYTES = 107
+MAX_UNIX_PATH_BYTES = 107 if sys.platform == "linux" else 103
 UNIX_BUFFER_BYTES = 1 << 20
 
 FIXES = {

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import socket
 import struct
+import sys
 from collections.abc import Sequence
+
+from paceline.posix import fcntl
 
 WILDCARD_HOSTS = ("0.0.0.0", "::", "[::]")
 
 ROUTE_PROBE = ("192.0.2.1", 9)
 """A reserved address. Connecting a UDP socket to it selects the default route without sending anything."""
 
-SIOCGIFADDR = 0x8915
+SIOCGIFADDR = 0x8915 if sys.platform == "linux" else 0xC0206921
+"""The request for an interface's address. macOS has another number, and the address at the same offset."""
 
 
 def own_address() -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import selectors
 import socket
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -224,9 +225,9 @@ class Link:
 
     def _set_low_water(self) -> None:
         """During a large TCP payload, wake up once per `LOW_WATER_BYTES` instead of once per segment."""
-        wanted = (
-            LOW_WATER_BYTES if self._is_tcp and self._reader.missing >= LOW_WATER_BYTES + TLS_READAHEAD_BYTES else 1
-        )
+        is_large = self._is_tcp and self._reader.missing >= LOW_WATER_BYTES + TLS_READAHEAD_BYTES
+        # Linux also wakes a reader whose buffer is full. macOS would wait for a mark that the sender cannot reach.
+        wanted = LOW_WATER_BYTES if is_large and sys.platform == "linux" else 1
         if wanted != self._low_water and not self.closed:  # A handler may have closed the link.
             self._low_water = wanted
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)

@@ -6,7 +6,6 @@ often small in containers.
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 import re
@@ -14,6 +13,7 @@ import sys
 from pathlib import Path
 
 from paceline.errors import AddressError
+from paceline.posix import fcntl
 
 ALIGN_BYTES = 64
 SEALS = 0x0002 | 0x0004

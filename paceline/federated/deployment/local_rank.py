@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import itertools
 import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+
+from paceline.posix import fcntl
 
 
 @contextlib.contextmanager

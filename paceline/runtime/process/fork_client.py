@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import resource
 import select
 import signal
 import socket
@@ -16,6 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from paceline.posix import resource
 from paceline.runtime.process import control_socket
 from paceline.runtime.process.interpreter import command, environment
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from pathlib import Path
@@ -23,6 +22,7 @@ from paceline.costs.hardware import Profile, deviation
 from paceline.errors import PacelineError
 from paceline.job import Job, label
 from paceline.model.spec import ModelSpec
+from paceline.posix import fcntl
 from paceline.simulate.prediction import cpu_costs
 from paceline.simulate.prediction.cpu_costs import ComputeTime
 from paceline.simulate.prediction.step_time import predict
