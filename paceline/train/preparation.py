@@ -32,16 +32,12 @@ from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.checks.unpatched_torch import UnpatchedChecks
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_size import batch_size_of, resized
-from paceline.train.data.batch_sources import (
-    WHOLE,
-    BatchSource,
-    DispatchedSource,
-    EndlessSource,
-    StridedSource,
-    make_source,
-)
+from paceline.train.data.batch_sources import WHOLE, BatchSource
 from paceline.train.data.data_fingerprint import DataFingerprint
+from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
+from paceline.train.data.source_choice import make_source
+from paceline.train.data.strided_sources import EndlessSource, StridedSource
 from paceline.train.device import describe_devices
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.accumulation import Window

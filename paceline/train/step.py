@@ -24,7 +24,7 @@ from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hook
 from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.context import WorkerContext
-from paceline.train.data.batch_sources import DispatchedSource
+from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.optim.loss_scaling import LossScaler

@@ -16,7 +16,8 @@ import paceline
 from paceline.errors import DataError
 from paceline.split_worker.loop import batch_weight
 from paceline.split_worker.loop.batch_weight import BatchWeight
-from paceline.train.data.batch_sources import WHOLE, FsdpSlice, make_source
+from paceline.train.data.batch_sources import WHOLE, FsdpSlice
+from paceline.train.data.source_choice import make_source
 from tests.split_worker import scripts
 
 

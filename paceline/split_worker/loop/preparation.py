@@ -25,7 +25,8 @@ from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInF
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.split_worker.machines.group import MachineRefused
 from paceline.train.context import WorkerContext
-from paceline.train.data.batch_sources import END, BatchSource, FsdpSlice
+from paceline.train.data.batch_sources import BatchSource, FsdpSlice
+from paceline.train.data.loader_state import END
 from paceline.train.device import describe_devices
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler

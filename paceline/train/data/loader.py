@@ -17,7 +17,8 @@ from paceline.log import notice
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
 from paceline.train import rng_state
-from paceline.train.data.batch_sources import BatchSource, DispatchedSource
+from paceline.train.data.batch_sources import BatchSource
+from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.data.loader_views import LoaderView
 from paceline.train.data.run_entry import BEFORE_EPOCH, RunEntry

@@ -14,7 +14,8 @@ from paceline.exchange.client.connection import Client
 from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.protocol import messages as m
-from paceline.train.data.batch_sources import BatchSource, DispatchedSource
+from paceline.train.data.batch_sources import BatchSource
+from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.resume.progress_reports import POSITION
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace

@@ -1,0 +1,142 @@
+"""Load the examples that the coordinator's batch dispatcher assigns to this worker."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from paceline.exchange.client.connection import Client
+from paceline.protocol import messages as m
+from paceline.train.data.batch_sources import (
+    SEEDS_PER_JOB,
+    WHOLE,
+    BatchSource,
+    FsdpSlice,
+)
+from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
+from paceline.train.data.epoch_start import EpochStart
+from paceline.train.data.loader_views import drawing_from
+
+Ranges = tuple[tuple[int, int], ...]
+
+
+class DispatchedSource(BatchSource):
+    """Loads the ranges of the sampler's order that the batch dispatcher assigns to this worker.
+
+    `rounds` is the number of batches per epoch if all workers take equally many.
+    """
+
+    def __init__(self, loader: Any, sampling: Sampling, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
+        super().__init__(drawing_from(loader, sampling, self._draw))
+        self.start = EpochStart(None)
+        self.rounds = 0
+        self._share = share
+        self._original, self._sampling, self._job_seed, self._client = loader, sampling, seed, client
+        self._epoch = self._shuffled_epoch = -1
+        self._order_message = m.EpochOrder(-1, 0)
+        self._order: Sequence[Any] = ()
+        self._counted: int | None = None
+        self._reassigned: m.Batch | None = None
+        self._prefetched: deque[tuple[int, int | None]] = deque()
+        self._has_processes = copy_loader(loader)[1].num_workers > 0
+        self._granted: list[Ranges] = []
+        self._replayed: list[Ranges] = []
+
+    def __len__(self) -> int:
+        return self.rounds
+
+    def unsharded_len(self) -> int:
+        return self._sampling.batch_count(len(self._order) or self.spec.examples)
+
+    def draw(self, epoch: int) -> Iterator[Any]:
+        if self._reassigned is not None:
+            return iter(copy_loader(self.loader)[0])  # the loader itself is exhausted
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self._granted = []
+            self._count_epoch()
+        return iter(self.loader)
+
+    def skip_epoch(self, epoch: int) -> None:
+        """Shuffle anyway, because later epochs depend on the sampler's random state."""
+        self._epoch = epoch
+        self._count_epoch()
+        self._shuffle()
+
+    def position(self) -> Any:
+        """Return this epoch's ranges if the loader has subprocesses, whose random state depends on all they loaded."""
+        return [list(ranges) for ranges in self._granted] if self._has_processes else None
+
+    def bookmark(self, epoch: int, read: int) -> None:
+        """The dispatcher knows the position."""
+
+    def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
+        """Reload earlier batches only for loader subprocesses. The dispatcher knows the position."""
+        if not position:
+            return self.draw(epoch)
+        self._replayed = [tuple(map(tuple, ranges)) for ranges in position[:read]]
+        return super().resume(epoch, read, None)
+
+    def pop_grant(self) -> tuple[int | None, int | None]:
+        return self._prefetched.popleft() if self._prefetched else (None, None)
+
+    def pop_unread_grants(self) -> tuple[int, ...]:
+        grants = tuple(grant for grant, _ in self._prefetched)
+        self._prefetched.clear()
+        return grants
+
+    def add_reassigned(self, granted: m.Batch) -> None:
+        self._reassigned = granted
+
+    def unsharded(self) -> Any:
+        loader, inner = copy_loader(self._original)
+        sampling = self._sampling.isolated()
+        vars(inner)[sampling.name] = sampling.batches(sampling.order(self._epoch_seed()))
+        return loader
+
+    def _draw(self) -> Iterator[Any]:
+        """Yield the assigned batches in the sampler's format."""
+        if self._shuffled_epoch != self._epoch:
+            self._shuffle()
+        replayed, self._replayed = self._replayed, []
+        for ranges in replayed:
+            yield self._items(ranges)[0]
+        while (granted := self._next_grant()) is not None:
+            (items, is_filler), self.speed = self._items(granted.ranges), granted.speed
+            count = len(items) if isinstance(items, list | tuple) else None
+            self._prefetched.append((granted.grant, 0 if is_filler else count))
+            yield items
+
+    def _items(self, ranges: Ranges) -> tuple[Any, bool]:
+        """Return this rank's batch of indices from these ranges of the epoch's order, and whether it is a filler."""
+        if self._has_processes:
+            self._granted.append(ranges)
+        items, is_filler = self._share.take([item for start, stop in ranges for item in self._order[start:stop]])
+        return items[0] if self._sampling.yields_batches else items, is_filler
+
+    def _shuffle(self) -> None:
+        consume_base_seed(self._original, self._shuffled_epoch < 0)
+        self._order, self._shuffled_epoch = self._sampling.order(self._epoch_seed()), self._epoch
+        self.order_digest = digest(self._order)
+        self._order_message = m.EpochOrder(self._epoch, len(self._order), self.order_digest)
+
+    def _epoch_seed(self) -> int:
+        return self._job_seed * SEEDS_PER_JOB + max(self._epoch, 0)
+
+    def _next_grant(self) -> m.Batch | None:
+        if self._reassigned is not None:
+            granted, self._reassigned = self._reassigned, None
+            return granted
+        began_s = time.perf_counter()
+        assigned = self._client.run(self._client.protocol.next_batch(self._order_message))
+        self.dispatch_s += time.perf_counter() - began_s
+        return assigned
+
+    def _count_epoch(self) -> None:
+        """Count an epoch that this worker left early or missed: Hugging Face loaders shuffle by finished epochs."""
+        state = vars(self.loader)
+        if hasattr(type(self.loader), "set_epoch") and isinstance(state.get("iteration"), int):
+            state["iteration"] += state["iteration"] == self._counted
+            self._counted = state["iteration"]

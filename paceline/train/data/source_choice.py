@@ -1,0 +1,62 @@
+"""Choose how a loader is sharded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from paceline.errors import DataError
+from paceline.exchange.client.connection import Client
+from paceline.protocol import messages as m
+from paceline.train.data.batch_sources import (
+    WHOLE,
+    BatchSource,
+    FsdpSlice,
+    OwnDataLoader,
+    UnshardedSource,
+)
+from paceline.train.data.dispatched_source import DispatchedSource
+from paceline.train.data.epoch_order import copy_loader
+from paceline.train.data.loader_views import listed_sampling
+from paceline.train.data.strided_sources import EndlessSource, OwnDataSource, StridedSource
+
+
+def make_source(
+    loader: Any, shard: bool, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE
+) -> BatchSource:
+    """Choose the source for a loader or iterable. Raises DataError if it cannot be sharded."""
+    parts = loader if isinstance(loader, list | tuple) else ()
+    if isinstance(loader, Mapping) or any(isinstance(part, DataLoader) for part in parts):
+        raise DataError(
+            f"a {type(loader).__name__} of loaders is not a loader",
+            "prepare only the training loader, or an iterable that combines their batches, such as zip()",
+        )
+    is_sequence = hasattr(type(loader), "__getitem__") and not isinstance(loader, Dataset)
+    if not isinstance(loader, Iterable) and not is_sequence:
+        raise DataError(f"{type(loader).__name__} is not a loader", "give a DataLoader or an iterable of batches")
+    if not shard:
+        return UnshardedSource(loader) if share.ranks == 1 else OwnDataSource(loader, 0, 1, seed + rank, client, share)
+    if isinstance(loader, OwnDataLoader):
+        raise DataError("this loader holds only this worker's partition", "pass shard=False to prepare()")
+    if not isinstance(loader, DataLoader):
+        return StridedSource(loader, rank, world, seed, client, share)
+    if isinstance(loader.dataset, IterableDataset):
+        copy, inner = copy_loader(loader)
+        if world > 1:
+            # Subprocess seeds must depend only on the epoch, not on how far this worker read in the last one.
+            vars(inner).update(generator=None, persistent_workers=False)
+        return StridedSource(copy, rank, world, seed, client, share)
+    if (sampling := listed_sampling(loader, seed)) is None:
+        return EndlessSource(loader, rank, world, seed, client, share)
+    count, what = sampling.count(seed) or 0, "batches" if sampling.yields_batches else "examples"
+    if count < world:
+        raise DataError(f"the dataset has {count} {what} for {world} workers", "use fewer workers or more data")
+    batch = sampling.batch * share.ranks
+    if sampling.drop_last and count < batch:
+        problem = f"the dataset has {count} examples, less than one batch of {batch}, and drop_last is set"
+        raise DataError(problem, "use a smaller batch_size or drop_last=False")
+    source = DispatchedSource(loader, sampling, seed, client, share)
+    source.spec = m.DataSpec(count, batch, sampling.drop_last)
+    return source

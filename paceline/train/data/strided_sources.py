@@ -1,0 +1,156 @@
+"""Shard data that cannot be indexed: every worker reads the whole stream, and keeps its turns."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+from paceline.exchange.client.connection import Client
+from paceline.log import notice
+from paceline.protocol import messages as m
+from paceline.train.data.batch_sources import (
+    RESHUFFLED,
+    SEEDS_PER_JOB,
+    WHOLE,
+    BatchSource,
+    FsdpSlice,
+    batches_read,
+)
+from paceline.train.data.epoch_order import Sampling, copy_loader
+from paceline.train.data.epoch_start import EpochStart
+from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.loader_views import SamplerProxy
+from paceline.train.data.shared_stream import read_shared
+
+PEEKED_BATCHES = 10
+"""The number of a stream's first batches that are cached, in case the loop only peeks at them."""
+
+
+class StridedSource(BatchSource):
+    """Reads all of `loader`, and keeps every `world`-th batch, starting at `rank`. Fsdp ranks take turns at those.
+
+    All workers read with the same random numbers. The coordinator compares their first batch of each epoch.
+    """
+
+    def __init__(self, loader: Any, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
+        super().__init__(loader)
+        self.start = EpochStart(loader, is_shared=True)
+        self._rank, self._world, self._seed, self._client = rank, world, seed, client
+        self._epoch = -1
+        self._skipped = 0
+        self._share, self._readers = share, world * share.ranks
+        self.bookmarks = LoaderBookmarks(loader, spacing=self._readers)
+        self._fillers: deque[bool] = deque()
+        self._rest: Iterator[Any] = iter(())
+        self._peeked: list[Any] | None = None
+
+    def __len__(self) -> int:
+        return -(-self.unsharded_len() // self._readers)
+
+    def draw(self, epoch: int) -> Iterator[Any]:
+        self._fillers.clear()
+        batches = self._worker_batches(epoch)
+        while group := list(itertools.islice(batches, self._share.ranks)):
+            (batch,), is_filler = self._share.take(group)
+            self._fillers.append(is_filler)
+            yield batch
+
+    def is_open(self, epoch: int) -> bool:
+        return epoch == self._epoch and self._peeked is not None
+
+    def _worker_batches(self, epoch: int) -> Iterator[Any]:
+        if not self.is_open(epoch):
+            self._epoch, self._rest, self._peeked = epoch, self._read(epoch), []
+        yield from list(self._peeked or ())
+        for batch in self._rest:
+            if self._peeked is not None:
+                has_room = len(self._peeked) < PEEKED_BATCHES * self._share.ranks
+                self._peeked = [*self._peeked, batch] if has_room else None
+            yield batch
+
+    def pop_grant(self) -> tuple[int | None, int | None]:
+        return None, 0 if self._fillers and self._fillers.popleft() else None
+
+    def has_batch_after(self, read: int) -> bool:
+        return read * self._readers + self._rank < self.unsharded_len()
+
+    def position(self) -> Any:
+        return [self._readers, self._offset] if self._offset else self._readers
+
+    def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
+        self.seek(read, position)
+        return self.draw(epoch)
+
+    def seek(self, read: int, position: Any) -> None:
+        """Start the next epoch at a saved position."""
+        self.skip_batches(batches_read(read, position or self._world))
+        self._offset = self._skipped - read * self._readers
+
+    def skip_batches(self, batches: int) -> None:
+        """Skip this many batches of the next epoch, counted over all workers."""
+        self._skipped = batches
+
+    def _read(self, epoch: int) -> Iterator[Any]:
+        first, self._skipped, self._offset = self._skipped, 0, self._offset if self._skipped else 0
+        seed, on_start = self._seed * SEEDS_PER_JOB + epoch, functools.partial(self._on_start, epoch)
+        stream = read_shared(self.bookmarks, epoch, seed, first, on_start)
+        yield from itertools.islice(stream, self._rank, None, self._world)
+
+    def _on_start(self, epoch: int, first_digest: str) -> None:
+        """Let the other readers compare the hash of the epoch's first batch."""
+        self.start.on_first_batch(first_digest)
+        if self._readers > 1:
+            self.order_digest = first_digest
+        if self._world > 1:
+            self._client.send(m.EpochOrder(epoch, 0, self.order_digest))
+
+
+class OwnDataSource(StridedSource):
+    """Shares a worker's own loader among its fsdp ranks."""
+
+    def seek(self, read: int, position: Any) -> None:
+        if position is None and read:
+            notice(RESHUFFLED)
+        super().seek(read, position)
+
+
+class EndlessSource(BatchSource):
+    """Loads every `world`-th batch of a DataLoader whose sampler is infinite or too long to list."""
+
+    def __init__(self, loader: Any, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
+        copy, inner = copy_loader(loader)
+        super().__init__(copy)
+        self._original, self._readers, self._epoch = loader, world * share.ranks, 0
+        sampler = getattr(inner, name := Sampling.of(inner).name)
+        self._indices = indices = StridedSource(sampler, rank, world, seed, client, share)
+        vars(inner)[name] = SamplerProxy(sampler, lambda: indices.draw(self._epoch))
+        self.start = indices.start
+        if share.ranks > 1:
+            vars(inner)["in_order"] = True  # fillers are known by their position
+
+    def __len__(self) -> int:
+        return -(-self.unsharded_len() // self._readers)
+
+    def draw(self, epoch: int) -> Iterator[Any]:
+        self._epoch = epoch
+        return iter(self.loader)
+
+    def is_open(self, epoch: int) -> bool:
+        return self._indices.is_open(epoch)
+
+    def pop_grant(self) -> tuple[int | None, int | None]:
+        self.order_digest = self._indices.order_digest
+        return self._indices.pop_grant()
+
+    def position(self) -> Any:
+        return self._indices.position()
+
+    def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
+        self._indices.seek(read, position)
+        return self.draw(epoch)
+
+    def unsharded(self) -> Any:
+        return copy_loader(self._original)[0]
