@@ -13,7 +13,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from paceline.exchange.client.connection import Client, ShardFrame
+from paceline.exchange.client.connection import Client
+from paceline.exchange.client.server_links import ShardFrame
 from paceline.exchange.common.gradient_changes import SentGradient
 from paceline.exchange.servers.compression import ChunkCodec, Residuals, offloaded
 from paceline.exchange.servers.frozen_tensors import FrozenTensors

@@ -13,7 +13,8 @@ from torch import Tensor
 
 from paceline.comm.transport import BufferPool
 from paceline.errors import ModelError
-from paceline.exchange.client.connection import Client, ShardFrame
+from paceline.exchange.client.connection import Client
+from paceline.exchange.client.server_links import ShardFrame
 from paceline.model.sparse.row_index import RowIndex, owner
 from paceline.model.table_spec import TableSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_of, from_bytes

@@ -8,7 +8,8 @@ import torch
 
 from paceline.comm.transport import Segment, aligned_offsets
 from paceline.errors import FrameError
-from paceline.exchange.client.connection import Client, unexpected_payload
+from paceline.exchange.client.connection import Client
+from paceline.exchange.client.server_links import unexpected_payload
 from paceline.exchange.servers.frozen_tensors import FrozenTensors
 from paceline.exchange.servers.shared_memory import shared_chunks
 from paceline.exchange.servers.weight_deltas import DeltaDecoder

@@ -19,7 +19,8 @@ from paceline.comm import transport
 from paceline.exchange import allreduce
 from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
-from paceline.exchange.client.connection import Client, ShardFrame
+from paceline.exchange.client.connection import Client
+from paceline.exchange.client.server_links import ShardFrame
 from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.exchange.common.weight_sampler import WeightSampler
 from paceline.exchange.groups.relayed import RelayedGroupFactory
