@@ -16,6 +16,7 @@ from paceline.errors import DataError, ModelError, OptimizerError
 from paceline.exchange.interfaces import JoinResult
 from paceline.exchange.weight_sync import ExchangeWeightSync
 from paceline.model.optimizers.introspection import is_optimizer
+from paceline.model.replica.device_queue import DeviceQueue
 from paceline.model.serialization.huggingface import describe_pretrained
 from paceline.model.serialization.weights_file import spec_names
 from paceline.model.sparse.embedding import find_embeddings
@@ -180,6 +181,7 @@ class Preparation:
             if context.pretrained is not None:
                 stage = context.client.protocol.training_stage
                 context.log.write("pretrained", model=context.pretrained, training_stage=stage)
+        context.meter.queue = DeviceQueue.of(named.values())
         context.meter.ready()
         return result
 

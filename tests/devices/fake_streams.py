@@ -73,11 +73,11 @@ class Stream:
 
 
 class Event:
-    """Replaces `torch.Event`. The first `query` always returns False."""
+    """Replaces `torch.Event`. Unless it is for timing, the first `query` always returns False."""
 
     def __init__(self, _device: Any = None, *, blocking: bool = False, enable_timing: bool = False) -> None:
         self.seen: Seen = {}
-        self._was_asked = False
+        self._was_asked = enable_timing
         self._time_ns = 0
 
     def record(self, stream: Stream | None = None) -> None:

@@ -5,12 +5,19 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from paceline.artifacts.events.event_log import EventLog
 
+if TYPE_CHECKING:
+    from paceline.model.replica.device_queue import DeviceQueue
+
 
 class Meter:
-    """Accumulates the training loop's wall time by activity. Start-up and evaluation are not counted."""
+    """Accumulates the training loop's wall time by activity. Start-up and evaluation are not counted.
+
+    The time in which an accelerator still runs a step's kernels counts as computation, whatever the host does then.
+    """
 
     def __init__(self) -> None:
         self.activity = "starting"
@@ -18,6 +25,10 @@ class Meter:
         self.totals = {"steps": 0.0, "weight": 0.0, "compute_s": 0.0, "send_s": 0.0, "wait_s": 0.0, "idle_s": 0.0}
         self.dispatch_s = 0.0
         """The share of the total `idle_s` in which the loader waited for the coordinator to assign a batch."""
+        self.queue: DeviceQueue | None = None
+        """The kernel queue of the model's accelerator, if it has one."""
+        self.drains_queue = False
+        """Whether `computed` waits for the queue. Otherwise only a device with events is timed, one step later."""
         self._mark_s = time.perf_counter()
         self._released_s = 0.0
         self._spent = {"compute_s": 0.0, "send_s": 0.0, "wait_s": 0.0, "idle_s": 0.0}
@@ -40,6 +51,10 @@ class Meter:
 
     def computed(self, slow: float = 1.0) -> None:
         """Stop timing a batch. An emulated straggler sleeps here, which counts as computation."""
+        if self.queue is not None and (self.drains_queue or slow > 1):
+            self.queue.drain()
+        elif self.queue is not None:
+            self.queue.mark()
         took_s = self._lap("compute_s")
         if slow > 1:
             time.sleep(took_s * (slow - 1))
@@ -71,10 +86,12 @@ class Meter:
             yield
             return
         self._lap("compute_s")
+        self.activity = "waiting"
         try:
             yield
         finally:
             self._lap("wait_s")
+            self.activity = "computing"
 
     def stepped(
         self,
@@ -95,6 +112,10 @@ class Meter:
         """Log the finished step. `sent_s` is the `time.perf_counter` time of the last byte sent. `traffic` (bytes in
         and out) and `cpu_s` are cumulative. The event's `others_s` is the share of the wait that preceded the release.
         """
+        if self.queue is not None:
+            backlog_s = min(self.queue.backlog_s(), time.perf_counter() - self._mark_s)
+            self._mark_s += backlog_s
+            self._spent["compute_s"] += backlog_s
         sending_s = max(0.0, sent_s - self._mark_s)
         self._mark_s += sending_s
         self._spent["send_s"] += sending_s

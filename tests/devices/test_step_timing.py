@@ -1,0 +1,38 @@
+"""Queued kernels count as computation, and timing them costs a default step no wait."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from paceline.runtime.launch.threads import launch_threads
+from tests.devices import fake_device
+from tests.support.raw_events import read_all
+
+KERNELS_S = 0.2
+
+
+@pytest.mark.parametrize("settings", [{}, {"via": "servers"}, {"preset": "auto"}, {"every": 2}])
+def test_queued_kernels_count_as_computation(tmp_path: Path, settings: dict[str, Any]) -> None:
+    device, waits = fake_device.install(), []
+
+    def train(worker: Any) -> None:
+        model = torch.nn.Linear(4, 1).to(device)
+        model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        for _ in range(4):
+            with fake_device.counting() as counts:
+                loss = model(torch.ones(2, 4).to(device)).sum()
+                fake_device.queue_work(KERNELS_S)
+                loss.backward()
+                optimizer.step()
+            optimizer.zero_grad()
+        waits.extend(counts.waits)
+
+    run = launch_threads(train, workers=1, runs=tmp_path, **settings)
+    steps = [event for event in read_all(run.folder)["worker-0"] if event["kind"] == "step"]
+    assert min(step["compute_s"] for step in steps) > 0.9 * KERNELS_S
+    assert waits
+    assert not [line for line in waits if "device_queue" in line]
