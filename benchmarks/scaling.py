@@ -18,7 +18,7 @@ Rows = Iterator[dict[str, Any]]
 LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
 LORA_LARGER = Recipe("lora", 320, 8, 8e-3), Recipe("lora", 320, 4, 8e-3)
 GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
-MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 6_400, 16, 4e-4)
+MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 4_800, 8, 4e-4)
 GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
 
 TOLERANCE, GROWTH, ATTEMPTS = 1.005, 1.15, 6

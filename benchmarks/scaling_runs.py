@@ -125,6 +125,8 @@ def served(recipe: Recipe) -> Result:
         seconds = commands.wait()
         first = next(stream(run.folder / "events" / "worker-1.jsonl", "step"))
         notices = [event["text"] for event in stream(run.folder / "events" / "server-0.jsonl", "notice")]
-        choice = [text for text in notices if text.startswith("auto: ")][-1].removeprefix("auto: ")
+        choice = [text for text in notices if text.startswith("auto: ") and "exchanging" in text][-1].removeprefix(
+            "auto: "
+        )
         loss = held_out_loss(recipe, run.weights())
         return Result(recipe, seconds, loss, commands.peak_bytes, first["bytes_in"] + first["bytes_out"], choice)

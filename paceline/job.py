@@ -110,7 +110,8 @@ class Job:
     """The parameter servers: a number, "colocated", or a table with `count`, `placement` and `hosts`."""
     assignment: Literal["auto", "dynamic", "fixed"] = "auto"
     """How batches are dispatched: to whichever worker asks ("dynamic") or round-robin ("fixed"). "auto" follows the
-    policy; bsp uses "fixed", which makes it bitwise reproducible."""
+    policy; bsp uses "fixed", which makes it bitwise reproducible. Under `preset = "auto"`, faster workers get larger
+    batches with "auto", and more local steps with "dynamic"."""
     accumulate: int = 1
     """The number of micro-batches per step in loops that use `worker.accumulate()`."""
     seed: int = 0
@@ -176,7 +177,7 @@ class Job:
     batch_size: int = 0
     """Overrides the batch size of each worker's prepared DataLoader; 0 keeps the script's."""
     autotune: bool = False
-    """Measure step time and bandwidth in the first steps, and choose the interval, compression and overlap from them.
+    """Measure step time and bandwidth during the run, and choose the interval, compression and overlap from them.
     `preset = "auto"` sets it."""
     patch_torch: bool = True
     """Whether a worker patches PyTorch, so that plain clipping, saving and schedulers act as in one process. Without

@@ -30,8 +30,8 @@ NOT_PRIVATE = " It does not keep data private (see docs/security.md); use `pacel
 PRESETS = {
     "auto": Preset(
         "-",
-        "Measures step time and bandwidth. Stays synchronous if the link allows, and otherwise takes local steps with "
-        "a compressed exchange that overlaps compute.",
+        "Times the workers and the link, and gives faster workers larger batches. Stays synchronous if the link "
+        "allows, and otherwise takes local steps with a compressed exchange that overlaps compute.",
         {"autotune": True},
     ),
     "sync-sgd": Preset(

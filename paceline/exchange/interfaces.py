@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 from torch import Tensor, nn
@@ -235,6 +235,14 @@ class Exchange(Stepping, Lifecycle, ModelState, Checkpointing):
         return self
 
 
+class ExchangeTimes(NamedTuple):
+    """The `time.perf_counter` times at which a contribution was queued for sending, released, and answered in full."""
+
+    sent_s: float
+    released_s: float
+    arrived_s: float
+
+
 class SwitchableExchange(Exchange):
     """A backend that can change from gradients to model deltas during a run, as `preset = "auto"` requires."""
 
@@ -246,8 +254,13 @@ class SwitchableExchange(Exchange):
     def exchange_deltas(self, anchor: nn.Module, outers: Sequence[Optimizer], codec: str) -> None:
         """Replace the script's model by `anchor`, which holds the same weights, and its optimizers by `outers`.
 
-        Both directions are compressed with `codec` from now on. No exchange may be in flight.
+        Both directions are compressed with `codec` from now on. No exchange may be in flight, and edits must have been
+        published. A further call changes the codec.
         """
+
+    @abstractmethod
+    def exchange_times(self) -> ExchangeTimes:
+        """Return the times of the last contribution that `collect` has finished."""
 
     @abstractmethod
     def has_arrived(self, optimizer_index: int) -> bool:

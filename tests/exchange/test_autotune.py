@@ -1,20 +1,23 @@
 """`preset = "auto"` on real links. Timings are dictated, so that no choice depends on the machine's speed."""
 
-import msgspec
+import itertools
+
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
+from paceline.artifacts.run import Run
 from paceline.errors import JobError, TrainError
 from paceline.exchange import autotuned
-from paceline.exchange.servers import worker as servers
 from paceline.protocol import messages as m
-from paceline.protocol.coordinator.autotune import Autotuner
+from paceline.protocol.autotune.exchange_costs import ExchangeCosts
+from paceline.protocol.autotune.tuner import Autotuner
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import difference, mse, regression, values
 from tests.support.raw_events import read_all
+from tests.support.slow_link import dictate_timings
 
 
 def wide_model(dtype=torch.float64):
@@ -55,20 +58,17 @@ def events(run, kind):
     return [event for event in read_all(run.folder)["server-0"] if event["kind"] == kind]
 
 
+def plans(run):
+    return [(plan["every"], plan["codec"]) for plan in events(run, "plan")]
+
+
 @pytest.fixture
 def link(monkeypatch):
-    """Dictate the bandwidth, a step of 0.1 s, and how long a synchronous step is blocked."""
+    """Dictate a step of 0.1 s, and the bandwidth at first and from each later number of updates."""
 
-    def dictate(bytes_per_s, blocked_s):
-        report = Autotuner.report
-
-        def dictated(tuner, rank, timing, *rest):
-            blocked = 0.0 if tuner.plan and tuner.plan.is_local else blocked_s
-            timing = msgspec.structs.replace(timing, compute_s=0.1 * timing.steps, blocked_s=blocked)
-            return report(tuner, rank, timing, *rest)
-
-        monkeypatch.setattr(Autotuner, "report", dictated)
-        monkeypatch.setattr(servers, "measure_link", lambda *_: m.LinkSpeed(bytes_per_s, 0.001))
+    def dictate(bytes_per_s, later=(), slow=1):
+        rates = [(0, bytes_per_s), *later]
+        dictate_timings(monkeypatch.setattr, lambda updates: [r for at, r in rates if at <= updates][-1], slow)
 
     return dictate
 
@@ -76,20 +76,20 @@ def link(monkeypatch):
 @pytest.mark.parametrize("is_remote", [False, True])
 def test_a_fast_link_gives_the_result_of_one_process(tmp_path, link, is_remote):
     if is_remote:
-        link(1e9, 0.002)
+        link(1e9)
     run = launch_threads(fit, preset="auto", runs=tmp_path)
     assert difference(run.weights(), fit(None)[0]) < 1e-10
-    assert "auto: synchronous" in events(run, "notice")[-1]["text"]
+    assert any("auto: synchronous" in event["text"] for event in events(run, "notice"))
 
 
 @pytest.mark.parametrize("split", [False, True])
 def test_the_optimizer_state_survives_the_switch(tmp_path, link, monkeypatch, split):
     """Without outer momentum, local steps of a single worker are exactly plain training."""
-    link(1e7, 0.1)
+    link(1e7, [(30, 1e9)])
     monkeypatch.setattr(autotuned, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
-    run = launch_threads(lambda w: fit(w, split=split), preset="auto", workers=1, servers=2, runs=tmp_path)
-    assert [(plan["every"], plan["since"]) for plan in events(run, "plan")][:2] == [(1, 0), (3, 6)]
-    assert difference(run.weights(), fit(None, split=split)[0]) < 1e-10
+    run = launch_threads(lambda w: fit(w, 3, split=split), preset="auto", workers=1, servers=2, runs=tmp_path)
+    assert plans(run) == [(1, "none"), (2, "none"), (1, "none")]
+    assert difference(run.weights(), fit(None, 3, split=split)[0]) < 1e-10
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_the_optimizer_state_survives_the_switch(tmp_path, link, monkeypatch, sp
     ],
 )
 def test_a_slow_link_switches_to_local_steps_that_learn(tmp_path, link, bytes_per_s, codec, script, settings):
-    link(bytes_per_s, 0.5)
+    link(bytes_per_s)
     ends = []
     run = launch_threads(lambda w: ends.append(fit(w, 4, **script)), preset="auto", runs=tmp_path, **settings)
     assert events(run, "plan")[-1]["codec"] == codec
@@ -112,8 +112,59 @@ def test_a_slow_link_switches_to_local_steps_that_learn(tmp_path, link, bytes_pe
     assert loss_of(run) < 0.1 < mse(wide_model(), *regression(192)) / 4
 
 
+@pytest.mark.parametrize("settings", [{"link": "unix", "servers": 2}, {}], ids=["sockets", "shared memory"])
+def test_the_codec_follows_the_link_in_both_directions_and_survives_a_rejoin(tmp_path, link, settings):
+    link(1e5, [(4, 2e6), (14, 1e9), (30, 2e5)])
+    ends = []
+
+    def train(worker):
+        def reconnect_once(*_):
+            if worker.rank and worker.version == 36 and not worker._context.client.protocol.incarnation:
+                worker._context.client.protocol.was_interrupted = True
+
+        worker._stepper.observers.append(reconnect_once)
+        ends.append(fit(worker, 8))
+
+    run = launch_threads(train, preset="auto", on_failure="continue", runs=tmp_path, **settings)
+    assert [codec for codec, _ in itertools.groupby(codec for _, codec in plans(run))][:4] == [
+        "int4",
+        "int8",
+        "none",
+        "int4",
+    ]
+    assert (1, "none") in plans(run)
+    assert [event["incarnation"] for event in events(run, "join")] == [0, 0, 1]
+    assert difference(ends[0][0], ends[1][0]) == 0
+    plain = wide_model()
+    plain.load_state_dict(fit(None, 8)[0])
+    assert loss_of(run) < 1.2 * mse(plain, *regression(192))
+
+
+def test_batches_divided_by_speed_give_the_result_of_one_process_also_after_a_resume(tmp_path, link):
+    link(1e9, slow=4)
+    job = jobs.job(preset="auto", save_every=11, runs=tmp_path, name="run")
+    with pytest.raises(TrainError):
+        launch_threads(lambda w: fit(w, 3, examples=197, fail_at=2), job)
+    run = launch_threads(lambda w: fit(w, 3, examples=197), job, resume=tmp_path / "run")
+    assert events(run, "shares")[-1]["batches"] == [[0, 6], [1, 2]]
+    assert [part[2] for part in events(run, "update")[-2]["parts"]] == [6, 2]
+    assert difference(run.weights(), fit(None, 3, examples=197)[0]) < 1e-10
+
+
+def test_with_dynamic_assignment_the_faster_worker_takes_more_steps(tmp_path, link):
+    link(1e9, slow=4)
+    ends = {}
+    run = launch_threads(lambda w: ends.update({w.rank: fit(w, 4)}), preset="auto", assignment="dynamic", runs=tmp_path)
+    assert events(run, "plan")[-1]["intervals"] == [[0, 8], [1, 2]]
+    assert [event["used"] for event in events(run, "epoch")] == [192] * 4
+    assert ends[0][1] > 1.5 * ends[1][1]
+    assert difference(ends[0][0], ends[1][0]) == 0
+    assert loss_of(run) < 0.1
+
+
 def test_the_probe_finds_a_slow_link_and_the_switch_downloads_no_model(tmp_path, monkeypatch):
-    monkeypatch.setattr(Autotuner, "_interval", lambda *_: 6)
+    monkeypatch.setattr(ExchangeCosts, "steps_for", lambda *_: 6)
+    monkeypatch.setattr(Autotuner, "revise", lambda *_: [])
     monkeypatch.setattr(f"{Autotuner.__module__}.TRIAL_S", 0.25)
     report = Autotuner.report
     monkeypatch.setattr(Autotuner, "report", lambda t, rank, _, *rest: report(t, rank, m.Timing(1, 0.01, 0.0), *rest))
@@ -125,7 +176,7 @@ def test_the_probe_finds_a_slow_link_and_the_switch_downloads_no_model(tmp_path,
 
 
 def test_all_workers_stop_at_the_same_step(tmp_path, link):
-    link(1e5, 0.5)
+    link(1e5)
     counts = []
 
     def train(worker):
@@ -146,10 +197,11 @@ def test_all_workers_stop_at_the_same_step(tmp_path, link):
 
 
 def test_a_resumed_run_keeps_its_plan_and_optimizer_state(tmp_path, link):
-    link(2e6, 0.5)
+    link(1e7, [(8, 2e6)])
     job = jobs.job(preset="auto", link="unix", save_every=2, runs=tmp_path, name="run")
     with pytest.raises(TrainError):
         launch_threads(lambda w: fit(w, 4, fail_at=3), job)
+    assert {codec for _, codec in plans(Run(tmp_path / "run"))} == {"none", "int8"}
     with pytest.raises(JobError, match='resume with preset = "auto"'):
         launch_threads(fit, job, preset="sync-sgd", resume=tmp_path / "run")
     ends = []

@@ -10,15 +10,14 @@ import signal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.protocol import messages as m
-from paceline.protocol.coordinator.autotune import Autotuner
+from tests.support.slow_link import dictate_timings
 
 WIDTH, VOCABULARY, GLOBAL_BATCH = 6, 11, 24
 EXAMPLES = 4 * GLOBAL_BATCH + 1  # The last step leaves all but one worker without a batch.
@@ -115,18 +114,11 @@ def in_one_process(**args: Any) -> dict[str, torch.Tensor]:
 
 def switches_to_local_steps(worker: Any) -> None:
     """Dictate a slow link to the colocated coordinator. Without outer momentum, one worker then trains as usual."""
-    report = Autotuner.report
-
-    def dictated(tuner: Autotuner, rank: int, timing: m.Timing, *rest: Any) -> Any:
-        blocked_s = 0.0 if tuner.plan and tuner.plan.is_local else 0.5
-        return report(tuner, rank, m.Timing(timing.steps, 0.1 * timing.steps, blocked_s, timing.run_steps), *rest)
-
-    with (
-        mock.patch("paceline.split_worker.exchange.worker.steps_on_servers", return_value=True),  # as several workers
-        mock.patch.object(Autotuner, "report", dictated),
-        mock.patch("paceline.exchange.servers.worker.measure_link", return_value=m.LinkSpeed(1e7, 0.001)),
-        mock.patch("paceline.exchange.autotuned.overlapped_settings", return_value={"lr": 1.0, "momentum": 0.0}),
-    ):
+    with pytest.MonkeyPatch.context() as patch:
+        dictate_timings(patch.setattr, lambda _: 1e5)
+        patch.setattr("paceline.protocol.autotune.exchange_costs.ELEMENT_BYTES", {})
+        patch.setattr("paceline.split_worker.exchange.worker.steps_on_servers", lambda *_: True)  # as several workers
+        patch.setattr("paceline.exchange.autotuned.overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
         train(worker)
     assert worker.steps_locally
 

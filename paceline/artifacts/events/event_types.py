@@ -220,6 +220,7 @@ class Plan(_Tagged):
 
     every: int | str = 1
     codec: str = "none"
+    stays_local: bool = False
 
 
 class Join(_Tagged):

@@ -127,7 +127,7 @@ def summarise(folder: Path) -> Summary:
         servers=[_server(index, server) for index, server in numbered(processes, "server").items()],
         epochs=[EpochRow(e.epoch, e.examples, e.used, e.skipped) for e in totals.epochs],
         missing_data=sorted(totals.missing_data),
-        has_local_steps=str((totals.plan or totals.job).every) != "1",
+        has_local_steps=str((totals.plan or totals.job).every) != "1" or bool(totals.plan and totals.plan.stays_local),
         stolen=end.stolen,
         network=totals.network,
         calibration=calibrate(files),

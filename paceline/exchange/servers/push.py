@@ -173,7 +173,7 @@ class Pusher:
         return {} if self._codec is None else self._codec.pack(self._chunks, self._residuals)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if self._codec is not None:
+        if self._codec is not None and state:
             self._residuals = self._codec.unpack(self._chunks, state)
 
     def _frame(

@@ -22,13 +22,15 @@ from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_of, from_bytes
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """Reference copy `number` of a chunk at `version`. It equals copy `before` plus the decoded `difference`."""
+    """Reference copy `number` of a chunk at `version`. It equals copy `before` plus the `difference`, which `codec`
+    decodes."""
 
     values: Tensor
     version: int
     number: int
     before: int = -1
     difference: bytes = b""
+    codec: ChunkCodec | None = None
 
 
 class DeltaEncoder:
@@ -38,7 +40,8 @@ class DeltaEncoder:
     """
 
     def __init__(self, codec: ChunkCodec, exact: Mapping[int, Tensor], versions: Sequence[int]) -> None:
-        self._codec = codec
+        self.codec = codec
+        """Encodes the next differences. It may be replaced."""
         self._exact = exact
         self._versions = versions
         self._copies: dict[int, Reference] = {}
@@ -46,7 +49,7 @@ class DeltaEncoder:
 
     def covers(self, chunk: Chunk) -> bool:
         """Return whether a chunk is sent as deltas."""
-        return any(self._codec.forms(chunk))
+        return any(self.codec.forms(chunk))
 
     def copy(self, chunk: Chunk) -> Tensor | None:
         """Return a chunk's reference copy at the current version, if there is one."""
@@ -79,13 +82,19 @@ class DeltaEncoder:
         if _digest(copy.values) == digest:
             held[chunk.index] = copy.number
 
-    def encode_for(self, chunk: Chunk, version: int, held: dict[int, int]) -> tuple[bool, list[Bytes]]:
-        """Return (is_delta, payload) for a worker with the reference copies `held`, and update `held`."""
+    def encode_for(
+        self, chunk: Chunk, version: int, held: dict[int, int], codec: ChunkCodec | None = None
+    ) -> tuple[bool, list[Bytes]]:
+        """Return (is_delta, payload) for a worker with the reference copies `held`, and update `held`.
+
+        A worker that decodes with another `codec` than the difference's gets the whole copy.
+        """
         copy = self._publish(chunk, version)
         has, held[chunk.index] = held.get(chunk.index), copy.number
         if has == copy.number:
             return True, []
-        return (True, [copy.difference]) if has == copy.before else (False, [as_bytes(copy.values)])
+        can_decode = has == copy.before and codec in (None, copy.codec)
+        return (True, [copy.difference]) if can_decode else (False, [as_bytes(copy.values)])
 
     def _publish(self, chunk: Chunk, version: int) -> Reference:
         last, exact = self._copies.get(chunk.index), self._exact[chunk.index]
@@ -95,10 +104,10 @@ class DeltaEncoder:
             copy = Reference(exact.clone(), version, next(self._numbers))
         else:
             seeds = dict.fromkeys(range(len(chunk.slices)), FeedbackState(codec_state=version))
-            blobs, _ = self._codec.encode(chunk, None, exact - last.values, seeds)
+            blobs, _ = self.codec.encode(chunk, None, exact - last.values, seeds)
             difference = b"".join(map(as_bytes, blobs))
-            values = last.values + self._codec.decode(difference, chunk, range(len(chunk.slices)))
-            copy = Reference(values, version, next(self._numbers), last.number, difference)
+            values = last.values + self.codec.decode(difference, chunk, range(len(chunk.slices)))
+            copy = Reference(values, version, next(self._numbers), last.number, difference, self.codec)
         self._copies[chunk.index] = copy
         return copy
 

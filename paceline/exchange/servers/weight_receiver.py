@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 import torch
@@ -49,6 +50,8 @@ class WeightReceiver:
         self._buffers: dict[int, memoryview] = {}
         self.sent: dict[int, int] = {}
         """The latest sequence number received from each shard."""
+        self.arrived_s = 0.0
+        """The `time.perf_counter` time at which the latest chunk arrived."""
         client.route(m.Weights, self._on_weights, arrived.clear, self._allocate)
         client.route(m.WeightSegment, self._on_slot, self._reset_slots)
 
@@ -98,6 +101,7 @@ class WeightReceiver:
                 self._frozen.receive(chunk, payload)
             elif self._decoder is not None and self._decoder.covers(chunk):
                 self._decoder.receive(chunk, values.difference, payload)
+        self.arrived_s = time.perf_counter()
         self._arrived.add(values)
 
     def _on_slot(self, server: int, slot: m.WeightSegment, _: memoryview) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -27,6 +28,7 @@ from paceline.exchange.groups.relayed import RelayedGroupFactory
 from paceline.exchange.interfaces import (
     Contribution,
     Exchange,
+    ExchangeTimes,
     JoinResult,
     OptimizerHome,
     StepResult,
@@ -78,7 +80,9 @@ class ServerExchange(SwitchableExchange):
         self._meter = meter
         self._segment: GradientSegment | None = None
         self._is_ready = False
-        self._delta_codec = "none"
+        self._delta_codec: str | None = None
+        """The codec of model deltas, once `preset = "auto"` has switched to them."""
+        self._times = ExchangeTimes(0.0, 0.0, 0.0)
         self._sampler = WeightSampler(job.max_workers > 1 and job.on_mismatch != "ignore", is_stepped_here=False)
 
     @property
@@ -192,27 +196,33 @@ class ServerExchange(SwitchableExchange):
         decoder = None if chunk_codec is None else DeltaDecoder(chunk_codec)
         self._replica = replica = replica_of(anchor, layout, self.spec, remember=decoder is not None)
         replica.accept_edits([chunk for chunk in layout.chunks if chunk.kind != "frozen"])
-        self._optimizers, self._delta_codec = outers, codec
+        self._optimizers, self._delta_codec, residuals = outers, codec, self._pusher.state_dict()
         self._receiver.redirect(replica, decoder)
         self._archive = FrozenArchive(client, replica)
         replica.digests()  # lets the anchor recognise frozen weights that are rewritten with the same values
         self._pusher = Pusher(
             replica, client, self.steps, self._segment, self._shared, False, chunk_codec, self._frozen
         )
+        self._pusher.load_state_dict(residuals)
         self._puller = Puller(replica, client, self._protocol, self._receiver, self._segment, self._meter)
         self._state = RemoteOptimizerState(outers, replica, client)
         self._edits = EditSender(replica, self._state, client, self._frozen)
+        hashes = {}
         if decoder is not None:
             hashes = {p.index: decoder.start_from(p, replica.values(p)) for p in layout.chunks if decoder.covers(p)}
-            with contextlib.suppress(LeaseExpired):  # rejoining announces it again
-                self._announce_codec(hashes)
+        with contextlib.suppress(LeaseExpired):  # rejoining announces it again
+            self._announce_codec(hashes)
 
     def _announce_codec(self, hashes: dict[int, str]) -> None:
-        servers = range(self._job.shards if self._delta_codec != "none" else 0)
-        for server in servers:
+        if self._delta_codec is None:
+            return
+        for server in range(self._job.shards):
             self._client.send_to_server(server, m.UseCodec(self._delta_codec, hashes))
-        for _ in servers:
+        for _ in range(self._job.shards):
             self._client.wait_for(m.UseCodec)
+
+    def exchange_times(self) -> ExchangeTimes:
+        return self._times
 
     def has_arrived(self, optimizer_index: int) -> bool:
         return self._client.protocol.is_released and self._arrived.has_next(optimizer_index)
@@ -231,6 +241,7 @@ class ServerExchange(SwitchableExchange):
             self._puller.receive(frozenset(self._arrived.missing))
         self._client.send(self._push(contribution))
         self._meter.sent()
+        self._sent_s = time.perf_counter()
         self._replica.check_identity()  # overlaps with the servers' update
 
     def collect(self, optimizer_index: int, is_delayed: bool = False) -> StepResult:
@@ -242,6 +253,7 @@ class ServerExchange(SwitchableExchange):
             self._pusher.commit_residuals(optimizer_index)
         self._pusher.reset(optimizer_index)
         self._puller.begin()
+        self._times = ExchangeTimes(self._sent_s, self._client.released_s, self._receiver.arrived_s)
         return StepResult.from_message(release)
 
     def _push(self, contribution: Contribution) -> m.Announce:
@@ -281,7 +293,7 @@ class ServerExchange(SwitchableExchange):
     def _sample_weights(self) -> m.WeightSample:
         """Trained weights are comparable only if all workers receive each version, and without loss."""
         job, replica = self._job, self._replica
-        is_exact = job.when.in_step and job.codec_down == self._delta_codec == "none"
+        is_exact = job.when.in_step and job.codec_down == "none" and self._delta_codec is None
         tensors = [
             replica.parameter(index) if is_exact or tensor.group == FROZEN else None
             for index, tensor in enumerate(self.spec.tensors)
@@ -305,7 +317,7 @@ class ServerExchange(SwitchableExchange):
         return None, 0.0
 
     def stateful(self) -> dict[str, Any]:
-        is_coded = self._job.codec != "none" or self._delta_codec != "none"
+        is_coded = self._job.codec != "none" or self._delta_codec not in (None, "none")
         return {"codec": self._pusher} if self._is_ready and is_coded else {}
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:

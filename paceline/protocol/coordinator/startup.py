@@ -15,11 +15,12 @@ from paceline.policies import ASP
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo, notice
 from paceline.protocol.agreement import devices, setups
+from paceline.protocol.autotune.exchange_costs import ExchangeCosts
+from paceline.protocol.autotune.tuner import Autotuner
 from paceline.protocol.backends.allreduce import AllReduceBackend
 from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
 from paceline.protocol.backends.servers import ServerBackend, SharedMemoryBackend
-from paceline.protocol.coordinator.autotune import Autotuner
 from paceline.protocol.coordinator.backend_choice import BackendChoice
 from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.coordinator.training import Training
@@ -238,7 +239,11 @@ class Startup:
         epochs = create_epochs(first.data, batch_sizes, run.assignment == "fixed", policy.is_even(len(batch_sizes)))
         backend = _create_backend(complete, layout, len(rounds), policy.needs_read)
         plan = run.resumed.plan if run.resumed else None
-        tuner = Autotuner(first.spec, run.servers, plan) if run.autotune and layout is not None else None
+        tuner = None
+        if run.autotune is not None:
+            tuner = Autotuner(
+                ExchangeCosts(first.spec, run.servers), epochs, run.autotune, first.data.in_lockstep, plan
+            )
         return Training(UpdateLoop(rounds, epochs, backend, run.checkpoints, tuner))
 
     def _start_training(self) -> list[Action]:

@@ -41,7 +41,7 @@ class RunState:
     on_loss: str
     piece_bytes: int
     complete: Complete = "staged"
-    autotune: bool = False
+    autotune: str | None = None  # with `preset = "auto"`, the job's `assignment`
     on_mismatch: str = "auto"
     logs: LogLocations = field(default_factory=LogLocations)
     admission: Admission = CLOSED

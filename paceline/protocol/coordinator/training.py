@@ -75,7 +75,7 @@ class Training:
         )
         self._joining[rank] = register.data.batch
         if self.updates.tuner is not None and register.link is not None:
-            self.updates.tuner.links[rank] = register.link
+            self.updates.tuner.costs.links[rank] = register.link
 
     def _admit_joining(self) -> list[Action]:
         updates, out = self.updates, list[Action]()

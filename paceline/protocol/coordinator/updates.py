@@ -11,9 +11,9 @@ import msgspec
 from paceline.policies import core
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, SendTo, SetTimer, broadcast, notice
+from paceline.protocol.autotune.tuner import Autotuner
 from paceline.protocol.backends.base import Completed, CoordinatorBackend
 from paceline.protocol.backends.model_edits import LATE_EDIT_WARNING, MISSED_EDIT_WARNING, EditTracker
-from paceline.protocol.coordinator.autotune import Autotuner
 from paceline.protocol.coordinator.checkpoints import CheckpointTracker
 from paceline.protocol.coordinator.progress import ProgressBoard
 from paceline.protocol.dispatch import batch_dispatcher as batches

@@ -14,7 +14,7 @@ import math
 from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from itertools import accumulate, cycle
+from itertools import accumulate, chain, cycle
 from typing import Literal
 
 from paceline.policies.core import Paused, Resumed
@@ -85,11 +85,20 @@ class SetEpochSize:
 
 
 @dataclass(frozen=True, slots=True)
+class DivideBatches:
+    """Give the workers these `shares` of each global batch, until one joins or leaves. They add up to its size."""
+
+    shares: dict[int, int]
+
+
+@dataclass(frozen=True, slots=True)
 class Stop:
     """Training stops early, so no worker may stall any more."""
 
 
-Event = AddWorker | RemoveWorker | StopAwaiting | RequestBatch | Settle | LeaveEpoch | SetEpochSize | Stop
+Event = (
+    AddWorker | RemoveWorker | StopAwaiting | RequestBatch | Settle | LeaveEpoch | SetEpochSize | DivideBatches | Stop
+)
 
 # Actions --------------------------------------------------------------------------------------------------------------
 
@@ -152,6 +161,10 @@ class BatchDispatcher:
     is_open: bool = False
     workers: dict[int, int] = field(default_factory=dict)
     """The batch size of each worker."""
+    shares: dict[int, int] = field(default_factory=dict)
+    """Replaces those sizes in whole rounds of batches that are reserved from now on."""
+    divided: set[Range] = field(default_factory=set)
+    """The reserved batches of this epoch that were cut by `shares`."""
     pool: deque[Range] = field(default_factory=deque)
     reserved: dict[int, deque[Range]] = field(default_factory=dict)
     in_flight: dict[int, tuple[int, tuple[Range, ...]]] = field(default_factory=dict)
@@ -173,13 +186,14 @@ def step(state: BatchDispatcher, event: Event) -> list[Action]:
     """Apply one event and return the resulting actions."""
     match event:
         case AddWorker(worker, batch):
-            state.workers[worker] = batch
+            state.workers[worker], state.shares = batch, {}
             state.awaited.discard(worker)
             if state.is_open and state.assignment == "fixed" and _is_exhausted(state):
                 _rebalance(state)
             return _serve_stalled(state)
         case RemoveWorker(worker):
             state.workers.pop(worker, None)
+            state.shares = {}
             state.stalled.pop(worker, None)
             state.busy.discard(worker)
             _reclaim(state, worker)
@@ -215,6 +229,10 @@ def step(state: BatchDispatcher, event: Event) -> list[Action]:
         case SetEpochSize(epoch, examples):
             state.epoch_sizes[epoch] = examples
             return []
+        case DivideBatches(shares):
+            state.shares = shares
+            _divide(state)
+            return []
         case Stop():
             state.stopped = True
             waiting, state.stalled = state.stalled, {}
@@ -247,8 +265,13 @@ def position(state: BatchDispatcher) -> DataPosition:
         state.skipped,
         (*left, *state.pool),
         {worker: (*found, *state.reserved.get(worker, ())) for worker, found in held.items()},
-        dict(state.workers),
+        {} if state.divided else dict(state.workers),  # A resumed run redistributes divided batches.
     )
+
+
+def is_divisible(state: BatchDispatcher) -> bool:
+    """Return whether `DivideBatches` is allowed. A script that sets `drop_last` may rely on its batch size."""
+    return state.examples > 0 and not state.drop_last and min(state.workers.values(), default=0) >= MIN_SPLIT_BATCH
 
 
 def count(ranges: Iterable[Range]) -> int:
@@ -332,6 +355,36 @@ def _distribute(state: BatchDispatcher, left: Iterable[Range]) -> None:
         owned.extend(_pop_batch(state, state.pool, worker))
     if is_fixed:
         state.pool.clear()
+    state.divided.clear()
+    if state.shares:
+        _divide(state)
+
+
+def _divide(state: BatchDispatcher) -> None:
+    """Cut the rest of the epoch by `shares`, from the first round of which no batch has been assigned.
+
+    Every round keeps its examples, so a synchronous step has the same global batch however it is divided.
+    """
+    left = _merge_ranges(chain(state.pool, *state.reserved.values()))
+    if not (state.is_open and left):
+        return
+    workers, (start, stop) = sorted(state.shares), left[-1]
+    if not state.pool:  # A round begins with the first worker's batch.
+        start = min((first for first, _ in state.reserved.get(workers[0], ()) if first >= start), default=stop)
+    for queue in (state.pool, *(state.reserved.setdefault(worker, deque()) for worker in workers)):
+        earlier = [found for found in queue if found[0] < start]
+        queue.clear()
+        queue.extend(earlier)
+    for _ in range((stop - start) // sum(state.shares.values())):
+        for worker in workers:
+            batch = start, start + state.shares[worker]
+            state.reserved[worker].append(batch)
+            state.divided.add(batch)
+            start = batch[1]
+    rest, turns = deque([(start, stop)] if start < stop else []), cycle(workers)
+    while rest:
+        worker = next(turns)
+        state.reserved[worker].extend(_pop_batch(state, rest, worker))
 
 
 def _rebalance(state: BatchDispatcher) -> None:
@@ -383,7 +436,8 @@ def _assign(state: BatchDispatcher, worker: int) -> Assigned | None:
     queue = state.reserved.get(worker) or state.pool
     if queue is state.pool and _is_exhausted(state):
         return None
-    ranges = _pop_batch(state, queue, worker)
+    is_divided = queue is not state.pool and queue[0] in state.divided
+    ranges = (queue.popleft(),) if is_divided else _pop_batch(state, queue, worker)
     grant, state.next_grant = state.next_grant, state.next_grant + 1
     state.in_flight[grant] = (worker, ranges)
     return Assigned(worker, grant, state.epoch, ranges)

@@ -76,7 +76,7 @@ class CoordinatorDriver:
             piece_bytes=job.piece_bytes,
             on_mismatch=job.on_mismatch,
             complete=job.exchange.complete,
-            autotune=job.autotune,
+            autotune=job.assignment if job.autotune else None,
             logs=logs,
             admission=admission,
             checkpoints=CheckpointTracker(*job.saves, in_step=job.when.in_step),

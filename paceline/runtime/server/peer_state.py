@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from paceline.comm import transport
 from paceline.comm.transport import Link
 from paceline.errors import AddressError
+from paceline.exchange.servers.compression import ChunkCodec
 from paceline.exchange.servers.weight_deltas import DeltaEncoder
 from paceline.model.layout import Chunk
 from paceline.model.shard.store import ShardStore
@@ -32,15 +33,15 @@ class Peer:
         self.sent = 0
         self.announced_slots = 0
         self.held: dict[int, int] = {}
-        self.uses_codec = False
-        """With `preset = "auto"`: whether this worker has switched to the chosen codec."""
+        self.codec: ChunkCodec | None = None
+        """With `preset = "auto"`: the codec that this worker currently uses in both directions."""
         self.revisions: dict[int, int] = {}
         """The revision of each chunk that the worker is known to hold."""
         self._liveness = pulse
 
     def forget_weights(self) -> None:
         """Start again with the shard of another training stage."""
-        self.sent, self.announced_slots, self.held, self.revisions, self.uses_codec = 0, 0, {}, {}, False
+        self.sent, self.announced_slots, self.held, self.revisions, self.codec = 0, 0, {}, {}, None
 
     def seen_s(self) -> float:
         """Return the `time.monotonic` time at which the peer was last known to be alive."""
@@ -86,7 +87,7 @@ class Peer:
                 lane.send(m.Weights(version, chunk.index, -1, number, unchanged=True), (), chunk.index)
                 continue
             if deltas is not None and deltas.covers(chunk):
-                is_difference, payload = deltas.encode_for(chunk, version, self.held)
+                is_difference, payload = deltas.encode_for(chunk, version, self.held, self.codec)
                 lane.send(m.Weights(version, chunk.index, -1, number, is_difference), payload, chunk.index)
                 continue
             slot = slots.slot_of(store.memory.flats[chunk.index]) if self.segment is not None else -1

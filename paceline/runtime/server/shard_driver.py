@@ -105,6 +105,7 @@ class ShardDriver:
         options = self._slots.allocate, updates, decode, combine, archive, update_threads(job, setup.busy_cores)
         self._store = loop.run_blocking(ShardStore, setup.spec, self._layout, index, *options)
         self._deltas: DeltaEncoder | None = None
+        self._codecs: dict[str, ChunkCodec] = {}
         if job.codec_down != "none":
             coded = ChunkCodec(parse(job.codec_down), setup.spec)
             self._deltas = DeltaEncoder(coded, self._store.memory.flats, self._store.versions)
@@ -165,6 +166,8 @@ class ShardDriver:
                     payload = self._shared(peer, message)
                 elif not self._is_table(message.chunk):
                     self._chunk(message.chunk)
+                if peer.codec is not None:
+                    self._store.staged.decode = peer.codec.decode
                 self._act(shards.push(self._shard, rank, peer.incarnation, message), payload)
             case m.InitialChunk(chunk):
                 if chunk in self._shard.to_init:  # A replacement worker may upload it again.
@@ -187,12 +190,17 @@ class ShardDriver:
                 link.send(m.UseCodec(message.codec, {}))
 
     def _use_codec(self, peer: Peer, message: m.UseCodec) -> None:
-        """Compress a worker's traffic from now on. The coordinator gives all workers the same codec."""
-        store, peer.uses_codec = self._store, True
+        """Change the codec of a worker's traffic. Each of the other workers follows before its next contribution."""
+        store, peer.codec = self._store, None
+        peer.held.clear()
+        if message.codec == "none":
+            if not any(link.peer.codec for link in self._links.values()):
+                self._deltas = None
+            return
+        peer.codec = self._codecs.setdefault(message.codec, ChunkCodec(parse(message.codec), self._spec))
         if self._deltas is None:
-            coded = ChunkCodec(parse(message.codec), self._spec)
-            store.staged.decode = coded.decode
-            self._deltas = DeltaEncoder(coded, store.memory.flats, store.versions)
+            self._deltas = DeltaEncoder(peer.codec, store.memory.flats, store.versions)
+        self._deltas.codec = peer.codec
         for chunk in store.chunks if self._updating is None else ():
             if chunk.index in message.hashes:
                 self._loop.run_blocking(self._deltas.recognise, chunk, message.hashes[chunk.index], peer.held)
@@ -360,7 +368,7 @@ class ShardDriver:
 
     def _send(self, recipients: Recipients, versions: Mapping[int, int], chunks: Sequence[Chunk]) -> None:
         for peer, number in recipients:
-            deltas = self._deltas if peer.uses_codec or not self._job.autotune else None
+            deltas = self._deltas if peer.codec is not None or not self._job.autotune else None
             peer.send_weights(self._index, self._slots, self._store, versions, number, chunks, deltas)
 
 

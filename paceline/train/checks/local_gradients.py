@@ -130,7 +130,7 @@ def _norms(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _first_changed(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> str | None:
-    changes = {name: (value - before[name]).abs() > 0 for name, value in now.items() if name in before}
+    changes = {name: (new > before[name]) | (new < before[name]) for name, new in now.items() if name in before}
     return next(itertools.compress(changes, read_all(list(changes.values()))), None)
 
 
