@@ -19,6 +19,7 @@ from paceline.runtime.check.plain_worker import PlainWorker
 from paceline.train.device import assign_device
 from paceline.train.library_loop import LibraryLoop
 from tests.integrations.scripts import gpt
+from tests.integrations.test_trainer_scripts import tokenizer
 from tests.support import cuda_host
 
 
@@ -75,13 +76,18 @@ def test_trl_spreads_no_model_over_all_gpus_unless_it_is_told_to(
     monkeypatch.setattr(type(model), "from_pretrained", load)
     trainer, config = getattr(trl, f"{name}Trainer"), getattr(trl, f"{name}Config")
 
-    def loads(args: Any) -> Any:
+    def loads(args: Any, given: Any = str(tmp_path)) -> Any:
+        data = datasets.Dataset.from_dict({"prompt": ["2 "], "chosen": ["3"], "rejected": ["4"]})
         with pytest.raises(Loading) as loading:
-            distributed(trainer, worker)(str(tmp_path), args=args, train_dataset=datasets.Dataset.from_dict({"a": [1]}))
+            distributed(trainer, worker)(given, args=args, train_dataset=data, processing_class=tokenizer())
         return loading.value.args
 
     assert loads(None) == loads(config(str(tmp_path))) == (None, 1)
     assert loads(config(str(tmp_path), model_init_kwargs={"device_map": {"": 1}})) == ({"": 1}, 1)
+    if name == "DPO":  # With a policy that is loaded already, only the reference model is loaded by name.
+        model.config._name_or_path = str(tmp_path)
+        monkeypatch.setattr(trainer, "_move_model_to_device", lambda *_: None)
+        assert loads(config(str(tmp_path)), model) == (None, 1)
     worker.job = Job(workers=1)
     assert loads(config(str(tmp_path)))[0] == "auto"
     assert getattr(trl.trainer.sft_trainer, devices.TRL_LOADER) is getattr(trl.trainer.utils, devices.TRL_LOADER)
