@@ -7,7 +7,7 @@ Call `install` in a process before its first backward pass, or start processes w
 - `fake_module.py` has several devices, each with its own generator.
 - `fake_collectives.py` replaces NCCL.
 
-Unlike CUDA, `tensor.to("fake")` without an index always means device 0, and autocast changes nothing.
+Unlike on a GPU, autocast changes nothing, and FSDP never frees its gathered parameters.
 """
 
 from __future__ import annotations

@@ -171,14 +171,57 @@ def _is_shallow_copy_allowed(one: Tensor, other: Tensor) -> bool:
     return one.layout == other.layout and not (one.is_meta or other.is_meta)
 
 
+def _copy_storage(storage: Any, device: torch.device) -> Any:
+    values = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+    return values.to(device, copy=True).untyped_storage()
+
+
+def _allocate_storages_as_tensors() -> None:
+    """`copy.deepcopy` and `torch.load` would ask for the device's allocator, which only C++ can provide."""
+    clone, to, resize = torch.UntypedStorage.clone, torch.UntypedStorage.to, torch.UntypedStorage.resize_
+
+    def clone_storage(self: Any) -> Any:
+        return _copy_storage(self, self.device) if self.device.type == "fake" else clone(self)
+
+    def move_storage(self: Any, *, device: Any, **options: Any) -> Any:
+        is_fake = torch.device(device).type == "fake"
+        return _copy_storage(self, torch.device(device)) if is_fake else to(self, device=device, **options)
+
+    def resize_storage(self: Any, size: int) -> Any:
+        """FSDP frees and reallocates its gathered parameters. Here they keep their memory."""
+        return self if self.device.type == "fake" and size <= self.nbytes() else resize(self, size)
+
+    for name, method in (("clone", clone_storage), ("to", move_storage), ("resize_", resize_storage)):
+        setattr(torch.UntypedStorage, name, method)
+
+
+def _default_to_the_current_device() -> None:
+    """In C++, the current device of a backend that is written in Python is always the first."""
+    original = Tensor.to
+
+    def with_index(each: Any) -> Any:
+        lacks_index = isinstance(each, str | torch.device) and str(each) == "fake"
+        return torch.device("fake", module.current_device()) if lacks_index else each
+
+    @functools.wraps(original)
+    def to(self: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        return original(self, *map(with_index, args), **{key: with_index(each) for key, each in kwargs.items()})
+
+    Tensor.to = to  # type: ignore[method-assign, assignment]
+
+
 def register() -> list[torch.library.Library]:
     """Register the kernels, which last as long as the returned libraries."""
     everything, some = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
     everything.fallback(_run, "PrivateUse1")
     everything.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     some.impl("as_strided", _as_strided, "PrivateUse1")
+    for overload in (torch.ops.aten.set_.source_Storage, torch.ops.aten.set_.source_Storage_storage_offset):
+        some.impl(overload, functools.partial(overload.redispatch, KEYS), "PrivateUse1")
     some.impl("_copy_from", _copy_from, "PrivateUse1")
     some.impl("_has_compatible_shallow_copy_type", _is_shallow_copy_allowed, "PrivateUse1")
     some.impl("convolution_overrideable", _convolution, "PrivateUse1")
     some.impl("convolution_backward_overrideable", _convolution_backward, "PrivateUse1")
+    _allocate_storages_as_tensors()
+    _default_to_the_current_device()
     return [everything, some]

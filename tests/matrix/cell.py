@@ -25,10 +25,14 @@ def one_process(setting, idioms, folder):
 
 
 def distance(got, wanted):
-    got, wanted = (torch.as_tensor(each, dtype=torch.float64) for each in (got, wanted))
+    got, wanted = (_to_host(each) for each in (got, wanted))
     if got.shape != wanted.shape:
         return float("inf")
     return ((got - wanted).abs() / (1 + wanted.abs())).nan_to_num(float("inf")).max().item() if got.numel() else 0.0
+
+
+def _to_host(values):
+    return values.cpu().double() if isinstance(values, torch.Tensor) else torch.tensor(values, dtype=torch.float64)
 
 
 def differences(setting, idioms, folder, expected, **job):

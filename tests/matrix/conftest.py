@@ -4,8 +4,11 @@ import collections
 import itertools
 import random
 
+import torch
+
+from paceline.train.device import select_device
 from tests.matrix import idioms  # noqa: F401
-from tests.matrix.script import IDIOMS, Idiom
+from tests.matrix.script import Idiom, runnable_idioms
 from tests.matrix.settings import SETTINGS
 
 KNOWN_PAIRS = {
@@ -34,13 +37,16 @@ def pytest_generate_tests(metafunc):
     if "cell" not in metafunc.fixturenames:
         return
     options, singles, pairs = metafunc.config.option, [], []
-    for name, setting in SETTINGS.items():
-        own = [idiom for idiom in IDIOMS.values() if setting.applies_to(idiom)]
+    device = select_device(0)
+    settings = {name: each for name, each in SETTINGS.items() if each.runs_on(device, torch.accelerator.device_count())}
+    for name, setting in settings.items():
+        own = [idiom for idiom in runnable_idioms().values() if setting.applies_to(idiom)]
         singles += [(name, idiom.__name__) for idiom in own]
         pairs += [(name, a.__name__, b.__name__) for a, b in itertools.combinations(own, 2) if can_combine(a, b)]
     chance = random.Random(options.seed)
     cells = chance.sample(singles, len(singles) if options.cells is None else options.cells)
-    cells += KNOWN_PAIRS.union(chance.sample(pairs, options.pairs)) if options.pairs else ()
+    known = {cell for cell in KNOWN_PAIRS if cell[0] in settings}
+    cells += known.union(chance.sample(pairs, options.pairs)) if options.pairs else ()
     metafunc.parametrize("cell", sorted(cells), ids="-".join)  # Sorted, a library is imported only once.
 
 

@@ -11,6 +11,8 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, StackDataset
 
+from paceline.train.device import select_device
+
 VOCABULARY, WIDTH, CLASSES = 12, 8, 4
 EXAMPLES, GLOBAL_BATCH, EPOCHS = 32, 8, 3
 KILLED_AT = 7
@@ -59,6 +61,8 @@ class Idiom:
     """It is another way to write the basic script, with the same result."""
     loops = ("plain", "with_accelerate", "with_trainer", "with_lightning")
     """The loops in which one process can do this."""
+    needs_cpu = False
+    """One process can do this only with a model on the CPU."""
 
     def __init_subclass__(cls):
         IDIOMS[cls.__name__] = cls
@@ -116,6 +120,12 @@ class Idiom:
         pass
 
 
+def runnable_idioms():
+    """Return the idioms that one process can run on this host's device."""
+    is_on_cpu = select_device(0).type == "cpu"
+    return {name: idiom for name, idiom in IDIOMS.items() if is_on_cpu or not idiom.needs_cpu}
+
+
 class Script:
     """The state of one process's script, which the hooks receive as `run`. A module of `loops/` drives it."""
 
@@ -126,10 +136,13 @@ class Script:
         self.is_done = self._has_ended = False
         self.batch_size = GLOBAL_BATCH // worker.data_world
         tokens, labels = examples(EXAMPLES, seed=1)
-        self.data, self.held_out = StackDataset(tokens=tokens, labels=labels), examples(12, seed=2)
+        self.device = worker.device
+        self.data, self.held_out = StackDataset(tokens=tokens, labels=labels), self.to_device(examples(12, seed=2))
         torch.manual_seed(0)
         self.model = Classifier()
         self.call("build")
+        if worker.job.parallel.ranks == 1:  # `prepare` moves only its own part of a split model.
+            self.model.to(self.device)
         optimizers = self.ask("optimizer")
         self.optimizers = optimizers if isinstance(optimizers, list) else [optimizers]
         self.loader, self.scheduler = self.ask("loader"), None
@@ -147,8 +160,14 @@ class Script:
         idiom = next((each for each in self.idioms if each.overrides(hook)), Idiom())
         return getattr(idiom, hook)(self, *arguments)
 
+    def to_device(self, tensors):
+        return tuple(each.to(self.device) for each in tensors)
+
+    def unpack(self, batch):
+        return self.to_device(self.ask("unpack", batch))
+
     def loss(self, batch):
-        return self.ask("loss", *self.ask("unpack", batch))
+        return self.ask("loss", *self.unpack(batch))
 
     def apply_gradients(self):
         self.call("after_backward")

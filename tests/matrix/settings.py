@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import paceline
 from paceline import federated
+from paceline import job as jobs
 from paceline.errors import WorkerLost
 
 
@@ -44,6 +45,13 @@ class Setting:
     @property
     def train(self):
         return importlib.import_module(f"tests.matrix.loops.{self.loop}").train
+
+    def runs_on(self, device, count):
+        """Return whether a host with `count` such devices can run it. The libraries do not know the test device."""
+        if device.type == "cpu":
+            return True
+        needed = jobs.job(**self.job).parallel.ranks if "machines" not in self.job else 1
+        return count >= needed and (self.loop == "plain" or device.type != "fake")
 
     def applies_to(self, idiom):
         return self.loop in idiom.loops and not any(map(idiom.overrides, self.owns))

@@ -7,7 +7,7 @@ import pytest
 from paceline.errors import PacelineError
 from tests.matrix.cell import TOLERANCE, differences, distance, one_process
 from tests.matrix.refusals import REFUSALS, declared
-from tests.matrix.script import IDIOMS
+from tests.matrix.script import IDIOMS, runnable_idioms
 from tests.matrix.settings import SETTINGS
 
 FALSE_ALARMS = r"differs between|has another value for each share|epoch is \d after resuming"
@@ -48,7 +48,7 @@ def test_every_idiom_changes_the_result(tmp_path):
     """Otherwise its cells would pass even if paceline ignored what it does."""
     weights, observations = one_process(SETTINGS["servers"], [], tmp_path / "none")
     without_effect = set()
-    for name in IDIOMS:
+    for name in runnable_idioms():
         own_weights, own_observations = one_process(SETTINGS["servers"], [name], tmp_path / name)
         is_same = all(distance(own_weights.get(key, []), weights[key]) < 20 * TOLERANCE for key in weights)
         if is_same and own_weights.keys() == weights.keys() and own_observations.keys() == observations.keys():

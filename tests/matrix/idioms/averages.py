@@ -30,7 +30,7 @@ class TorchAveragedModel(Idiom):
     """Update PyTorch's `AveragedModel` after each step."""
 
     def build(self, run):
-        self.average = swa_utils.AveragedModel(run.model)
+        self.average = swa_utils.AveragedModel(run.model, run.device)
 
     def after_step(self, run):
         self.average.update_parameters(run.model)
@@ -101,7 +101,7 @@ class MeanTeacher(Idiom):
     """Train towards the outputs of a teacher that is a moving average of the model."""
 
     def build(self, run):
-        self.teacher = Classifier().requires_grad_(False)
+        self.teacher = Classifier().requires_grad_(False).to(run.device)
 
     def loss(self, run, tokens, labels):
         output = run.model(tokens)

@@ -41,7 +41,7 @@ class EvaluateOnTrainingLoader(Idiom):
 
     def finish(self, run):
         with torch.no_grad():
-            run.observe("sum", sum(run.model(run.ask("unpack", batch)[0]).sum(0) for batch in run.loader))
+            run.observe("sum", sum(run.model(run.unpack(batch)[0]).sum(0) for batch in run.loader))
 
 
 class EarlyStopping(Idiom):

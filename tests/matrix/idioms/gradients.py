@@ -146,7 +146,7 @@ class GradientHook(Idiom):
 
     def build(self, run):
         if (weight := run.model.blocks[0].mlp[2].weight).requires_grad:
-            weight.register_hook(lambda gradient: gradient * (torch.arange(16) % 2))
+            weight.register_hook(lambda gradient: gradient * (torch.arange(16, device=run.device) % 2))
 
 
 class ClampInGradientHook(Idiom):
@@ -162,4 +162,4 @@ class GradientNoise(Idiom):
     def after_backward(self, run):
         generator = torch.Generator().manual_seed(run.step)
         for each in gradients(run):
-            each.add_(0.01 * torch.randn(each.shape, generator=generator))
+            each.add_(0.01 * torch.randn(each.shape, generator=generator).to(run.device))

@@ -22,7 +22,7 @@ class ClassWeights(Idiom):
 
     def loss(self, run, tokens, labels):
         output = run.model(tokens)
-        return F.cross_entropy(output, labels, weight=torch.arange(1.0, output.shape[1] + 1))
+        return F.cross_entropy(output, labels, weight=torch.arange(1.0, output.shape[1] + 1, device=run.device))
 
 
 class StatedClassWeights(ClassWeights):
@@ -60,7 +60,7 @@ class PenaltyOnHead(Idiom):
 
     def loss(self, run, tokens, labels):
         weight = run.model.head.weight
-        return super().loss(run, tokens, labels) + 0.1 * (weight @ weight.T - torch.eye(len(weight))).square().mean()
+        return super().loss(run, tokens, labels) + 0.1 * (weight @ weight.T - torch.eye(len(weight), device=run.device)).square().mean()
 
 
 class TwoViews(Idiom):
@@ -75,7 +75,7 @@ class TwoBackwardPasses(Idiom):
     """Call `backward` for each of two losses of one output, with `retain_graph`."""
 
     def update(self, run, batch):
-        tokens, labels = run.ask("unpack", batch)
+        tokens, labels = run.unpack(batch)
         output = run.model(tokens)
         run.backward(F.cross_entropy(output, labels), retain_graph=True)
         run.backward(0.1 * output.square().mean())
@@ -96,7 +96,7 @@ class Distillation(Idiom):
     """Learn from a frozen teacher that is not prepared."""
 
     def build(self, run):
-        self.teacher = Classifier().eval()
+        self.teacher = Classifier().eval().to(run.device)
 
     def loss(self, run, tokens, labels):
         with torch.no_grad():

@@ -61,7 +61,7 @@ class ChunkTheBatch(Idiom):
     is_rewording = True
 
     def update(self, run, batch):
-        for tokens, labels in zip(*(each.chunk(2) for each in run.ask("unpack", batch)), strict=True):
+        for tokens, labels in zip(*(each.chunk(2) for each in run.unpack(batch)), strict=True):
             run.backward(run.ask("loss", tokens, labels) / 2)
         run.apply_gradients()
 
@@ -73,7 +73,7 @@ class WorkerBackward(Idiom):
     loops = ("plain",)
 
     def update(self, run, batch):
-        run.worker.backward(lambda micro: Idiom().loss(run, *run.ask("unpack", micro)), batch)
+        run.worker.backward(lambda micro: Idiom().loss(run, *run.unpack(micro)), batch)
         run.apply_gradients()
 
 

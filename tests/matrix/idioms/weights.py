@@ -51,7 +51,7 @@ class MagnitudeMask(Idiom):
     """Prune by hand: choose a mask by a weight's median magnitude, and multiply by it after each step."""
 
     def build(self, run):
-        self.mask = torch.ones_like(run.model.blocks[1].mlp[0].weight)
+        self.mask = torch.ones_like(run.model.blocks[1].mlp[0].weight, device=run.device)
 
     def after_step(self, run):
         weight = run.model.blocks[1].mlp[0].weight
@@ -98,7 +98,7 @@ class ShrinkAndPerturb(Idiom):
         generator = torch.Generator().manual_seed(run.epoch)
         with torch.no_grad():
             for p in run.model.parameters():
-                p.mul_(0.8).add_(0.01 * torch.randn(p.shape, generator=generator))
+                p.mul_(0.8).add_(0.01 * torch.randn(p.shape, generator=generator).to(run.device))
 
 
 class DecayBeforeEpoch(Idiom):
@@ -110,6 +110,8 @@ class DecayBeforeEpoch(Idiom):
 
 class EditThroughNumPy(Idiom):
     """Centre a weight through `numpy()`, inside `worker.whole_parameters()`."""
+
+    needs_cpu = True
 
     def after_step(self, run):
         with run.worker.whole_parameters(run.model.head):
@@ -274,7 +276,7 @@ class AssignBuffer(EditBuffer):
 
     def after_step(self, run):
         block = run.model.blocks[self.block]
-        block.gate = 0.9 * block.gate + 0.01 * torch.arange(WIDTH)
+        block.gate = 0.9 * block.gate + 0.01 * torch.arange(WIDTH, device=run.device)
 
 
 class SummingBlock(Block):

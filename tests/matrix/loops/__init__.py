@@ -7,6 +7,9 @@ import torch
 from safetensors.torch import save_model
 from torch.optim import swa_utils
 
+from paceline.job import Job
+from paceline.train.device import select_device
+
 
 class OneProcess:
     """What the worker's calls mean in plain PyTorch."""
@@ -14,11 +17,12 @@ class OneProcess:
     rank = data_rank = process_rank = version = 0
     world = data_world = 1
     stopped = False
+    job = Job()
     whole_parameters = staticmethod(lambda *_: contextlib.nullcontext())
     clip_grad_norm_ = staticmethod(torch.nn.utils.clip_grad_norm_)
 
     def __init__(self, args):
-        self.args, self.model = args, None
+        self.args, self.model, self.device = args, None, select_device(0)
 
     def prepare(self, *things):
         self.model = things[0]

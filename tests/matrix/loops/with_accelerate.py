@@ -10,7 +10,8 @@ from tests.matrix.script import Script
 
 def train(worker):
     run = Script(worker)
-    accelerator = accelerate.Accelerator(cpu=True) if isinstance(worker, OneProcess) else Accelerator(worker, cpu=True)
+    cpu = run.device.type == "cpu"
+    accelerator = accelerate.Accelerator(cpu=cpu) if isinstance(worker, OneProcess) else Accelerator(worker, cpu=cpu)
     run.model, *run.optimizers, run.loader = accelerator.prepare(run.model, *run.optimizers, run.loader)
     run.scheduler = run.ask("scheduler")
     run.backward = accelerator.backward

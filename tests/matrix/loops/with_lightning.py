@@ -51,7 +51,8 @@ def train(worker):
         worker.prepare(run.model)
     trainer = lightning.Trainer(
         strategy="auto" if isinstance(worker, OneProcess) else PacelineStrategy(worker),
-        accelerator="cpu",
+        accelerator=run.device.type,
+        devices=1 if isinstance(worker, OneProcess) else "auto",
         max_epochs=EPOCHS,
         barebones=True,
     )

@@ -57,10 +57,11 @@ def train(worker):
         per_device_train_batch_size=run.batch_size,
         max_grad_norm=0,
         save_strategy="no",
-        use_cpu=True,
+        use_cpu=run.device.type == "cpu",
         disable_tqdm=True,
     )
     if isinstance(worker, OneProcess):
+        arguments._n_gpu = min(1, arguments.n_gpu)  # It would divide each batch among all GPUs.
         worker.prepare(run.model)
     cls = ScriptTrainer if isinstance(worker, OneProcess) else distributed(ScriptTrainer, worker)
     cls(run.model, arguments, train_dataset=run.data, optimizers=(run.optimizer, None), callbacks=[Hooks(run)]).train()
