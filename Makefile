@@ -4,7 +4,7 @@ READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test cluster ray spark integrations matrix monitoring keras lint bench docs clean
+.PHONY: demo quick test cluster ray spark integrations matrix gpu monitoring keras lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -47,6 +47,16 @@ matrix: $(READY)
 	$(BIN)/python -m pytest -n 2 tests/matrix $(if $(CELLS),--cells $(CELLS)) --pairs $(or $(PAIRS),200) \
 		--seed $(or $(SEED),0)
 	$(BIN)/python -m docs.make
+
+## make gpu: the matrix's sample and a comparison with DDP on this host's GPUs, written to gpu-report.md
+## DEVICE=fake uses two test devices instead
+ON_DEVICE := $(if $(filter fake,$(DEVICE)),FAKE_DEVICES=2 PYTHONPATH=$(CURDIR)/tests/devices/site:$(CURDIR))
+gpu: $(READY)
+ifndef ON_DEVICE
+	@$(BIN)/python -m benchmarks.gpu_report --probe
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]'
+endif
+	$(ON_DEVICE) $(BIN)/python -m benchmarks.gpu_report --cells $(or $(CELLS),120) --seed $(or $(SEED),0)
 
 ## make monitoring: `paceline watch` in headless Chromium, which it installs on Debian, Prometheus and trackers
 monitoring: $(READY)

@@ -45,6 +45,7 @@ BENCHMARKS = {
     "local_steps": "local_steps",
     "goodput": "goodput",
     "devices": "devices",
+    "device_counts": "devices",
     "gossip": "gossip",
     "codecs": "codecs",
     "codec_bytes": "codecs",

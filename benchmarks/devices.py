@@ -1,92 +1,187 @@
-"""Training step time on GPUs."""
+"""Training on GPUs, compared with DDP and with one plain process."""
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import os
+import statistics
 from collections.abc import Callable, Iterator
+from datetime import timedelta
+from multiprocessing.connection import Connection
 from typing import Any
 
+import numpy as np
 import torch
+import torch.distributed as dist
 from torch import nn
 
-from benchmarks.harness import Unavailable, interleave, row
+from benchmarks import harness
+from benchmarks.harness import Pair, Unavailable, row
 from benchmarks.ours import Ours, answer, timed
-from benchmarks.peers import GlooDDP
 from examples.bytes_lm import GPT, VOCABULARY
+from paceline.model.device_identity import device_name
+from paceline.train.device import select_device
 
-SEQUENCE, BATCH = 256, 16
-SIZES = {"10": {"width": 384, "layers": 6, "heads": 6}, "100": {"width": 768, "layers": 14, "heads": 12}}
-"""By millions of parameters."""
+BATCH, COMPARED_STEPS, WARM_UP_STEPS = 8, 3, 8
+SIZES = {
+    "10 M": {"context": 256, "width": 384, "layers": 6, "heads": 6},
+    "100 M": {"context": 256, "width": 768, "layers": 14, "heads": 12},
+}
+TEST_SIZES = {"8 k": {"context": 8, "width": 16, "layers": 1, "heads": 2}}
+"""For the test device, whose speed means nothing."""
 
-Built = tuple[nn.Module, torch.optim.Optimizer, Callable[[nn.Module], torch.Tensor]]
+PLAIN, DDP, DEFAULT, SERVERS = "one process", "DDP", "paceline", "paceline with servers"
 
-
-def build(size: str, device: torch.device) -> Built:
-    """A GPT there, and the loss of a model on a random batch."""
-    torch.manual_seed(0)
-    model = GPT(context=SEQUENCE, **SIZES[size]).to(device)
-    tokens = torch.randint(0, VOCABULARY, (BATCH, SEQUENCE + 1), device=device)
-
-    def loss(model: nn.Module) -> torch.Tensor:
-        return nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
-
-    return model, torch.optim.AdamW(model.parameters(), lr=1e-3), loss
+Ask = Callable[..., list[Any]]
+"""Sends a request to every process of a run, and returns their answers."""
 
 
-def build_10(rank: int, world: int) -> Built:
-    """For a rank of DDP."""
-    return build("10", _device(rank))
-
-
-def build_100(rank: int, world: int) -> Built:
-    return build("100", _device(rank))
-
-
-def _device(rank: int) -> torch.device:
-    device = torch.device("cuda", rank % torch.cuda.device_count())
-    torch.cuda.set_device(device)
+def accelerator() -> torch.device:
+    """Return the first accelerator. Raises Unavailable if there is none."""
+    if (device := select_device(0)).type == "cpu":
+        raise Unavailable(
+            f"PyTorch {torch.__version__} finds no CUDA or MPS device on this host. Check the driver, "
+            "CUDA_VISIBLE_DEVICES and PACELINE_DEVICE, and that this build of PyTorch supports your GPU"
+        )
     return device
 
 
-def train(worker: Any) -> None:
-    model, optimizer, loss = build(worker.args["size"], worker.device)
-    model, optimizer = worker.prepare(model, optimizer)
+def _handlers(
+    shape: dict[str, int], device: torch.device, rows: slice, world: int, prepare: Callable[..., Any]
+) -> dict[str, Callable[..., Any]]:
+    """Train a GPT on these rows of a fixed batch. `weights` returns a sample of what training has changed."""
+    torch.manual_seed(0)
+    bare = GPT(**shape).to(device)
+    tokens = torch.randint(0, VOCABULARY, (BATCH * world, shape["context"] + 1))[rows].to(device)
+    model, optimizer = prepare(bare, torch.optim.AdamW(bare.parameters(), lr=1e-4, eps=1e-6))
+
+    def sample() -> np.ndarray:
+        return torch.cat([each.detach().flatten()[::101] for each in bare.parameters()]).cpu().numpy()
 
     def steps(count: int) -> None:
         for _ in range(count):
-            loss(model).backward()
+            nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten()).backward()
+            nn.utils.clip_grad_norm_(bare.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
-        torch.cuda.synchronize()
+        torch.accelerator.synchronize(device)
 
-    answer(worker, steps=lambda count: timed(lambda: steps(count)))
+    initial = sample()
+    return {"steps": lambda count: timed(lambda: steps(count)) / count, "weights": lambda: sample() - initial}
+
+
+def train(worker: Any) -> None:
+    rows = slice(worker.rank, None, worker.world)
+    answer(worker, **_handlers(worker.args["shape"], worker.device, rows, worker.world, worker.prepare))
+
+
+def _plain(pipe: Connection, _: int, shape: dict[str, int], world: int) -> None:
+    harness.answer(pipe, **_handlers(shape, select_device(0), slice(None), world, lambda *both: both))
+
+
+def _ddp(pipe: Connection, rank: int, shape: dict[str, int], world: int, port: int) -> None:
+    def prepare(model: nn.Module, optimizer: torch.optim.Optimizer) -> Any:
+        return nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True), optimizer
+
+    device = select_device(rank)
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="lo")
+    backend = dist.get_default_backend_for_device(device)
+    dist.init_process_group(backend, f"tcp://127.0.0.1:{port}", timedelta(seconds=120), world, rank)
+    harness.answer(pipe, **_handlers(shape, device, slice(rank, None, world), world, prepare))
+    dist.destroy_process_group()
+
+
+@contextlib.contextmanager
+def _started(way: str, shape: dict[str, int], world: int) -> Iterator[Ask]:
+    if way in (DEFAULT, SERVERS):
+        with Ours(
+            train, {"shape": shape}, workers=world, via="servers" if way == SERVERS else "auto", threads=0
+        ) as run:
+            yield run.ask
+    else:
+        ranks = functools.partial(Pair, _ddp, shape, world, harness.free_port(), count=world)
+        with ranks() if way == DDP else Pair(_plain, shape, world) as helpers:
+            yield helpers.ask_all
+
+
+def _measure(way: str, shape: dict[str, int], world: int, steps: int) -> tuple[np.ndarray, list[float]]:
+    """Return the change of the weights in the first steps, and then five measurements of the seconds of a step."""
+    with _started(way, shape, world) as ask:
+        ask("steps", COMPARED_STEPS)
+        change = ask("weights")[0]
+        ask("steps", WARM_UP_STEPS)
+        return change, [max(ask("steps", steps)) for _ in range(5)]
 
 
 def devices(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Steps of GPTs of 10 and 100 million parameters, AdamW, a worker on each GPU (or two on the only one), over
-    servers and all-reduce, against plain DDP: over NCCL, or Gloo where there is one GPU. Needs a GPU."""
-    if not torch.cuda.is_available():
-        raise Unavailable("there is no GPU here: nothing was measured")
-    gpus, steps = torch.cuda.device_count(), 30 if long else 10
-    world, backend = max(2, gpus), "nccl" if gpus > 1 else "gloo"
-    for size in SIZES:
-        args = {"size": size}
-        with (
-            Ours(train, args, workers=world, servers=1) as servers,
-            Ours(train, args, workers=world, via="allreduce") as allreduce,
-            GlooDDP(world, f"benchmarks.devices:build_{size}", backend=backend) as ddp,
-        ):
-            ours = {"servers": servers, "allreduce": allreduce}
-            cases = {via: lambda run=run: run.seconds("steps", steps) for via, run in ours.items()}
-            cases["DDP"] = lambda: ddp.steps(steps)
-            interleave(cases, 1)
-            seen = interleave(cases, 9 if long else 5)
-        for via, target in (("servers", None), ("allreduce", 0.9)):
-            yield row(
-                f"devices: GPT of {size} M parameters, {world} workers, GPUs: {gpus}, DDP on {backend} / {via}",
-                (seen["DDP"], seen[via]),
+    """GPTs of 10 and 100 million parameters with AdamW and a worker on each GPU: the weights and the step time of
+    paceline's default, of its servers and of DDP, against one plain process with the whole batch. Needs a GPU."""
+    device, world = accelerator(), torch.accelerator.device_count()
+    is_real = device.type != "fake"
+    steps = (30 if long else 10) if is_real else 1
+    ways = [DEFAULT, SERVERS] if device.type == "mps" else [DDP, DEFAULT, SERVERS]  # MPS has no collectives.
+    for size, shape in (SIZES if is_real else TEST_SIZES).items():
+        how = f"{BATCH} x {shape['context']} tokens on each of {world} x {device_name(device)}, one run after another"
+        expected, plain_s = _measure(PLAIN, shape, world, steps)
+        seconds = {PLAIN: plain_s}
+        for way in ways:
+            change, seconds[way] = _measure(way, shape, world, steps)
+            sizes = [float(np.linalg.norm(change - expected))], [float(np.linalg.norm(expected))]
+            name = f"devices: {size} parameters, {way}: error of {COMPARED_STEPS} updates against {PLAIN}"
+            yield row(name, sizes, 0.01, "", cases=("error", "update"), how=how, higher_is_better=False)
+            for other in (each for each in (PLAIN, DDP) if each in seconds and each != way):
+                name = f"devices: {size} parameters, {way}: speed against {other}"
+                target = 0.9 if is_real and (way, other) == (DEFAULT, DDP) else None
+                yield row(
+                    name, (seconds[other], seconds[way]), target, cases=(other, way), how=how, higher_is_better=True
+                )
+
+
+def count(worker: Any) -> None:
+    """Train GPT-2's 124 million parameters on the test device, with steps of 80 ms on its clock."""
+    from tests.devices import fake_device
+
+    model = GPT(context=1024, width=768, layers=12, heads=12)
+    model.byte, model.head = nn.Embedding(50_257, 768), nn.Linear(768, 50_257, bias=False)
+    model.head.weight = model.byte.weight
+    tokens = torch.randint(0, VOCABULARY, (1, 3), generator=torch.Generator().manual_seed(worker.rank))
+    model, tokens = model.to(worker.device), tokens.to(worker.device)
+    model, optimizer = worker.prepare(model, torch.optim.AdamW(model.parameters()))
+
+    def step() -> tuple[int, int, int]:
+        with fake_device.counting() as counts:
+            fake_device.queue_work(0.08)
+            nn.functional.cross_entropy(model(tokens[:, :-1])[0], tokens[0, 1:]).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+        return counts.host_bytes.pop(torch.float32, 0), counts.host_bytes.total(), counts.waits.total()
+
+    answer(worker, step=step)
+
+
+def device_counts(long: bool = False) -> Iterator[dict[str, Any]]:
+    """Bytes through host memory, and waits for the device, in a step of 124 million parameters on two test devices."""
+    from unittest import mock
+
+    from tests.devices.fake_device import environment
+
+    how = (
+        "two workers on the test device, AdamW, clipping, 80 ms a step; the larger count of the two, in steps 11 to 13"
+    )
+    for way, via, targets in ((DEFAULT, "auto", (0, None, 2)), (SERVERS, "servers", (None,) * 3)):
+        with mock.patch.dict(os.environ, environment(devices=2)), Ours(count, workers=2, via=via, lease_s=120) as run:
+            steps = [list(map(max, *run.ask("step"))) for _ in range(13)][10:]
+        names = "bytes of weights and gradients through host memory", "other bytes", "waits for the device"
+        for name, counts, target in zip(names, zip(*steps, strict=True), targets, strict=True):
+            found = row(
+                f"device_counts: {way}: {name}",
+                (counts, [1] * 3),
                 target,
-                cases=("DDP", via),
-                how=f"seconds of {steps} steps of {BATCH} x {SEQUENCE} bytes a worker on "
-                f"{torch.cuda.get_device_name()}, interleaved",
-                higher_is_better=True,
+                "",
+                cases=("", ""),
+                how=how,
+                higher_is_better=False,
             )
+            yield found | {"ratio": statistics.median(counts), "medians": {}}

@@ -17,6 +17,8 @@ from typing import Any
 
 import torch
 
+from paceline.config.cpu_count import cores
+
 PAGE = Path(__file__).parent.parent / "docs" / "speed.md"
 
 Row = dict[str, Any]
@@ -58,7 +60,7 @@ def machine() -> str:
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     gpus = "".join(f", {torch.cuda.get_device_name(index)}" for index in range(torch.cuda.device_count()))
     return (
-        f"{len(os.sched_getaffinity(0))} cores of {cpu}{gpus}, {memory_gib:.0f} GiB, {platform.system()}, "
+        f"{cores()} cores of {cpu}{gpus}, {memory_gib:.0f} GiB, {platform.system()}, "
         f"Python {platform.python_version()}, torch {torch.__version__}"
     )
 
@@ -84,7 +86,7 @@ def _method(row: Row) -> str:
 
 
 def _target(row: Row) -> str:
-    if not (target := row.get("target")):
+    if (target := row.get("target")) is None:
         return ""
     at_least = row.get("higher_is_better", row["passed"] == (row["ratio"] >= target))
     return f"{'≥' if at_least else '≤'} {target:g}, {'met' if row['passed'] else '**missed**'}"

@@ -25,8 +25,7 @@ class GlooDDP(Peer):
     """`world` ranks, each a helper with `threads` torch threads.
 
     `build` names a `module:function` that every rank calls as `function(rank, world)`; it returns `(model, optimizer,
-    batch)`, and `batch(model)` draws the rank's next batch and returns the loss of the model that it is given. With
-    `backend="nccl"`, models that are on GPUs.
+    batch)`, and `batch(model)` draws the rank's next batch and returns the loss of the model that it is given.
     """
 
     def __init__(
@@ -35,10 +34,9 @@ class GlooDDP(Peer):
         build: str | None = None,
         threads: int = 1,
         limit_s: float = 120.0,
-        backend: str = "gloo",
     ) -> None:
         self._built = build is not None
-        call = (world, harness.free_port(), build, limit_s, backend)
+        call = (world, harness.free_port(), build, limit_s)
         self._pair = Pair(_rank, *call, count=world, threads=threads, limit_s=limit_s).start()
 
     def steps(self, n: int, mode: str = "ddp") -> float:
@@ -74,13 +72,13 @@ class Flat(nn.Module):
 Built = tuple[nn.Module, torch.optim.Optimizer, Callable[[nn.Module], torch.Tensor]]
 
 
-def _rank(pipe: Connection, index: int, world: int, port: int, build: str | None, limit_s: float, backend: str) -> None:
+def _rank(pipe: Connection, index: int, world: int, port: int, build: str | None, limit_s: float) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     import torch.distributed as dist
     from torch.nn.parallel import DistributedDataParallel
 
     dist.init_process_group(
-        backend,
+        "gloo",
         init_method=f"tcp://127.0.0.1:{port}",
         rank=index,
         world_size=world,
