@@ -125,6 +125,9 @@ def _run(op: Any, *args: Any, **kwargs: Any) -> Any:
             place = there.untyped_storage(), there.storage_offset(), there.size(), there.stride()
             torch.ops.aten.set_.source_Storage_storage_offset.redispatch(KEYS, tensor, *place)
             books.made([tensor], task)
+        elif tensor.numel() and (now := aliases[id(tensor)]).shape != tensor.shape:  # A loss shrinks its output.
+            place = tensor.untyped_storage(), now.storage_offset(), now.size(), now.stride()
+            torch.ops.aten.set_.source_Storage_storage_offset.redispatch(KEYS, tensor, *place)
     return map_nested(to_device, found)
 
 

@@ -45,6 +45,7 @@ def test_it_computes_as_the_cpu_does(device: torch.device) -> None:
         found = []
         for _ in range(3):
             loss = nn.functional.cross_entropy(model(x.to(where)), y.to(where))
+            loss = loss + nn.functional.mse_loss(model(x.to(where)), x[:, :3].to(where))
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()

@@ -17,7 +17,8 @@ def page(table):
         f"`make matrix` runs {len(IDIOMS)} idioms of training scripts under {len(SETTINGS)} settings. It compares the "
         f"final weights, and all that the script reads on the way, with one plain process, to {TOLERANCE:g}. Of the "
         f"{len(everything):,} cases, {everything.count('equal') / len(everything):.0%} are equal, and this page lists "
-        "the others. The model is small, runs on CPUs, and has neither dropout nor batch norm, whose "
+        "the others. The model is small, and runs on CPUs and, for a sample, on imitated GPUs. It has neither dropout "
+        "nor batch norm, whose "
         "[differences are expected](../guides/check.md#expected-differences). To try your own script, use "
         "[`paceline check`](../guides/check.md)."
     )
