@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from paceline.errors import ModelError
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.shards import ParameterShard, TensorShard
 from paceline.parallel.whole.values import SplitValues, shares_tensors
+
+IN_PLACE = re.compile(r".*[^_]_|__setitem__|__i(add|sub|mul|truediv|div|pow)__")
 
 
 class _Copy:
@@ -53,7 +56,8 @@ class StateEntry(Tensor):
                 return deepcopy(Tensor.as_subclass(args[0], Tensor), args[1])
             if func in (Tensor.__reduce_ex__, Tensor.__repr__, Tensor.__format__):
                 return func(Tensor.as_subclass(args[0], Tensor), *args[1:], **(kwargs or {}))
-            result = func(*args, **(kwargs or {}))
+            args, kwargs = _on_one_device(func, args, kwargs or {})
+            result = func(*args, **kwargs)
             for copy in copies:
                 if copy.whole._version != copy.version:
                     copy.write_back()
@@ -71,6 +75,21 @@ class StateEntry(Tensor):
         self.__class__ = Tensor  # type: ignore[assignment]
         del self.copy
         self.data = value
+
+
+def _on_one_device(func: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    """Let entries, which are on the CPU to save memory, meet tensors on the model's device as in one process."""
+    leaves = tree_leaves((args, kwargs))
+    device = next((each.device for each in leaves if isinstance(each, Tensor) and not each.is_cpu), None)
+    if device is None or device.type == "meta" or func is Tensor.copy_:
+        return args, kwargs
+    written = kwargs.get("out", args[:1] if IN_PLACE.fullmatch(getattr(func, "__name__", "")) else ())
+    moved: tuple[Any, Any]
+    if any(isinstance(each, StateEntry) for each in tree_leaves(written)):
+        moved = tree_map_only(Tensor, lambda each: each if each.is_cpu else each.cpu(), (args, kwargs))
+    else:
+        moved = tree_map_only(StateEntry, lambda each: each.to(device), (args, kwargs))
+    return moved
 
 
 def entry_for(shard: TensorShard, whole: Tensor) -> Tensor:

@@ -108,6 +108,13 @@ class DecayBeforeEpoch(Idiom):
         run.model.head.weight.data.mul_(0.5)
 
 
+class AddToStateDictEntry(Idiom):
+    """Add a tensor on the model's device to an entry of `model.state_dict()`."""
+
+    def after_step(self, run):
+        run.model.state_dict()["head.bias"].add_(torch.full((1,), 0.01, device=run.device))
+
+
 class EditThroughNumPy(Idiom):
     """Centre a weight through `numpy()`, inside `worker.whole_parameters()`."""
 
