@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
-from benchmarks import report
+from benchmarks import gpu_report, report
 from benchmarks.__main__ import BENCHMARKS
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
@@ -20,6 +21,28 @@ from benchmarks.peers import BareCopy, BareSocket, RayActors
 def claim(a: list[float], b: list[float], target: float | None, higher_is_better: bool = True) -> dict[str, Any]:
     how = "In turn."
     return row("a / b", (a, b), target, cases=("ours", "theirs"), how=how, higher_is_better=higher_is_better)
+
+
+def test_the_gpu_report_needs_a_gpu_and_records_what_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """CI also runs all of it on the test device."""
+
+    def wrong_then_broken() -> Any:
+        yield claim([1.0], [1.0], 0.01, higher_is_better=False)
+        raise RuntimeError("out of memory")
+
+    monkeypatch.setenv("PACELINE_DEVICE", "cpu")
+    arguments = ["--out", str(path := tmp_path / "report.md")]
+    assert gpu_report.main(arguments) == 2
+    assert "finds no CUDA or MPS device" in capsys.readouterr().err
+    assert not path.exists()
+    monkeypatch.setattr(gpu_report.devices, "accelerator", lambda: torch.device("mps"))
+    monkeypatch.setattr(gpu_report.devices, "devices", wrong_then_broken)
+    monkeypatch.setattr(gpu_report, "run_matrix", lambda *_: (True, "3 cells"))
+    assert gpu_report.main(arguments) == 1
+    for text in ("DDP: FAILED", "**missed**", "RuntimeError: out of memory", "matrix: passed", "3 cells"):
+        assert text in path.read_text()
 
 
 def test_cases_run_in_turn_and_every_other_time_backwards() -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import json
+import os
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +17,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 from paceline.exchange.groups import nccl
 from paceline.exchange.groups.base import GroupBroken
+from paceline.exchange.groups.factory import RelayFallback
 from paceline.exchange.groups.native.group import NativeGroup
+from paceline.protocol import messages as m
 from paceline.runtime.launch.threads import launch_threads
 from tests.devices import fake_collectives, fake_device
 from tests.devices.fake_module import module
@@ -125,6 +129,44 @@ def test_checkpoints_of_either_backend_resume_anywhere(tmp_path: Path, starts_on
         copy = back_to(first, numbers(first)[0], tmp_path / str(is_on_device))
         run = launch(functools.partial(train, is_on_device=is_on_device), resume=copy)
         assert difference(run.weights(), expected) <= 1e-9
+
+
+def test_each_training_stage_chooses_for_itself_and_closes_its_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def train(worker: Any, has_devices: bool) -> None:
+        model = small_model()
+        for where in (worker.device, CPU, worker.device) if has_devices else (CPU,) * 3:
+            earlier, model = model, small_model().to(where)
+            model.load_state_dict(earlier.state_dict())
+            model, optimizer = worker.prepare(model, OPTIMIZERS["momentum"](model.parameters()))
+            for _ in range(2):
+                mse(model, *(each[worker.rank :: 2].to(where) for each in regression(16))).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    closed, close = [], RelayFallback.close
+    monkeypatch.setattr(RelayFallback, "close", lambda self: closed.append(close(self)))
+    found, expected = (
+        launch(functools.partial(train, has_devices=has_devices), runs=str(tmp_path)) for has_devices in (True, False)
+    )
+    assert difference(found.weights(), expected.weights()) <= 1e-12
+    assert len(closed) == 4
+
+
+@pytest.mark.parametrize(("is_local", "tls", "has_nccl"), [
+    (True, "auto", True), (True, "on", False), (False, "auto", False), (False, "off", True),
+])  # fmt: skip
+def test_a_default_run_sends_nothing_unencrypted_between_hosts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_local: bool, tls: str, has_nccl: bool
+) -> None:
+    notices: list[str] = []
+    monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
+    monkeypatch.setattr("paceline.exchange.allreduce.worker.notice", notices.append)
+    monkeypatch.setattr("paceline.exchange.servers.worker.choose_backend", lambda *_: m.BackendChosen(True, is_local))
+    launch(on_own_device, tls=tls, runs=str(tmp_path))
+    assert ("ranks by NCCL" if has_nccl else "NCCL, which is not encrypted") in notices[0]
+    assert os.environ.get("NCCL_SOCKET_IFNAME") == (f"={socket.if_indextoname(1)}" if has_nccl else None)
 
 
 def test_a_non_finite_batch_is_left_out_with_its_statistics(tmp_path: Path) -> None:

@@ -77,7 +77,8 @@ class DeviceGroupFactory:
         if self._gpus is not None and have_distinct_gpus(group.members):
             failed = f"{staged}, because NCCL could not connect (see NCCL_DEBUG=WARN and NCCL_SOCKET_IFNAME)"
             return failed if group.fallbacks else self._gpus.describe(group, payload)
-        return f'{staged}; via = "allreduce" allows NCCL, which is not encrypted' if self._is_nccl_off else staged
+        hint = 'NCCL, which is not encrypted, needs via = "allreduce" without tls = "on"'
+        return f"{staged}; {hint}" if self._is_nccl_off else staged
 
     def close(self) -> None:
         if self._gpus is not None:

@@ -79,6 +79,7 @@ class ServerExchange(SwitchableExchange):
         self._client = client
         self._meter = meter
         self._segment: GradientSegment | None = None
+        self._replacement: Exchange | None = None
         self._is_ready = False
         self._delta_codec: str | None = None
         """The codec of model deltas, once `preset = "auto"` has switched to them."""
@@ -94,7 +95,8 @@ class ServerExchange(SwitchableExchange):
     def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> Exchange:
         job, client = self._job, self._client
         if (chosen := choose_backend(job, client, model, optimizers)).is_allreduce:
-            return allreduce.in_place_of_servers(job, client, self._meter, chosen.is_local)
+            self._replacement = allreduce.in_place_of_servers(job, client, self._meter, chosen.is_local)
+            return self._replacement
         if runs_on_workers(job, model, optimizers, client.rank):
             operations = ReplicaOperations(
                 job, client, self._meter, lambda device: RelayedGroupFactory(client, job.shards, device)
@@ -173,6 +175,10 @@ class ServerExchange(SwitchableExchange):
         self._state.invalidate()
         self._announce_codec({})
         return JoinResult.from_message(self._client.run(self._protocol.rejoin(), self._execute))
+
+    def close(self) -> None:
+        if self._replacement is not None:  # The session knows only this exchange.
+            self._replacement.close()
 
     def load_final(self, versions: Sequence[int]) -> None:
         self._client.run(self._protocol.load_final(versions), self._execute)

@@ -89,7 +89,7 @@ class RankGroup(GroupLifetime):
             release_freed_tensors(PIPELINE_TENSOR_BYTES if is_only_pipeline else LARGE_TENSOR_BYTES)
         if interface := interface_of(host):  # By default, Gloo listens wherever the host's name resolves.
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-            if transport.is_loopback(host) and not (self._job.is_open and self._job.max_workers > 1):
+            if not (transport.is_loopback(host) and self._job.is_open and self._job.max_workers > 1):
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)  # It also binds NCCL between workers.
         self.mesh = TorchMesh(self._job.parallel, self.links.rank, store, device, first_failure=self.links.failure)
         name = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""

@@ -60,7 +60,10 @@ class PenaltyOnHead(Idiom):
 
     def loss(self, run, tokens, labels):
         weight = run.model.head.weight
-        return super().loss(run, tokens, labels) + 0.1 * (weight @ weight.T - torch.eye(len(weight), device=run.device)).square().mean()
+        return (
+            super().loss(run, tokens, labels)
+            + 0.1 * (weight @ weight.T - torch.eye(len(weight), device=run.device)).square().mean()
+        )
 
 
 class TwoViews(Idiom):
