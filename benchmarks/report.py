@@ -86,7 +86,7 @@ def _method(row: Row) -> str:
 
 
 def _target(row: Row) -> str:
-    if (target := row.get("target")) is None:
+    if (target := row.get("target")) is None or (not target and "higher_is_better" not in row):  # Older rows had 0.
         return ""
     at_least = row.get("higher_is_better", row["passed"] == (row["ratio"] >= target))
     return f"{'≥' if at_least else '≤'} {target:g}, {'met' if row['passed'] else '**missed**'}"
