@@ -263,8 +263,8 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
 """For each feature, those that it does not support, each with the reason and the fix. The first match is reported."""
 
 _KEEP_SERVERS = {
-    "several servers", "colocated servers", "remote servers", "elastic joining", "local steps", "split models",
-    "machines", "automatic compression", "radial merging", "network emulation",
+    "several servers", "colocated servers", "remote servers", "elastic joining", "local steps", "machines",
+    "automatic compression", "radial merging", "network emulation",
 }  # fmt: skip
 """Features with which a job without `via` uses the servers, in addition to those that all-reduce excludes."""
 
@@ -303,9 +303,18 @@ def conflicts(names: Iterable[str]) -> Iterator[Exclusion]:
 
 def may_choose_allreduce(job: Any) -> bool:
     """Return whether a job uses all-reduce if every worker turns out to have its own accelerator."""
+    return job.chooses_backend and not settings_for_servers(job)
+
+
+def settings_for_servers(job: Any) -> str:
+    """Return the settings because of which a job without `via` keeps the servers, or "" if it has none."""
     used = features(job)
-    is_only_copy = job.max_workers == 1 and "surviving a failure" in used  # The model would be lost with its worker.
-    return job.chooses_backend and not (is_only_copy or used & _KEEP_SERVERS or used & EXCLUSIONS["all-reduce"].keys())
+    found = used & (_KEEP_SERVERS | EXCLUSIONS["all-reduce"].keys())
+    if job.max_workers == 1:  # The model would be lost with its worker.
+        found |= used & {"surviving a failure"}
+    if "split models" in used and (others := used & {"served runs", "auto"}):
+        found |= {"split models", *others}  # Workers may be split differently, or switch to local steps.
+    return " and ".join(sorted({FEATURES[name].setting.format(j=job) for name in found}))
 
 
 def require(name: str, job: Any, *others: str) -> None:

@@ -55,6 +55,17 @@ def on_own_device(worker: Any) -> None:
     assert not books.waits
 
 
+def fit_split(worker: Any) -> None:
+    """One epoch with a global batch of 8."""
+    model, loader = small_model(), DataLoader(TensorDataset(*regression(32)), 8 // worker.data_world)
+    model, optimizer, loader = worker.prepare(model, OPTIMIZERS["adam"](model.parameters()), loader)
+    for x, y in loader:
+        mse(model, x.to(worker.device), y.to(worker.device)).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+        optimizer.zero_grad()
+
+
 def count_steps(worker: Any) -> None:
     """Write the counts of a step in which none of the periodic checks is due."""
     layers = [layer for _ in range(3) for layer in (nn.Linear(600, 600), nn.BatchNorm1d(600))]

@@ -23,7 +23,7 @@ from paceline.protocol import messages as m
 from paceline.runtime.launch.threads import launch_threads
 from tests.devices import fake_collectives, fake_device
 from tests.devices.fake_module import module
-from tests.devices.on_devices import CPU, count_steps, fit, lose_one, net
+from tests.devices.on_devices import CPU, count_steps, fit, fit_split, lose_one, net
 from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model, wait_for
 from tests.support.raw_events import read
 from tests.train.test_resume import back_to, numbers
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.usefixtures("two_devices")
 
 @pytest.fixture
 def processes(monkeypatch: pytest.MonkeyPatch) -> Any:
-    for name, value in fake_device.environment(devices=3).items():
+    for name, value in fake_device.environment(devices=4).items():
         monkeypatch.setenv(name, value)
     return functools.partial(paceline.launch, progress=False)
 
@@ -66,6 +66,19 @@ def test_the_others_continue_when_a_worker_with_its_own_device_dies(tmp_path: Pa
     epochs = [event for event in read(run.folder / "events" / "server-0.jsonl") if event["kind"] == "epoch"]
     assert uses_allreduce(run)
     assert [(epoch["examples"], epoch["used"]) for epoch in epochs] == [(60, 60)]
+
+
+def test_split_workers_choose_allreduce_too(tmp_path: Path, processes: Any) -> None:
+    run = processes(fit_split, workers=2, fsdp=2, runs=str(tmp_path))
+    model, (x, y) = small_model(), regression(32)
+    optimizer = OPTIMIZERS["adam"](model.parameters())
+    for rows in torch.arange(32).split(8):
+        mse(model, x[rows], y[rows]).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+        optimizer.zero_grad()
+    assert uses_allreduce(run)
+    assert difference(run.weights(), model.state_dict()) <= 1e-9
 
 
 @pytest.mark.parametrize(("fault", "says"), [
@@ -104,6 +117,13 @@ def test_runs_that_keep_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     run = launch(train, runs=str(tmp_path), via="servers" if reason == "via" else "auto")
     assert not uses_allreduce(run)
     assert difference(run.weights(), launch(functools.partial(fit, devices={}), runs=str(tmp_path)).weights()) == 0
+
+
+def test_a_run_names_the_setting_that_keeps_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    notices: list[str] = []
+    monkeypatch.setattr("paceline.exchange.servers.backend_choice.notice", notices.append)
+    assert not uses_allreduce(launch(on_own_device, servers=2, runs=str(tmp_path)))
+    assert [each.rpartition("because ")[2] for each in notices] == ["it has servers = 2"]
 
 
 @pytest.mark.parametrize("starts_on_devices", [True, False])

@@ -329,7 +329,7 @@ def test_threads_change_no_bit_of_an_update(clips):
 
 @pytest.mark.parametrize(("settings", "busy", "expected"), [
     ({}, 2, 14), ({}, 16, 1), ({"servers": 2}, 2, 7), ({"fsdp": 4}, 2, 8), ({"threads": 1}, 2, 1),
-    ({"servers": "colocated"}, 2, 1),
+    ({"servers": "colocated"}, 2, 1), ({"network": "100mbit"}, 0, 1),
 ])  # fmt: skip
 def test_a_server_takes_its_share_of_the_free_cores(monkeypatch, settings, busy, expected):
     monkeypatch.setattr(shard_driver, "cores", lambda: 16)

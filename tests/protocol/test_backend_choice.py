@@ -77,7 +77,7 @@ def test_a_transport_that_has_worked_gets_a_second_try() -> None:
 
 @pytest.mark.parametrize("settings", [
     {}, {"via": "auto"}, {"preset": "auto"}, {"preset": "sync-sgd"}, {"workers": 1}, {"listen": "127.0.0.1:0"},
-    {"save_every": 5, "on_failure": "restart", "precision": "bf16", "accumulate": 2},
+    {"save_every": 5, "on_failure": "restart", "precision": "bf16", "accumulate": 2}, {"fsdp": 2},
 ], ids=str)  # fmt: skip
 def test_jobs_that_may_choose_keep_that_when_they_are_stored(settings: dict[str, Any]) -> None:
     job = jobs.job(**settings)
@@ -88,7 +88,8 @@ def test_jobs_that_may_choose_keep_that_when_they_are_stored(settings: dict[str,
 @pytest.mark.parametrize("settings", [
     {"via": "servers"}, {"via": "ps"}, {"when": "asp"}, {"servers": 2}, {"servers": "colocated"}, {"workers": "2:4"},
     {"every": 8}, {"codec": "int8"}, {"codec": "auto"}, {"overlap": "full"}, {"network": "100mbit"},
-    {"link_bits_per_s": 1e6}, {"fsdp": 2}, {"workers": 1, "on_failure": "restart"},
+    {"link_bits_per_s": 1e6}, {"fsdp": 2, "listen": "127.0.0.1:0"},
+    {"workers": 1, "on_failure": "restart"},
 ], ids=str)  # fmt: skip
 def test_jobs_that_keep_the_servers(settings: dict[str, Any]) -> None:
     assert not may_choose_allreduce(jobs.job(**jobs.to_table(jobs.job(jobs.job(**settings), seed=1))))

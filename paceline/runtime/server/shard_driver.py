@@ -66,6 +66,8 @@ def update_threads(job: Job, busy_cores: int) -> int:
     """Return a server's share of the cores that the workers on its host leave free."""
     if job.threads or torch.get_num_threads() > 1 or job.servers.placement == "colocated":
         return 1  # The user has set the number, or the server is a thread of a process that computes.
+    if job.network:
+        return 1  # The emulated hosts share these cores.
     neighbours = -(-job.shards // max(1, len(set(job.servers.hosts))))
     return max(1, (cores() - busy_cores * job.parallel.ranks) // neighbours)
 

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from paceline import job as jobs
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import OptimizerError
 from paceline.exchange.allreduce.model_edits import encode_settings
@@ -20,6 +21,7 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.factory import create_exchange
 from paceline.exchange.groups.step_metadata import digest
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
+from paceline.exchange.servers.backend_choice import may_propose, memory_obstacle, propose
 from paceline.exchange.servers.optimizer_placement import need_for_servers
 from paceline.exchange.servers.optimizer_rebuild_check import rebuild_problem
 from paceline.job import Job
@@ -91,6 +93,8 @@ class SplitExchange(Exchange):
         if split.pipeline is not None:
             self._share_buffers = commands.register_one_way("share buffers", split.pipeline.buffers.after_loading)
         self._inner: Exchange
+        if on_servers and self._chooses_allreduce(split):
+            on_servers, context = False, (jobs.job(job, via="allreduce"), self._client, self._meter)
         if on_servers or job.uses_local_steps:
             self._mirror = Mirror(whole, commands)
             self._stepper = ShardStepper(self._mirror)
@@ -106,6 +110,17 @@ class SplitExchange(Exchange):
                 split.pipeline.disable_balancing()  # Measurements would give each worker its own cuts.
             self._inner = AllReduceExchange(self._client, self._meter, SplitAllReduce(*context, whole, commands))
         self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
+
+    def _chooses_allreduce(self, split: SplitModel) -> bool:
+        """Return whether this job has no `via`, and all its workers turn out to have their own accelerators."""
+        job, mesh = self._job, split.mesh
+        if mesh.device.type == "cpu" or job.max_workers == 1 or _shard_problem(split):
+            return False
+        if not may_propose(job, is_reported=self._is_leader and self._client.rank == 0):
+            return False
+        trained = [shard.value for shard in split.shards if shard.is_held and shard.parameter.requires_grad]
+        obstacle = max(mesh.all_gather("free memory", memory_obstacle(trained, mesh.device)))
+        return self._commands.lead(lambda: propose(self._client, mesh.device, obstacle).is_allreduce, bool, "backend")
 
     # Running the inner exchange ---------------------------------------------------------------------------------------
 
