@@ -140,8 +140,8 @@ class Job:
     process gets a network namespace, which needs root and iproute2. Without them, only the bandwidth of each connection
     is limited. With `machines`, it applies to the links between them, and needs no root."""
     codec: str = "none"
-    """Compression for gradients and model deltas: "half", "int8", "int4", "sign", "topk:1%", "randk:1%" or
-    "powersgd:4". "auto" uses "int8" if the link to the servers is slow enough to gain from it. Between `machines`,
+    """Compression for gradients and model deltas: "half", "int8", "int4", "sign", "topk:1%", "randk:1%", "sparse"
+    or "powersgd:4". "auto" uses "int8" if the link to the servers is slow enough to gain from it. Between `machines`,
     "int8" compresses activations and their gradients."""
     codec_down: str = "none"
     """Compression for the weight updates that servers send back. Workers then compute with approximate weights; saved

@@ -5,7 +5,7 @@ from paceline.codecs.core import REGISTRY, Codec, Form, Plain, label, parse, sha
 from paceline.codecs.half import Half
 from paceline.codecs.low_rank import PowerSGD
 from paceline.codecs.quantization import Int4, Int8, Sign
-from paceline.codecs.sparsification import RandK, TopK
+from paceline.codecs.sparsification import RandK, SparseTwoBit, TopK
 
 __all__ = [
     "REGISTRY",
@@ -18,6 +18,7 @@ __all__ = [
     "PowerSGD",
     "RandK",
     "Sign",
+    "SparseTwoBit",
     "TopK",
     "check",
     "label",

@@ -1,4 +1,4 @@
-"""Sparsification codecs, which send a subset of the elements: top-k and random-k."""
+"""Sparsification codecs, which send a subset of the elements: top-k, random-k, and top-k with 2-bit values."""
 
 from __future__ import annotations
 
@@ -129,3 +129,58 @@ class RandK(Sparse):
             indices = ends[:-1] + raw % np.diff(ends)
             drawn.append((blocks, torch.from_numpy(indices.astype(np.int64))))
         return drawn
+
+
+@register
+@dataclass(frozen=True)
+class SparseTwoBit(Codec):
+    """Send the 64 largest of each 4,096 elements as a sign and one of two magnitudes, and keep `decay` of the error
+    (after SparseLoCo). It is meant for model deltas that are exchanged every few steps."""
+
+    decay: float = 0.95
+    kind: ClassVar[str] = "sparse"
+    rough: ClassVar[bool] = True
+    size: ClassVar[int] = 4096
+    stride: ClassVar[int] = 64
+    """One element in this many is sent, as 16 bits: its index, then its magnitude's number and its sign."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.decay <= 1:
+            raise JobError(f"codec sparse with decay = {self.decay}", "use a factor from 0 to 1, such as 0.95")
+
+    def nbytes(self, form: Form) -> int:
+        return 8 * math.ceil(form.numel / self.size) + 2 * math.ceil(form.numel / self.stride)
+
+    def encode(
+        self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
+    ) -> tuple[list[Tensor], Any]:
+        levels, codes = [], []
+        for blocks in block_rows(add_error(values, error, left), self.size):
+            count = math.ceil(blocks.shape[1] / self.stride)
+            magnitudes, indices = blocks.abs().topk(count, dim=1)
+            halves = magnitudes.float().tensor_split(2, dim=1)
+            means = torch.stack([half.sum(1) / max(half.shape[1], 1) for half in halves], dim=1)
+            symbols = 2 * (blocks.gather(1, indices) < 0)
+            symbols[:, halves[0].shape[1] :] += 1
+            blocks.scatter_add_(1, indices, -_signed(means).gather(1, symbols).to(blocks.dtype))
+            levels.append(means.view(-1))
+            codes.append((indices + self.size * symbols).to(torch.int16).view(-1))
+        left.mul_(self.decay)
+        return [*levels, *codes], None
+
+    def decode(self, payload: Tensor, form: Form) -> Tensor:
+        start = 8 * math.ceil(form.numel / self.size)
+        levels, codes = (
+            _signed(payload[:start].view(torch.float32).view(-1, 2)),
+            payload[start:].view(torch.int16).long(),
+        )
+        blocks = torch.arange(codes.numel(), device="cpu") // (self.size // self.stride)
+        where = blocks * self.size + codes % self.size
+        if int(where.max()) >= form.numel:
+            raise FrameError(f"a sparse index is beyond the tensor's {form.numel} elements")
+        return torch.zeros(form.numel, device="cpu").index_put_((where,), levels[blocks, codes // self.size % 4])
+
+
+def _signed(magnitudes: Tensor) -> Tensor:
+    """Return each block's four values: its two magnitudes, and then their negatives."""
+    return torch.cat([magnitudes, -magnitudes], dim=1)

@@ -12,7 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.codecs import REGISTRY, Codec, Form, PowerSGD, RandK, TopK, kernels, label, parse
+from paceline.codecs import REGISTRY, Codec, Form, PowerSGD, RandK, SparseTwoBit, TopK, kernels, label, parse
 from paceline.codecs.core import BLOCK
 from paceline.codecs.error_feedback import FeedbackState, encode
 from paceline.codecs.quantization import Quantized
@@ -26,7 +26,7 @@ from paceline.model.tensor_bytes import as_bytes, dtype_of
 
 SGD = OptimizerSpec("torch.optim.sgd:SGD", ({"lr": 0.1},), True)
 SHAPES = [(7, 5), (), (0, 4), (9,), (3, 3, 2, 2), (BLOCK + 3,), (300, 301)]
-EVERY = [cls() for cls in REGISTRY.values()]
+EVERY = [SparseTwoBit(decay=1.0) if cls is SparseTwoBit else cls() for cls in REGISTRY.values()]
 WITH_FEEDBACK = [codec for codec in EVERY if codec.feedback and codec.kind != "none"]
 
 NOTHING = FeedbackState()
@@ -89,7 +89,7 @@ def test_payload_plus_residual_equals_the_input(codec: Codec, seed: int, steps: 
 @with_feedback
 def test_error_feedback_delivers_a_constant_gradient(codec: Codec) -> None:
     gradient, arrived, kept = random(60, 50), torch.zeros(60, 50), FeedbackState()
-    steps = 2000 if isinstance(codec, TopK | RandK) else 200
+    steps = 2000 if isinstance(codec, TopK | RandK | SparseTwoBit) else 200
     for _ in range(steps):
         found, kept = sent(codec, gradient, kept)
         arrived += found
@@ -119,6 +119,22 @@ def test_quantization_error_is_at_most_half_a_step(codec: Quantized) -> None:
     arrived, _ = sent(codec, values)
     most = values.view(-1, codec.size).abs().amax(1, keepdim=True)
     assert ((arrived - values).view(-1, codec.size).abs() <= most / codec.levels / 2 * 1.0001).all()
+
+
+def test_sparse_sends_the_largest_of_each_block_at_two_magnitudes_and_decays_its_error() -> None:
+    gradient = random(1, 2 * 4096 + 130)
+    arrived, kept = sent(SparseTwoBit(), gradient)
+    for block, found, count in zip(gradient[0].split(4096), arrived[0].split(4096), (64, 64, 3), strict=True):
+        expected = torch.zeros_like(block)
+        for half in block.abs().argsort(descending=True)[:count].tensor_split(2):
+            expected[half] = block[half].sign() * block[half].abs().mean()
+        assert torch.allclose(found, expected)
+    assert kept.error is not None
+    assert torch.allclose(kept.error, 0.95 * (gradient - arrived)[0])
+    with pytest.raises(FrameError, match="beyond"):
+        SparseTwoBit().decode(torch.full((12,), 255, dtype=torch.uint8), Form(100))
+    with pytest.raises(JobError, match="decay = 2"):
+        parse("sparse:2")
 
 
 @pytest.mark.parametrize("values", ["fp32", "fp16"])

@@ -114,12 +114,12 @@ def test_a_slow_link_switches_to_local_steps_that_learn(tmp_path, link, bytes_pe
 
 @pytest.mark.parametrize("settings", [{"link": "unix", "servers": 2}, {}], ids=["sockets", "shared memory"])
 def test_the_codec_follows_the_link_in_both_directions_and_survives_a_rejoin(tmp_path, link, settings):
-    link(1e5, [(4, 2e6), (14, 1e9), (30, 2e5)])
+    link(1e5, [(4, 2e6), (14, 1e9), (50, 2e5)])
     ends = []
 
     def train(worker):
         def reconnect_once(*_):
-            if worker.rank and worker.version == 36 and not worker._context.client.protocol.incarnation:
+            if worker.rank and worker.version == 62 and not worker._context.client.protocol.incarnation:
                 worker._context.client.protocol.was_interrupted = True
 
         worker._stepper.observers.append(reconnect_once)
@@ -138,6 +138,20 @@ def test_the_codec_follows_the_link_in_both_directions_and_survives_a_rejoin(tmp
     plain = wide_model()
     plain.load_state_dict(fit(None, 8)[0])
     assert loss_of(run) < 1.2 * mse(plain, *regression(192))
+
+
+def test_a_long_run_on_a_very_slow_link_learns_with_the_sparse_codec(tmp_path, link):
+    link(2e4)
+    ends = []
+
+    def train(worker):
+        worker.expect_steps(1000)
+        ends.append(fit(worker, 4))
+
+    run = launch_threads(train, preset="auto", runs=tmp_path)
+    assert (plans(run)[0][1], plans(run)[-1][1]) == ("int4", "sparse")
+    assert difference(ends[0][0], ends[1][0]) == 0
+    assert loss_of(run) < 0.1
 
 
 def test_batches_divided_by_speed_give_the_result_of_one_process_also_after_a_resume(tmp_path, link):

@@ -15,7 +15,7 @@ from paceline.protocol.dispatch import batch_dispatcher as batches
 from paceline.protocol.dispatch.epochs import create_epochs
 
 WORKERS, BATCH, MBIT = (0, 1), 8, 1e6 / 8
-BYTES = {"none": 4, "int8": 1.02, "int4": 0.57}
+BYTES = {"none": 4, "int8": 1.02, "int4": 0.57, "sparse": 0.034}
 
 
 class Cluster:
@@ -33,6 +33,8 @@ class Cluster:
         links = {1: m.LinkSpeed(mbit * MBIT, 0.001)} if mbit else {}
         self.tuner = Autotuner(ExchangeCosts(spec, 1, links), self.epochs, **settings)
         self.said, self.updates, self.exchange = [], 0, None
+        self.burst = 0
+        """The bytes of a message that the link may or may not pass at once."""
         self.hear(self.tuner.report(0, replace(self.timing, is_first=True), WORKERS, 0))
 
     @property
@@ -52,7 +54,8 @@ class Cluster:
         relative = {rank: self.slow**rank * (self.fixed + (1 - self.fixed) * sizes[rank] / BATCH) for rank in WORKERS}
         busy_s = {rank: steps[rank] * self.step_s * relative[rank] * self.jitter() for rank in WORKERS}
         send_s = self.elements * (2e-10 if plan.codec == "none" else self.coding_s)
-        wire_s = self.elements * BYTES[plan.codec] / (self.mbit * MBIT) * self.jitter() if self.mbit else 0.0
+        nbytes = max(1, self.elements * BYTES[plan.codec] - self.burst * (self.updates // 7 % 3 > 0))
+        wire_s = nbytes / (self.mbit * MBIT) * self.jitter() if self.mbit else 0.0
         total_s, longest_s = 0.001 + 2 * wire_s + 3 * send_s, max(busy_s.values())
         period_s = max(longest_s + send_s, total_s) if plan.every > 1 else longest_s + total_s
         for rank in WORKERS:
@@ -115,6 +118,35 @@ def test_a_link_that_recovers_ends_compression_and_overlap():
     cluster.run()
     assert cluster.plan == m.SyncPlan(1, "none", 0, is_final=True, stays_local=True)
     assert "own optimizer state" in cluster.said[-1]
+
+
+@pytest.mark.parametrize(
+    ("mbit", "run_steps", "coding_s", "codec"),
+    [
+        (4, 5000, 8e-9, "sparse"),
+        (4, 400, 8e-9, "int4"),
+        (4, 0, 8e-9, "int4"),
+        (30, 5000, 8e-9, "int4"),
+        (4, 5000, 6e-8, "int4"),
+    ],
+)
+def test_the_sparse_codec_replaces_only_long_intervals_of_long_runs_by_short_ones(mbit, run_steps, coding_s, codec):
+    cluster = Cluster(5_000_000, mbit, 0.5, run_steps=run_steps, coding_s=coding_s, noise=0.1)
+    assert cluster.run() > 0.85 * 2 * BATCH / 0.5
+    assert (cluster.plan.codec, cluster.plan.every <= 4) == (codec, codec == "sparse")
+    assert len(cluster.said) <= 4
+    cluster.mbit = 1000
+    cluster.run()
+    assert cluster.plan.codec == "none"
+
+
+def test_a_link_that_passes_small_messages_in_a_burst_does_not_keep_tempting_the_plan():
+    cluster = Cluster(90_000, 1, 0.1)
+    cluster.burst = 64_000
+    cluster.run(1500)
+    said = len(cluster.said)
+    assert cluster.run(1000) > 0.9 * 2 * BATCH / 0.1
+    assert len(cluster.said) <= said + 2
 
 
 def test_a_brief_stall_changes_nothing():

@@ -12,7 +12,7 @@ from paceline.costs.units import Seconds
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, broadcast, notice
 from paceline.protocol.autotune import notices, work_division
-from paceline.protocol.autotune.exchange_costs import MARGIN, ExchangeCosts
+from paceline.protocol.autotune.exchange_costs import CODECS, MARGIN, SPARSE_INTERVAL, SPARSE_RUN_STEPS, ExchangeCosts
 from paceline.protocol.autotune.timings import Window
 from paceline.protocol.dispatch import batch_dispatcher as batches
 from paceline.protocol.dispatch.epochs import Epochs
@@ -30,6 +30,8 @@ SYNC_SAMPLES, LOCAL_SAMPLES, MAX_SAMPLES = 5, 2, 1000
 """A window has at least this many synchronous steps or exchanges of deltas, and at most that many."""
 WINDOW_S = 4.0
 """After the trial, a window also lasts this long, and two in a row must call for the same change."""
+PROBATION, BACKOFF, MAX_SETBACKS = 4, 4, 4
+"""If a tighter plan fails within so many windows, the next needs this factor more windows in a row, up to so often."""
 TRIAL_WINDOWS = 6
 """The trial ends with the first window that changes nothing, or after this many."""
 OPTIMIZER_S_PER_ELEMENT = 4e-9
@@ -55,8 +57,12 @@ class Autotuner:
     _window_s: dict[int, float] = field(default_factory=dict)
     _trial_windows: int = TRIAL_WINDOWS
     """The windows that are left of the trial."""
-    _suspected: set[str] = field(default_factory=set)
-    """The kinds of change that the last window called for."""
+    _streaks: dict[str, int] = field(default_factory=dict)
+    """How many windows in a row have called for each kind of change."""
+    _setbacks: int = 0
+    """How many tighter plans had to be loosened again."""
+    _probation: int = 0
+    """The windows that the last tighter plan must still survive."""
     _remarks: set[str] = field(default_factory=set)
     _can_switch: bool = True
 
@@ -77,7 +83,7 @@ class Autotuner:
         self._restart()
 
     def _restart(self) -> None:
-        self._timings, self._window_s, self._suspected, self._remarks = {}, {}, set(), set()
+        self._timings, self._window_s, self._streaks, self._remarks = {}, {}, {}, set()
         self._trial_windows = TRIAL_WINDOWS
         self.costs.forget()
 
@@ -132,14 +138,9 @@ class Autotuner:
         remark, text = ("", "") if shares or kind or not is_measured else self._remark(plan, window, exchange_s)
         wanted = {"shares" if shares else "", kind, "" if remark in self._remarks else remark} - {""}
         was_trial = self._trial_windows > 0
-        due = wanted if was_trial else wanted & self._suspected
-        if kind in due and plan.is_final and not plan.is_local:  # Workers must first stop sending during backward.
-            due = due - {kind}
-        self._suspected = wanted - due
-        if due - {remark} or not is_measured:
-            self._trial_windows = max(0, self._trial_windows - 1)
-        else:
-            self._trial_windows = 0
+        due = self._confirm(wanted, plan)
+        is_settled = is_measured and not due - {remark}
+        self._trial_windows = 0 if is_settled else max(0, self._trial_windows - 1)
 
         out: list[Action] = []
         if shares and "shares" in due:
@@ -156,6 +157,21 @@ class Autotuner:
             self._remarks.add(remark)
             out.append(_say(text))
         return out
+
+    def _confirm(self, wanted: set[str], plan: m.SyncPlan) -> set[str]:
+        """Return the kinds of change that enough windows in a row have called for."""
+        needed = dict.fromkeys(wanted, 1 if self._trial_windows else 2)
+        if self._setbacks:
+            needed["tighter"] = 2 * BACKOFF**self._setbacks
+        streaks = {kind: self._streaks.get(kind, 0) + 1 for kind in wanted}
+        due = {kind for kind in wanted if streaks[kind] >= needed[kind]}
+        if plan.is_final and not plan.is_local:  # Workers must first stop sending during backward.
+            due.discard("looser")
+        self._streaks = {kind: streak for kind, streak in streaks.items() if kind not in due}
+        if "looser" in due and self._probation:
+            self._setbacks, self._probation = min(self._setbacks + 1, MAX_SETBACKS), 0
+        self._probation = PROBATION if "tighter" in due else max(0, self._probation - 1)
+        return due
 
     def _close_window(self, plan: m.SyncPlan, workers: Collection[int]) -> Window | None:
         """Return the timings since the last window, once there are enough."""
@@ -191,31 +207,51 @@ class Autotuner:
     def _better_plan(
         self, plan: m.SyncPlan, window: Window, step_s: float, timed: str, exchange_s: float, updates: int
     ) -> tuple[str, m.SyncPlan]:
-        """Return the kind of change that the timings call for, or "", and the new plan. `timed` is their codec."""
-        costs = self.costs
+        """Return the kind of change that the timings call for, or "", and the new plan. `timed` is their codec.
+
+        A plan is "looser" with a stronger codec or a longer interval, and "tighter" with the opposite.
+        """
         if not (plan.is_local or self._may_switch):
             return "", plan
-        codec = costs.codec_for(step_s, plan.codec if plan.is_local else None)
-        times = {name: exchange_s if name == timed else costs.exchange_s(name) for name in ("none", codec)}
-        steps = costs.steps_for(codec, times[codec], step_s)
-        every, since = _limited(steps, window.run_steps), plan.since if plan.is_local else updates
-        intervals = self._intervals(window, every)
+        since = plan.since if plan.is_local else updates
 
-        cheap_s = max(NEGLIGIBLE_S, SYNC_OVERHEAD * step_s)
-        cheap_s *= 1 / HYSTERESIS if plan.every > 1 else 1 if self._trial_windows and not plan.is_local else HYSTERESIS
-        if not intervals and (times["none"] <= cheap_s or not costs.links):
-            return "shorter" if plan.every > 1 else "", m.SyncPlan(1, "none", since, is_final=True, stays_local=True)
-        better = m.SyncPlan(every, codec, since, is_final=True, intervals=intervals)
-        if plan.every == 1 or (every > plan.every and steps > math.sqrt(MARGIN) * plan.every):
-            return "longer", better
-        if HYSTERESIS * every <= plan.every:
-            return "shorter", better
-        if codec != plan.codec:
-            return "codec", better
-        current = {rank: plan.intervals.get(rank, plan.every) for rank in window.paces}
-        proposed = intervals or dict.fromkeys(current, every)
+        def plan_with(codec: str) -> tuple[m.SyncPlan, float]:
+            seconds = exchange_s if codec == timed else self.costs.exchange_s(codec)
+            steps = self.costs.steps_for(codec, seconds, step_s)
+            intervals = self._intervals(window, every := _limited(steps, window.run_steps))
+            is_cheap = codec == "none" and (seconds <= self._cheap_s(plan, step_s) or not self.costs.links)
+            if is_cheap and not intervals:
+                return m.SyncPlan(1, codec, since, is_final=True, stays_local=True), 1
+            return m.SyncPlan(every, codec, since, is_final=True, intervals=intervals), steps
+
+        same, steps = plan_with(plan.codec)
+        if same.every == plan.every == 1:
+            return "", plan
+        change = CODECS.index(codec := self._codec(plan, window, step_s)) - CODECS.index(plan.codec)
+        if change > 0 or (change and plan.codec == "sparse" and steps > SPARSE_INTERVAL):
+            return "looser", plan_with(codec)[0]
+        if same.every > plan.every and (plan.every == 1 or steps > math.sqrt(MARGIN) * plan.every):
+            return "looser", same
+        if change < 0:  # One codec at a time: a link may pass a small message much faster than a large one.
+            return "tighter", plan_with(CODECS[CODECS.index(plan.codec) - 1])[0]
+        if HYSTERESIS * same.every <= plan.every:
+            return "tighter", same
+        current, proposed = ({r: each.intervals.get(r, each.every) for r in window.paces} for each in (plan, same))
         is_better = self._varies_steps and work_division.are_better_intervals(window, current, proposed)
-        return "intervals" if is_better else "", better
+        return "intervals" if is_better else "", same
+
+    def _cheap_s(self, plan: m.SyncPlan, step_s: float) -> float:
+        """Return the longest exchange that workers should wait for at every step."""
+        cheap_s = max(NEGLIGIBLE_S, SYNC_OVERHEAD * step_s)
+        if self._trial_windows and not plan.is_local:
+            return cheap_s
+        return cheap_s * HYSTERESIS if plan.every == 1 else cheap_s / HYSTERESIS
+
+    def _codec(self, plan: m.SyncPlan, window: Window, step_s: float) -> str:
+        codec = self.costs.codec_for(step_s, plan.codec if plan.is_local else None)
+        may_be_sparse = window.run_steps >= SPARSE_RUN_STEPS and len(window.paces) <= 2 and not self._varies_steps
+        slack = HYSTERESIS if plan.codec == "sparse" else 1
+        return "sparse" if may_be_sparse and self.costs.favours_sparse(codec, step_s, slack) else codec
 
     def _intervals(self, window: Window, every: int) -> dict[int, int]:
         """Return each worker's steps between exchanges, or nothing if all should take `every`."""

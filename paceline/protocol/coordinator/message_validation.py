@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from paceline.errors import FrameError
 from paceline.model.spec import ALL_OPTIMIZERS
 from paceline.protocol import messages as m
-from paceline.protocol.autotune.exchange_costs import ELEMENT_BYTES
+from paceline.protocol.autotune.exchange_costs import CODECS
 from paceline.protocol.manifest import FILE_NAME
 
 
@@ -28,7 +28,7 @@ def _problem(message: m.Message, versions: Sequence[int]) -> str:
             return f"the amounts {_amounts(message)}"
         case m.Progress(epoch, read, components) if epoch < 0 or read < -1 or "place" not in components:
             return f"no valid position (epoch {epoch}, batch {read})"
-        case m.Timing(exchange=m.ExchangeTiming(codec)) if codec not in ("none", *ELEMENT_BYTES):
+        case m.Timing(exchange=m.ExchangeTiming(codec)) if codec not in CODECS:
             return f"the codec {codec!r}"
         case m.Register():
             return _register_problem(message)
