@@ -140,20 +140,6 @@ def test_the_codec_follows_the_link_in_both_directions_and_survives_a_rejoin(tmp
     assert loss_of(run) < 1.2 * mse(plain, *regression(192))
 
 
-def test_a_long_run_on_a_very_slow_link_learns_with_the_sparse_codec(tmp_path, link):
-    link(2e4)
-    ends = []
-
-    def train(worker):
-        worker.expect_steps(1000)
-        ends.append(fit(worker, 4))
-
-    run = launch_threads(train, preset="auto", runs=tmp_path)
-    assert (plans(run)[0][1], plans(run)[-1][1]) == ("int4", "sparse")
-    assert difference(ends[0][0], ends[1][0]) == 0
-    assert loss_of(run) < 0.1
-
-
 def test_batches_divided_by_speed_give_the_result_of_one_process_also_after_a_resume(tmp_path, link):
     link(1e9, slow=4)
     job = jobs.job(preset="auto", save_every=11, runs=tmp_path, name="run")

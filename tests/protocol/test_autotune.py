@@ -15,7 +15,7 @@ from paceline.protocol.dispatch import batch_dispatcher as batches
 from paceline.protocol.dispatch.epochs import create_epochs
 
 WORKERS, BATCH, MBIT = (0, 1), 8, 1e6 / 8
-BYTES = {"none": 4, "int8": 1.02, "int4": 0.57, "sparse": 0.034}
+BYTES = {"none": 4, "int8": 1.02, "int4": 0.57}
 
 
 class Cluster:
@@ -118,26 +118,6 @@ def test_a_link_that_recovers_ends_compression_and_overlap():
     cluster.run()
     assert cluster.plan == m.SyncPlan(1, "none", 0, is_final=True, stays_local=True)
     assert "own optimizer state" in cluster.said[-1]
-
-
-@pytest.mark.parametrize(
-    ("mbit", "run_steps", "coding_s", "codec"),
-    [
-        (4, 5000, 8e-9, "sparse"),
-        (4, 400, 8e-9, "int4"),
-        (4, 0, 8e-9, "int4"),
-        (30, 5000, 8e-9, "int4"),
-        (4, 5000, 6e-8, "int4"),
-    ],
-)
-def test_the_sparse_codec_replaces_only_long_intervals_of_long_runs_by_short_ones(mbit, run_steps, coding_s, codec):
-    cluster = Cluster(5_000_000, mbit, 0.5, run_steps=run_steps, coding_s=coding_s, noise=0.1)
-    assert cluster.run() > 0.85 * 2 * BATCH / 0.5
-    assert (cluster.plan.codec, cluster.plan.every <= 4) == (codec, codec == "sparse")
-    assert len(cluster.said) <= 4
-    cluster.mbit = 1000
-    cluster.run()
-    assert cluster.plan.codec == "none"
 
 
 def test_a_link_that_passes_small_messages_in_a_burst_does_not_keep_tempting_the_plan():

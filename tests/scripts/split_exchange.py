@@ -116,7 +116,7 @@ def switches_to_local_steps(worker: Any) -> None:
     """Dictate a slow link to the colocated coordinator. Without outer momentum, one worker then trains as usual."""
     with pytest.MonkeyPatch.context() as patch:
         dictate_timings(patch.setattr, lambda _: 1e5)
-        patch.setattr("paceline.protocol.autotune.exchange_costs.DENSE", ("none",))
+        patch.setattr("paceline.protocol.autotune.exchange_costs.CODECS", ("none",))
         patch.setattr("paceline.split_worker.exchange.worker.steps_on_servers", lambda *_: True)  # as several workers
         patch.setattr("paceline.exchange.autotuned.overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
         train(worker)

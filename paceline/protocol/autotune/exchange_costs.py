@@ -9,16 +9,11 @@ from paceline.model.layout import ITEMSIZES
 from paceline.model.spec import FROZEN, ModelSpec
 from paceline.protocol import messages as m
 
-ELEMENT_BYTES = {"int8": 1.02, "int4": 0.57, "sparse": 0.034}
+ELEMENT_BYTES = {"int8": 1.02, "int4": 0.57}
 CODECS = ("none", *ELEMENT_BYTES)
 """From the mildest."""
-DENSE = CODECS[:-1]
-"""The codecs that suit any interval."""
-SEND_S, ENCODE_S_PER_ELEMENT = 0.003, {"none": 0.0, "int8": 8e-9, "int4": 8e-9, "sparse": 2e-8}
+SEND_S, ENCODE_S_PER_ELEMENT = 0.003, 8e-9
 """Until it is measured: a worker's time for sending any delta, and in addition for compressing one."""
-SPARSE_INTERVAL, DENSE_INTERVAL, SPARSE_RUN_STEPS = 4, 16, 500
-"""The sparse codec is used at up to the first interval, if the others need the second, in runs of at least this length.
-It needs 64 exchanges to send every element once. These are the conditions under which it learned more."""
 CODING_STAGES = 3
 """The CPU time of a whole exchange, with the server's and the merge, as a multiple of the worker's time for sending."""
 SEND_OVERHEAD = 0.05
@@ -42,7 +37,7 @@ class ExchangeCosts:
     servers: int
     links: dict[int, m.LinkSpeed] = field(default_factory=dict)
     measured_s: dict[str, float] = field(default_factory=dict)
-    _send_s: dict[str, float] = field(default_factory=dict)
+    _send_s: dict[bool, float] = field(default_factory=dict)  # by whether it compresses
     _bytes_per_s: float | None = None
 
     @property
@@ -67,7 +62,7 @@ class ExchangeCosts:
     def observe(self, codec: str, total_s: float, send_s: float | None = None) -> None:
         """Take in a measured exchange."""
         if send_s is not None:
-            self._send_s |= dict.fromkeys(DENSE[1:] if codec in DENSE[1:] else [codec], send_s)
+            self._send_s[codec != "none"] = send_s
         if not total_s / LINK_CHANGE <= self.measured_s.setdefault(codec, total_s) <= total_s * LINK_CHANGE:
             self.measured_s = {codec: total_s}
         rest_s = max(total_s - self.latency_s, 1e-6)
@@ -76,7 +71,8 @@ class ExchangeCosts:
 
     def send_s(self, codec: str) -> float:
         """Return the time for which sending blocks a worker."""
-        return self._send_s.get(codec, SEND_S + self.elements * ENCODE_S_PER_ELEMENT[codec])
+        is_coded = codec != "none"
+        return self._send_s.get(is_coded, SEND_S + is_coded * self.elements * ENCODE_S_PER_ELEMENT)
 
     def exchange_s(self, codec: str) -> float:
         """Return the time from the start of an exchange until the new weights have arrived."""
@@ -90,20 +86,15 @@ class ExchangeCosts:
         return self._bytes_per_s or min(*rates, max(rates) * self.servers / len(rates))
 
     def codec_for(self, step_s: float, current: str | None = None) -> str:
-        """Return the mildest dense codec that delivers an update within a few steps, or nearly as soon as any.
+        """Return the mildest codec that delivers an update within a few steps, or nearly as soon as any.
 
         The `current` codec stays unless it is clearly too slow, or a milder one is clearly fast enough.
         """
-        times = {codec: self.exchange_s(codec) for codec in (DENSE if self.links else DENSE[:1])}
+        times = {codec: self.exchange_s(codec) for codec in (CODECS if self.links else CODECS[:1])}
         enough_s = max(SHORT_DELAY * step_s, MARGIN * min(times.values()))
         if current in times and times[current] <= MARGIN * enough_s:
             return next(codec for codec, s in times.items() if codec == current or s <= enough_s / MARGIN)
         return next(codec for codec, seconds in times.items() if seconds <= enough_s)
-
-    def favours_sparse(self, dense: str, step_s: float, slack: float) -> bool:
-        """Return whether the sparse codec allows a short interval, and `dense` only a long one, within `slack`."""
-        sparse_steps, dense_steps = (self.steps_for(each, self.exchange_s(each), step_s) for each in ("sparse", dense))
-        return sparse_steps <= SPARSE_INTERVAL * slack and dense_steps >= DENSE_INTERVAL / slack
 
     def steps_for(self, codec: str, exchange_s: float, step_s: float) -> float:
         """Return enough steps to hide an exchange behind them, and to make its cost for the worker small."""

@@ -12,7 +12,7 @@ from paceline.costs.units import Seconds
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, broadcast, notice
 from paceline.protocol.autotune import notices, work_division
-from paceline.protocol.autotune.exchange_costs import CODECS, MARGIN, SPARSE_INTERVAL, SPARSE_RUN_STEPS, ExchangeCosts
+from paceline.protocol.autotune.exchange_costs import CODECS, MARGIN, ExchangeCosts
 from paceline.protocol.autotune.timings import Window
 from paceline.protocol.dispatch import batch_dispatcher as batches
 from paceline.protocol.dispatch.epochs import Epochs
@@ -227,8 +227,9 @@ class Autotuner:
         same, steps = plan_with(plan.codec)
         if same.every == plan.every == 1:
             return "", plan
-        change = CODECS.index(codec := self._codec(plan, window, step_s)) - CODECS.index(plan.codec)
-        if change > 0 or (change and plan.codec == "sparse" and steps > SPARSE_INTERVAL):
+        codec = self.costs.codec_for(step_s, plan.codec if plan.is_local else None)
+        change = CODECS.index(codec) - CODECS.index(plan.codec)
+        if change > 0:
             return "looser", plan_with(codec)[0]
         if same.every > plan.every and (plan.every == 1 or steps > math.sqrt(MARGIN) * plan.every):
             return "looser", same
@@ -246,12 +247,6 @@ class Autotuner:
         if self._trial_windows and not plan.is_local:
             return cheap_s
         return cheap_s * HYSTERESIS if plan.every == 1 else cheap_s / HYSTERESIS
-
-    def _codec(self, plan: m.SyncPlan, window: Window, step_s: float) -> str:
-        codec = self.costs.codec_for(step_s, plan.codec if plan.is_local else None)
-        may_be_sparse = window.run_steps >= SPARSE_RUN_STEPS and len(window.paces) <= 2 and not self._varies_steps
-        slack = HYSTERESIS if plan.codec == "sparse" else 1
-        return "sparse" if may_be_sparse and self.costs.favours_sparse(codec, step_s, slack) else codec
 
     def _intervals(self, window: Window, every: int) -> dict[int, int]:
         """Return each worker's steps between exchanges, or nothing if all should take `every`."""
