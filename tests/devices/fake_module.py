@@ -133,6 +133,7 @@ def install() -> None:
     """Connect the functions that PyTorch would forward to a backend in C++."""
     torch.Generator = Generator  # type: ignore[misc, assignment]
     torch._C._accelerator_setDeviceIndex = module.set_device  # type: ignore[assignment]
+    torch._C._accelerator_isAllocatorInitialized = lambda: False
     torch._C._accelerator_getDeviceIndex = module.current_device
     torch._C._accelerator_synchronizeDevice = module.synchronize  # type: ignore[assignment]
     torch._C._accelerator_getStream = module.current_stream  # type: ignore[assignment]

@@ -20,6 +20,8 @@ def one_process(setting, idioms, folder):
     """Return the final weights and the observations of the script without paceline."""
     folder.mkdir()
     worker = OneProcess({"idioms": list(idioms), "folder": str(folder)})
+    if worker.device.type == "fake" and setting.loop != "plain":  # By itself, no library finds the test device.
+        worker.device = torch.device("cpu")
     setting.train(worker)
     return worker.model.state_dict(), {name: numbers for _, name, numbers in observations(folder)}
 

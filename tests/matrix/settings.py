@@ -47,11 +47,11 @@ class Setting:
         return importlib.import_module(f"tests.matrix.loops.{self.loop}").train
 
     def runs_on(self, device, count):
-        """Return whether a host with `count` such devices can run it. The libraries do not know the test device."""
+        """Return whether a host with `count` such devices can run it. Lightning does not know the test device."""
         if device.type == "cpu":
             return True
         needed = jobs.job(**self.job).parallel.ranks if "machines" not in self.job else 1
-        return count >= needed and (self.loop == "plain" or device.type != "fake")
+        return count >= needed and (self.loop, device.type) != ("with_lightning", "fake")
 
     def applies_to(self, idiom):
         return self.loop in idiom.loops and not any(map(idiom.overrides, self.owns))
