@@ -3,10 +3,10 @@
     pip install -c constraints.txt ".[huggingface]"
     python -m examples.pooled
 
-The model learns which of four modules of Python's standard library a passage is from. The first run downloads it
-(270 MB). The two machines are processes on this host with one thread each, and the link between them (100 Mbit/s,
-20 ms) is emulated without root. To use real machines instead, run this on the first, and then run the `paceline join`
-command that it prints on both:
+The machines choose how to share the work. The model learns which of four modules of Python's standard library a passage
+is from. The first run downloads it (270 MB). The two machines are processes on this host with one thread each, and the
+link between them (100 Mbit/s, 20 ms) is emulated without root. To use real machines instead, run this on the first, and
+then run the `paceline join` command that it prints on both:
 
     paceline serve examples/pooled.py:train --machines 2 --listen 0.0.0.0:7000 --args.steps 100
 """
@@ -49,7 +49,7 @@ def fine_tune(steps: int, worker: paceline.Worker | None = None) -> dict[str, fl
     torch.manual_seed(0)
     device = worker.device if worker else torch.device("cpu")
     model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=len(MODULES))
-    model.to(device).eval()  # Without dropout, the two runs' losses can be compared.
+    model.eval()  # Without dropout, the two runs' losses can be compared.
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, fused=True)
     loader = DataLoader(passages(steps * BATCH), batch_size=BATCH)
     if worker:

@@ -195,7 +195,8 @@ class Job:
     log_with: Literal["none", "tensorboard", "mlflow", "wandb"] = "none"
     """The experiment tracker that receives the settings and metrics. Its failure never stops training."""
     machines: int = 1
-    """The number of joined machines that form one worker, as the stages of a pipeline. The script sees one process."""
+    """The number of joined machines that form one worker. The script sees one process. Unless `parallel` gives a split,
+    they measure themselves, and divide each batch, form a pipeline or leave machines out, whichever is fastest."""
     on_mismatch: Literal["auto", "stop", "warn", "ignore"] = "auto"
     """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
     changes to gradients may not average as in one process. "auto" refuses a worker with other data, and warns of the
@@ -277,6 +278,11 @@ class Job:
     def is_pooled(self) -> bool:
         """Whether several machines form the run's only worker."""
         return self.machines > 1 and self.max_workers == 1
+
+    @property
+    def chooses_split(self) -> bool:
+        """Whether the machines choose how to share the model's work. Several workers need equal pipelines."""
+        return self.is_pooled and self.parallel.automatic
 
     @property
     def is_open(self) -> bool:

@@ -56,7 +56,7 @@ BACKENDS = {
     "fsdp with all-reduce": Backend({"fsdp": 2, "via": "allreduce"}, workers=(2,)),
     "pipeline with servers": Backend({"pipeline": 2}, workers=(2,)),
     "one tensor worker": Backend({"tensor": 2}, _PLAIN, "fit", (1,)),
-    "machines": Backend({"machines": 2}, _PLAIN, "fit", (1,)),
+    "machines": Backend({"machines": 2, "pipeline": 2}, _PLAIN, "fit", (1,)),
     "Trainer": Backend({}, _TRAINER, "fit_with_trainer"),
     "Trainer with int4": Backend({"codec": "int4", "codec_down": "int8"}, None, "fit_with_trainer", (2,)),
     "Trainer with fsdp": Backend({"fsdp": 2}, _TRAINER, "fit_with_trainer", (1,)),

@@ -18,6 +18,9 @@ DIMENSIONS = ("pipeline", "fsdp", "tensor")
 MICRO_BATCHES_PER_RANK = 4
 """The default, which keeps the bubble below a fifth of a step."""
 
+SPLIT_KEYS = ("shares", "cuts", "micro_batches", "schedule")
+"""The keys that describe a split of `machines`, which then do not choose one."""
+
 MAX_RANKS = 65_536
 SYNONYMS = {"pp": "pipeline", "tp": "tensor", "tp_plan": "tensor_plan"}
 
@@ -51,10 +54,15 @@ class Parallel:
     """The index of the first block of each pipeline stage after the first. By default, stages are balanced."""
     replicate: tuple[str, ...] = ()
     """The names of embeddings or heads that all pipeline stages hold, because the model uses their weights directly."""
+    shares: tuple[int, ...] = ()
+    """With `machines`, each one holds the whole model in place of a stage, and computes this share of each batch."""
+    automatic: bool = False
+    """Whether `machines` measure themselves, and choose a divided batch, a pipeline or fewer machines. It is their
+    default if no other key but `blocks` or `replicate` is given."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
-        for key in ("blocks", "cuts", "replicate"):
+        for key in ("blocks", "cuts", "replicate", "shares"):
             if isinstance(fields[key], str | int):
                 fields[key] = str(fields[key]).replace(",", " ").split()
         fields["tensor_plan"] = tensor_styles.parse_table(fields["tensor_plan"])
@@ -69,6 +77,13 @@ class Parallel:
             raise JobError(f"parallel.micro_batches = {self.micro_batches}", "give 1 or more, or 0 for the default")
         if self.cuts:
             self._check_cuts()
+        if self.shares and min(self.shares) < 1:
+            raise JobError(f"parallel.shares = {list(self.shares)}", "give whole numbers of rows, 1 or more")
+        given = [key for key in SPLIT_KEYS if fields[key] not in ((), 0, "auto")]
+        if self.automatic and given:
+            raise JobError(f"parallel.automatic with parallel.{given[0]}, which it chooses", "leave one of them out")
+        if self.shares and (self.cuts or self.schedule != "auto"):
+            raise JobError("parallel.shares with a pipeline's cuts or schedule", "leave one of them out")
 
     def _check_cuts(self) -> None:
         what, stages = f"parallel.cuts = {list(self.cuts)}", len(self.cuts) + 1
@@ -92,6 +107,8 @@ class Parallel:
         """Return the settings that differ from their defaults, as plain values."""
         defaults = vars(Parallel())
         changed = {key: value for key, value in dataclasses.asdict(self).items() if value != defaults[key]}
+        if self.automatic or self.shares:  # `machines` implies them.
+            changed = {key: value for key, value in changed.items() if key not in ("pipeline", "automatic")}
         return {key: list(value) if isinstance(value, tuple) else value for key, value in changed.items()}
 
     def __str__(self) -> str:
@@ -112,7 +129,7 @@ def given_settings(value: Any) -> dict[str, Any]:
     {'pipeline': '2', 'micro_batches': '8'}
     """
     if isinstance(value, Parallel):
-        return dataclasses.asdict(value)
+        return value.to_table() | ({"automatic": True} if value.automatic and value.pipeline == 1 else {})
     if value is None or (isinstance(value, str) and value.strip().lower() in ("", "none", "off")):
         return {}
     if isinstance(value, str) and re.match(r"\s*[\w-]+\s*[=:]", value):
@@ -137,8 +154,10 @@ def parse(value: Any, machines: int = 1) -> Parallel:
 
     >>> str(parse("cuts=4", machines=2))
     'pipeline=2,cuts=4'
+    >>> parse(None, machines=2).automatic
+    True
     """
     given = given_settings(value)
     if 1 < machines <= MAX_RANKS and all(str(given.get(key, 1)) == "1" for key in DIMENSIONS):
-        return Parallel(**{**given, "pipeline": machines})
-    return value if isinstance(value, Parallel) else Parallel(**given)
+        return Parallel(**{"automatic": given.keys().isdisjoint(SPLIT_KEYS), **given, "pipeline": machines})
+    return Parallel(**given)

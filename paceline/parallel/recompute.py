@@ -31,14 +31,23 @@ def apply_recompute(model: nn.Module, every: int, names: str | Sequence[str] | N
     """Recompute every `every`-th block of each list, from the first. Raises ModelError if the model has no blocks."""
     if not every:
         return
-    chosen: dict[nn.Module, str] = {}
-    for blocks in find_block_lists(model, names) or _single_blocks(model):
-        chosen |= [(block, name) for name, block in blocks.items() if _can_recompute(block)][::every]
-    if not chosen:
+    if not (chosen := choose_blocks(model, every, names)):
         raise ModelError(
             f"`recompute` found no blocks in {type(model).__name__}",
             'put its layers in an nn.ModuleList or nn.Sequential, or name them: parallel={"blocks": ["encoder"]}',
         )
+    recompute_blocks(model, chosen)
+
+
+def choose_blocks(model: nn.Module, every: int, names: str | Sequence[str] | None) -> dict[nn.Module, str]:
+    """Return the blocks of `apply_recompute` with their names. The model must not be split yet."""
+    chosen: dict[nn.Module, str] = {}
+    for blocks in find_block_lists(model, names) or _single_blocks(model):
+        chosen |= [(block, name) for name, block in blocks.items() if _can_recompute(block)][::every]
+    return chosen
+
+
+def recompute_blocks(model: nn.Module, chosen: dict[nn.Module, str]) -> None:
     for block, name in chosen.items():
         _Recompute(block, name)
     for module in model.modules():
@@ -79,7 +88,7 @@ class _Recompute(ForwardWrapper):
     def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         versions = _versions(tensors)
-        arguments, state = _copy_containers((args, kwargs), {}), _BlockState(self.module)
+        arguments, state = _copy_containers((args, kwargs), {}), BlockState(self.module)
         state.isolate()
         originals = [(args, kwargs)]
 
@@ -99,7 +108,7 @@ class _Recompute(ForwardWrapper):
         return output
 
 
-class _BlockState:
+class BlockState:
     """A block's attributes and buffers, and the random states that PyTorch's checkpoint does not keep."""
 
     def __init__(self, block: nn.Module) -> None:
@@ -133,7 +142,7 @@ class _BlockState:
     @contextlib.contextmanager
     def replayed(self) -> Iterator[None]:
         """Put the block into this state for a while, on throwaway copies of the buffers."""
-        current = _BlockState(self._block)
+        current = BlockState(self._block)
         self._load(Tensor.clone)
         try:
             yield

@@ -20,6 +20,7 @@ from paceline.model.sparse.embedding import find_embeddings
 from paceline.model.spec import FROZEN, BufferSpec, ModelSpec, TensorSpec, difference
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
 from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.automatic.adaptive_model import AdaptiveModel
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.link_mesh import LinkMesh
@@ -52,6 +53,7 @@ class SplitModel:
         shards: One for each of `spec.tensors`, whether or not this rank holds any of it.
         buffers: One for each of `spec.buffers`.
         whole: Makes the script's parameter objects behave like whole tensors.
+        adaptive: The `pipeline`, if joined machines may also divide the batch or leave machines out.
         averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
 
     Raises:
@@ -170,8 +172,15 @@ class SplitModel:
         apply_recompute(model, job.recompute, parallel.blocks)
 
         self.pipeline: Pipeline | None = None
+        self.adaptive: AdaptiveModel | None = None
         local_blocks = blocks
-        if parallel.pipeline > 1:
+        if isinstance(mesh, LinkMesh) and self._memory is not None and (job.chooses_split or parallel.shares):
+            self.pipeline = self.adaptive = AdaptiveModel(
+                model, list(blocks.values()), self.optimizers, mesh, job, self._memory
+            )
+            self.pipeline.enable_balancing(self._update_regions)
+            self.pipeline.disable_balancing()
+        elif parallel.pipeline > 1:
             options = self._memory, job.codec == "int8", job.precision != "fp16"
             self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
             self.pipeline.enable_balancing(self._update_regions)

@@ -107,7 +107,8 @@ def _is_open(shard: TensorShard) -> bool:
 def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
     """Like `gather_whole` for a pipeline between hosts. It sends a tensor only to ranks that lack its values."""
     mesh, holder = shard.mesh, shard.holders[0]
-    known = spares.compare(f"state_dict() of {shard.name}", [(shard.name, shard.value, holder)])[0]
+    call = f"state_dict() of {shard.name}"
+    known = set() if shard.is_replicated else spares.compare(call, [(shard.name, shard.value, holder)])[0]
     whole = scratch.empty(shard.shape, shard.dtype)
     if shard.is_held:
         whole.copy_(shard.value)

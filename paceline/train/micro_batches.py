@@ -52,9 +52,7 @@ class BatchLoss:
             )
             for rows, own in zip(ranges, weights, strict=True)
         ]
-        pairs = zip(trees.differentiable(self.batch), trees.differentiable(batch), strict=True)
-        if upstream := [(tensor, leaf.grad) for tensor, leaf in pairs if leaf.grad is not None]:
-            torch.autograd.backward([tensor for tensor, _ in upstream], [gradient for _, gradient in upstream])
+        micro_batches.continue_backward(self.batch, batch)
         return torch.stack(losses).sum(0)
 
     def _weigh(self, micro_batch: Any) -> float:

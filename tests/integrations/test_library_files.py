@@ -92,7 +92,7 @@ def launch(folder: Path, library: str, resumes: bool = False, stops: Any = (), *
     ("library", "saving", "resuming"),
     [
         ("Trainer", {"workers": 1, "fsdp": 2}, {}),
-        ("Trainer", {}, {"workers": 1, "machines": 2}),
+        ("Trainer", {}, {"workers": 1, "machines": 2, "pipeline": 2}),
         ("accelerate", {}, {"workers": 1, "fsdp": 2}),
         ("stateful accelerate", {}, {}),
         ("Lightning", {"workers": 1, "pipeline": 2}, {}),

@@ -52,7 +52,7 @@ LOCAL = [
 ]
 
 BEST = {"num_train_epochs": 9, "load_best_model_at_end": True}
-SPLITS = [{"fsdp": 2}, {"pipeline": 2}, {"tensor": 2}, {"machines": 2}]
+SPLITS = [{"fsdp": 2}, {"pipeline": 2}, {"tensor": 2}, {"machines": 2, "pipeline": 2}]
 SPLIT = [
     *[("trainer", split, BEST) for split in SPLITS],
     *[("lightning", split, {}) for split in SPLITS],

@@ -16,6 +16,13 @@ from tests.support.deployment import wait_for
 TARGET = f"{script.__file__}:train"
 
 
+def with_machines(settings):
+    """Two machines form a pipeline, unless the settings say otherwise."""
+    settings = {"machines": 2, "threads": 1} | settings
+    has_split = settings.keys() & {"shares", "automatic", "parallel"}
+    return settings if has_split else {"pipeline": settings["machines"]} | settings
+
+
 class Pool(contextlib.ExitStack):
     """Each machine has a folder of its own, which stands for its disk. Training waits at the steps in `holds`."""
 
@@ -26,7 +33,7 @@ class Pool(contextlib.ExitStack):
             (root / f"hold-{step}").touch()
 
     def serve(self, args=None, **settings):
-        settings = {"machines": 2, "threads": 1, "runs": self.root, "name": "run", "script": TARGET} | settings
+        settings = with_machines(settings) | {"runs": self.root, "name": "run", "script": TARGET}
         args = {"gates": str(self.root)} | (args or {})
         self.serving = self.enter_context(paceline.serve(progress=False, args=args, **settings))
         self.invitation = self.serving.invitation
@@ -35,7 +42,10 @@ class Pool(contextlib.ExitStack):
     def join(self, disk, *flags, is_far=True, invitation=None, prefix=()):
         (folder := self.root / disk).mkdir(exist_ok=True)
         command = [script.__file__] if is_far else ["-m", "paceline", "join"]
-        env = os.environ | {"PACELINE_INVITATION": invitation or self.invitation}
+        env = os.environ | {
+            "PACELINE_INVITATION": invitation or self.invitation,
+            "PYTHONPATH": str(Path(__file__).parents[2]),
+        }
         with (folder / "output").open("ab") as output:
             process = subprocess.Popen(
                 [*prefix, sys.executable, *command, *flags], cwd=folder, env=env, stdout=output, stderr=output
@@ -69,7 +79,7 @@ class Pool(contextlib.ExitStack):
 
 
 def launch(folder: Path, args=None, **settings):
-    settings = {"machines": 2, "threads": 1, "runs": folder} | settings
+    settings = with_machines(settings) | {"runs": folder}
     return paceline.launch(TARGET, progress=False, args=args or {}, **settings)
 
 

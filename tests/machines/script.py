@@ -50,6 +50,10 @@ class Model(nn.Module):
 
 def train(worker=None, batch_size=8, steps=STEPS, **args):
     args = worker.args if worker else args
+    if "tour" in args:
+        from tests.machines import tour
+
+        tour.follow(getattr(tour, args["tour"]))
     torch.manual_seed(0)
     model = Model(args.get("dropout", 0.0)).double()
     model.position.requires_grad_(not args.get("frozen"))

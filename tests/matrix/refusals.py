@@ -26,7 +26,9 @@ PLAIN_WORKERS = "servers allreduce resume"
 WORKERS = f"{PLAIN_WORKERS} accelerate trainer lightning trainer_resume"
 FSDP = "fsdp split_resume"
 PIPELINES = "pipeline machines machines_resume trainer_machines"
-SPLITS = f"{FSDP} {PIPELINES} tensor"
+CHANGING = "automatic trainer_automatic"
+CHOSEN = f"{CHANGING} automatic_resume"
+SPLITS = f"{FSDP} {PIPELINES} {CHOSEN} divided tensor"
 
 AVERAGE_FIRST = "Call `worker.average_gradients()` after `backward()`."
 
@@ -34,7 +36,7 @@ REFUSALS = [
     Refusal("ClipOneBlock", WORKERS, ModelError, "average_gradients() before clipping", AVERAGE_FIRST),
     Refusal(
         "AddParameterGroup",
-        f"{PLAIN_WORKERS} fsdp split_resume pipeline machines machines_resume tensor",
+        f"{PLAIN_WORKERS} {FSDP} pipeline machines machines_resume tensor divided automatic automatic_resume",
         OptimizerError,
         "add_param_group() cannot continue the epochs",
         "Call `prepare` again, or start with all groups and give the late ones `lr = 0`.",
@@ -74,15 +76,33 @@ REFUSALS = [
     Refusal("PruneDuringTraining", SPLITS, ModelError, "after the model was split", "Multiply by a mask instead."),
     Refusal(
         "GradientsFromAutograd",
-        "fsdp split_resume pipeline machines machines_resume",
+        "fsdp split_resume pipeline machines machines_resume divided automatic",
         ModelError,
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",
     ),
     Refusal("RoundInForward", FSDP, ModelError, "the forward pass changes", "Compute with a rounded copy."),
-    Refusal("ShrinkInForward", f"{FSDP} {PIPELINES}", ModelError, "forward pass changes", "Change it in the loop."),
-    Refusal("RoundInForward", PIPELINES, ModelError, "forward() stores a tensor", "Compute with a rounded copy."),
-    Refusal("TwoBackwardPasses", PIPELINES, ScriptError, "backward twice", "Add the losses, and call `backward` once."),
+    Refusal(
+        "ShrinkInForward",
+        f"{FSDP} {PIPELINES} {CHOSEN} divided",
+        ModelError,
+        "forward pass changes",
+        "Change it in the loop.",
+    ),
+    Refusal(
+        "RoundInForward",
+        f"{PIPELINES} {CHOSEN} divided",
+        ModelError,
+        "forward() stores a tensor",
+        "Compute with a rounded copy.",
+    ),
+    Refusal(
+        "TwoBackwardPasses",
+        f"{PIPELINES} {CHANGING} divided",
+        ScriptError,
+        "backward twice",
+        "Add the losses, and call `backward` once.",
+    ),
     Refusal("FeatureFromHook", PIPELINES, ModelError, "through a hook", "Return the tensor from `forward`."),
     Refusal(
         "ClipByHand SignOfGradient SkipSpikes", WORKERS, ScriptError, "changes the gradient", AVERAGE_FIRST, warns=True
@@ -98,6 +118,8 @@ REFUSALS = [
     Refusal(
         "ClipThenDrop", WORKERS, ScriptError, "after clipping", AVERAGE_FIRST, warns=True, in_pairs="ClipNorm ClipValue"
     ),
+    Refusal("FeatureFromHook", "divided", ModelError, "a hook or an attribute", "Leave `shares` out."),
+    Refusal("SumInBuffer", "divided", ModelError, "updates the buffer", "Leave `shares` out."),
     Refusal("SumInBuffer", PIPELINES, ModelError, "updates the buffer", "Set `micro_batches = 1`."),
     Refusal(
         "SumInBuffer",
@@ -144,7 +166,7 @@ REFUSALS = [
     ),
     Refusal(
         "RateFromBatchIndex",
-        "resume machines_resume",
+        "resume machines_resume automatic_resume",
         None,
         "after resuming",
         "Count the batches in a variable of your own, or use a scheduler.",

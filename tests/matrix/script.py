@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, StackDataset
 
 from paceline.train.device import select_device
+from tests.machines import tour
 
 VOCABULARY, WIDTH, CLASSES = 12, 8, 4
 EXAMPLES, GLOBAL_BATCH, EPOCHS = 32, 8, 3
@@ -131,6 +132,8 @@ class Script:
 
     def __init__(self, worker):
         self.worker, self.folder = worker, Path(worker.args["folder"])
+        if worker.args.get("tour"):
+            tour.follow(tour.EVERY_WAY)
         self.idioms = [IDIOMS[name]() for name in worker.args["idioms"]]
         self.step = self.epoch = self.index = 0
         self.is_done = self._has_ended = False

@@ -26,6 +26,10 @@ def kill_and_resume(train, folder, args, **job):
     return paceline.launch(train, resume=run, args=args | {"kill": False}).weights()
 
 
+def touring(train, folder, args, **job):
+    return launch(train, folder, args | {"tour": True}, **job)
+
+
 def federate(train, folder, args):
     run = federated.simulate(train, clients=1, rounds=1, evaluate_every=0, runs=str(folder / "runs"), args=args)
     return run.model().state_dict()
@@ -58,13 +62,16 @@ class Setting:
 
 
 TWO, ONE, LOOP = {"workers": 2}, {"workers": 1}, ("update", "epochs")
+MACHINES, STAGES = {"machines": 2}, {"machines": 2, "pipeline": 2}
 SETTINGS = {
     "servers": Setting("two workers with parameter servers", TWO | {"via": "servers"}),
     "allreduce": Setting("two workers with all-reduce", TWO | {"via": "allreduce"}),
     "fsdp": Setting("one worker with `fsdp = 2`", ONE | {"fsdp": 2}),
     "pipeline": Setting("one worker with `pipeline = 2`", ONE | {"pipeline": 2}),
     "tensor": Setting("one worker with `tensor = 2`", ONE | {"tensor": 2}),
-    "machines": Setting("one worker with `machines = 2`", ONE | {"machines": 2}),
+    "machines": Setting("two `machines` as a pipeline", STAGES),
+    "divided": Setting("two `machines` with `shares = [2, 1]`", MACHINES | {"shares": [2, 1]}),
+    "automatic": Setting("two `machines` that change between all their ways as they train", MACHINES, touring),
     "resume": Setting(
         "two workers that are killed, and resume within an epoch", TWO | {"save_every": 5}, kill_and_resume
     ),
@@ -74,15 +81,23 @@ SETTINGS = {
         kill_and_resume,
     ),
     "machines_resume": Setting(
-        "one worker with `machines = 2` that is killed, and resumes within an epoch",
-        ONE | {"machines": 2, "save_every": 5},
+        "two `machines` as a pipeline that are killed, and resume within an epoch",
+        STAGES | {"save_every": 5},
+        kill_and_resume,
+    ),
+    "automatic_resume": Setting(
+        "two `machines` that choose their way, are killed, and resume within an epoch",
+        MACHINES | {"save_every": 5},
         kill_and_resume,
     ),
     "federation": Setting("one round of a federation with one client", {}, federate),
     "accelerate": Setting("two workers in an accelerate loop", TWO, loop="with_accelerate"),
     "trainer": Setting("two workers under Hugging Face's Trainer", TWO, loop="with_trainer", owns=LOOP),
     "lightning": Setting("two workers under Lightning", TWO, loop="with_lightning", owns=LOOP),
-    "trainer_machines": Setting("Trainer with `machines = 2`", ONE | {"machines": 2}, loop="with_trainer", owns=LOOP),
+    "trainer_machines": Setting("Trainer on two `machines` as a pipeline", STAGES, loop="with_trainer", owns=LOOP),
+    "trainer_automatic": Setting(
+        "Trainer on two `machines` that change between all their ways", MACHINES, touring, "with_trainer", LOOP
+    ),
     "trainer_resume": Setting(
         "two workers under Trainer that are killed, and resume within an epoch",
         TWO | {"save_every": 5},

@@ -41,7 +41,7 @@ def seen_by_ranks(folder, **job):
     return [torch.load(path) for path in sorted(folder.glob("*.pt"))]
 
 
-@pytest.mark.parametrize("split", [{"pipeline": 2}, {"machines": 2}], ids=str)
+@pytest.mark.parametrize("split", [{"pipeline": 2}, {"machines": 2, "pipeline": 2}], ids=str)
 def test_batch_norm_statistics_equal_one_process_on_all_stages(tmp_path, split):
     found = seen_by_ranks(tmp_path, workers=1, parallel={"micro_batches": 1, "pipeline": 2}, **split)
     assert len(found) == 2

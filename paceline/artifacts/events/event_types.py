@@ -178,6 +178,17 @@ class Pipeline(_Tagged):
     spans: list[StageSpan] = []
 
 
+class Arrangement(_Tagged):
+    """The way that `machines` have chosen. A second event has its measured step."""
+
+    step: int = 0
+    way: str = ""
+    flags: str = ""
+    predicted_s: float = 0.0
+    measured_s: float = 0.0
+    choosing_s: float = 0.0
+
+
 # Servers
 
 

@@ -166,7 +166,7 @@ class AllReduceExchange(Exchange):
                     sample=update.sample if contribution.weight else None,
                 )
             )
-            answer = client.wait_for(m.Release, m.Group, *((m.Goodbye,) if step < 0 else ()))
+            answer = self._wait_for_release(optimizer_index, update, step)
             if isinstance(answer, m.Goodbye):  # every worker finished without another gradient
                 client.protocol.deliver(answer)
                 return None
@@ -180,6 +180,9 @@ class AllReduceExchange(Exchange):
         if answer.group is not None:
             self._regroup(answer.group)
         return StepResult(answer.stop, bool(answer.discarded), answer.staleness, norm)
+
+    def _wait_for_release(self, optimizer_index: int, update: Update, step: int) -> Any:
+        return self._client.wait_for(m.Release, m.Group, *((m.Goodbye,) if step < 0 else ()))
 
     def _wait_for_group(self) -> m.Group:
         group: m.Group = self._regrouper.next_group(self._progress.generation, self._register.address)

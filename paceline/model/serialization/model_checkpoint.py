@@ -7,7 +7,7 @@ Each saving process writes one file, and any number of processes can read them. 
 - `held/NAME`: the workers' copy, if `codec_down` makes it differ from the servers' weights.
 - `snapshots/N`: the remaining state of custom optimizer N.
 
-The stage file of a machine also has the pipeline's `cuts` in its metadata.
+The stage file of a machine also has the pipeline's `cuts` in its metadata, and the `way` that the machines have chosen.
 """
 
 from __future__ import annotations
@@ -53,8 +53,9 @@ class Span(Struct, frozen=True):
 class ModelWriter:
     """Collects one process's model file. Nothing is copied, so the data must not change until it is written."""
 
-    def __init__(self, spec: ModelSpec, cuts: Sequence[int] = ()) -> None:
+    def __init__(self, spec: ModelSpec, cuts: Sequence[int] = (), way: str = "") -> None:
         self._spec, self._metadata = spec, {"cuts": json.dumps(list(cuts))} if cuts else {}
+        self._metadata |= {"way": way} if way else {}
         self._items: list[Item] = []
         self._spans: list[Span] = []
 
@@ -150,6 +151,11 @@ class SavedModel:
     def cuts(self) -> tuple[int, ...]:
         """The pipeline's cuts, if a machine has saved its stage in these files."""
         return tuple(json.loads(self._files[0].metadata().get("cuts", "[]"))) if self._files else ()
+
+    @property
+    def way(self) -> str:
+        """The JSON of the way that the machines had chosen, or an empty string."""
+        return str(self._files[0].metadata().get("way", "")) if self._files else ""
 
     def values(self, name: str, start: int, stop: int) -> Tensor:
         """Elements of a flattened parameter or buffer."""

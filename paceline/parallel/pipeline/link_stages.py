@@ -21,7 +21,7 @@ from paceline.parallel.pipeline import randomness
 from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.schedule import Direction, Order, Task
 from paceline.parallel.pipeline.stages import Span, StageRunner
-from paceline.parallel.pipeline.weight_gradients import WeightGradients
+from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR, WeightGradients
 
 
 @dataclass
@@ -37,6 +37,11 @@ class Overlap:
     weights: WeightGradients
     extra_in_flight: Counter[int] = field(default_factory=Counter)
     max_extra: float = float("inf")
+
+    def spend(self, spare_bytes: float, micro_batch_bytes: float, weight_bytes: float) -> None:
+        """Divide spare memory equally among deferred gradients, further micro-batches and packed weights."""
+        self.weights.limit_bytes, self.max_extra = spare_bytes / 3, spare_bytes / 3 / (micro_batch_bytes or 1)
+        self.weights.layouts.is_enabled = spare_bytes / 3 > MEMORY_FACTOR * weight_bytes
 
 
 class LinkStageRunner(StageRunner):

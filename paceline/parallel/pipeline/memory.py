@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
@@ -22,12 +23,15 @@ from torch.optim import Optimizer
 from paceline.comm import transport
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
+from paceline.model import trees
 from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.placement import Placement, Unit, sum_by_rank
 
 MARGINS = (0.85, 1.0)
 """Placement first tries to use only this share of each machine's memory."""
+
+REMEDIES = ("add a machine", "train fewer weights, as with LoRA", "free memory, or raise `join --memory`")
 
 ADAM_STATE = 2.0
 """The assumed size of an optimizer's state, relative to the weights, if a trial step cannot tell it."""
@@ -72,6 +76,10 @@ class MemoryPlan:
             name: each.numel() * dtypes.get(name, each.dtype).itemsize * (1 + copies.get(each, each.requires_grad))
             for name, each in model.named_parameters()
         }
+        self._gradients = {
+            name: each.numel() * dtypes.get(name, each.dtype).itemsize * each.requires_grad
+            for name, each in model.named_parameters()
+        }
         loaded = [each for each in model.parameters() if each.device == mesh.device]
         own_bytes = sum(each.nbytes for each in loaded if each.untyped_storage().resizable())
         own = transport.host() + str(mesh.device), mesh.memory_bytes, free_bytes(mesh.device), own_bytes
@@ -79,11 +87,22 @@ class MemoryPlan:
         places = [place for place, *_ in rows]
         self.limits: list[float] = [given or free / places.count(place) + held for place, given, free, held in rows]
 
-    def rooms(self, placement: Placement) -> list[Room]:
-        """Return what `best_cuts` needs to know about memory, with and then without a margin."""
-        weights: defaultdict[Unit | None, float] = defaultdict(float)
+    def fits_whole(self, margin: float = MARGINS[0], ranks: Sequence[int] = ()) -> bool:
+        """Return whether each of these ranks, by default all, has room for all weights, gradients and state."""
+        limits = [self.limits[rank] for rank in ranks] or self.limits
+        return sum(self._weights.values()) <= margin * min(limits)
+
+    def bytes_by_unit(self, placement: Placement) -> tuple[dict[Unit | None, float], dict[Unit | None, float]]:
+        """Return each unit's weights with gradients and state, and its gradients alone. None is the outer code."""
+        weights, gradients = defaultdict[Unit | None, float](float), defaultdict[Unit | None, float](float)
         for name, nbytes in self._weights.items():
             weights[placement.owner(name)] += nbytes
+            gradients[placement.owner(name)] += self._gradients[name]
+        return weights, gradients
+
+    def rooms(self, placement: Placement) -> list[Room]:
+        """Return what `best_cuts` needs to know about memory, with and then without a margin."""
+        weights, _ = self.bytes_by_unit(placement)
         sizes, fixed = [], []
         for rank, count in enumerate(self.in_flight):
             need = {unit: weights[unit] + count * self.activations.get(unit, 0) for unit in placement.units.values()}
@@ -119,7 +138,7 @@ class MemoryPlan:
                 f"shrink the {Bytes(kept)} of activations with recompute = true, worker.backward(), or smaller batches "
                 "and `accumulate`"
             ]
-        remedies += ["add a machine", "train fewer weights, as with LoRA", "free memory, or raise `join --memory`"]
+        remedies += REMEDIES
         parts = (
             "weights, gradients, optimizer state and activations" if kept else "weights, gradients and optimizer state"
         )
@@ -153,15 +172,40 @@ def describe_machines(
     return lines if mesh.is_leader else []
 
 
-def _state_ratio(optimizer: Optimizer) -> float:
-    """Step a copy of a standard optimizer on one small matrix, and return the size of its state relative to that."""
+@contextlib.contextmanager
+def saved_bytes(weights: Iterable[Tensor]) -> Iterator[list[int]]:
+    """Afterwards, the list has one item: the bytes that autograd has saved in this block, apart from `weights`."""
+    saved: dict[int, Tensor] = {}
+    addresses, total = {each.untyped_storage().data_ptr() for each in weights}, [0]
+
+    def pack(tensor: Tensor) -> Tensor:
+        if type(tensor) is Tensor and tensor.layout is torch.strided:
+            saved[tensor.untyped_storage().data_ptr()] = tensor.detach()
+        return tensor.detach()
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+        yield total
+    total[0] = sum(each.untyped_storage().nbytes() for address, each in saved.items() if address not in addresses)
+
+
+def trial_optimizer(optimizer: Optimizer, weights: Sequence[Tensor]) -> functools.partial[Any] | None:
+    """Step a copy of a standard optimizer on `weights`. Return the call that repeats that, or None if it fails."""
     if type(optimizer).__module__.startswith("torch.optim."):
         with contextlib.suppress(Exception), torch.no_grad():
-            weight = nn.Parameter(torch.zeros(64, 64, device="cpu"))
-            weight.grad = torch.ones_like(weight)
-            trial = cast(Any, type(optimizer))([weight])
+            for weight in weights:
+                weight.grad = torch.ones_like(weight)
+            trial = cast(Any, type(optimizer))(weights)
             settings = copy.deepcopy({k: v for k, v in optimizer.param_groups[0].items() if k != "params"})
-            trial.param_groups[0].update(settings, fused=None, capturable=False)
-            inspect.unwrap(type(trial).step)(trial)  # The script's step hooks must not see this.
-            return sum(each.nbytes for each in trial.state[weight].values() if isinstance(each, Tensor)) / weight.nbytes
-    return ADAM_STATE
+            trial.param_groups[0].update(settings, capturable=False)
+            step = functools.partial(inspect.unwrap(type(trial).step), trial)  # The script's hooks must not see this.
+            step()
+            return step
+    return None
+
+
+def _state_ratio(optimizer: Optimizer) -> float:
+    """Return the size of an optimizer's state for one small matrix, relative to that matrix."""
+    weight = torch.zeros(64, 64, device="cpu")
+    if (step := trial_optimizer(optimizer, [weight])) is None:
+        return ADAM_STATE
+    return float(sum(each.nbytes for each in trees.tensors(step.args[0].state[weight])) / weight.nbytes)

@@ -35,6 +35,9 @@ LENGTH_BYTES = 4
 BLOCK = 32
 """The number of neighbouring channels that share a scale. A few channels can be far larger than the rest."""
 
+INT8_SCALE = (1 + 4 / BLOCK) / 4
+"""The share of a float32 tensor's bytes that remains."""
+
 MIN_COMPRESSED_ELEMENTS = 256
 
 MASK_MAGNITUDE = 1e8
@@ -206,10 +209,11 @@ class LinkChannel(Channel):
     def __init__(self, mesh: LinkMesh, uses_int8: bool = False) -> None:
         self.mesh, self.device, self.rank = mesh, mesh.device, mesh.rank
         self._uses_int8 = uses_int8
+        self.fetched_bytes = 0
+        """The large outputs of the model that the script has read."""
 
     def send(self, tree: Any, peer: int) -> None:
-        self.mesh.links.wait_for_room(peer)
-        self.mesh.links.post(peer, TENSORS, self._pack(tree, False))
+        self.mesh.post(peer, TENSORS, self._pack(tree, False), waits_for_room=True)
 
     def receive(self, peer: int, topic: str = TENSORS) -> Any:
         header, parts = _DECODER.decode(self.mesh.take(peer, topic))
@@ -227,17 +231,22 @@ class LinkChannel(Channel):
 
         return decode(header, read)
 
-    def broadcast(self, tree: Any, source: int) -> Any:
+    def broadcast(self, tree: Any, source: int, topic: str = TENSORS) -> Any:
         if source != self.rank:
-            return self.receive(source)
-        frame = self._pack(tree, False)
+            return self.receive(source, topic)
+        frame = self._pack(tree, False) if self.mesh.peers else b""
         for peer in self.mesh.peers:
-            self.mesh.links.post(peer, TENSORS, frame)
+            self.mesh.post(peer, topic, frame)
         return tree
+
+    def all_gather(self, tree: Any) -> list[Any]:
+        """Return every rank's `tree`, ordered by rank."""
+        self.broadcast(tree, self.rank)
+        return [tree if rank == self.rank else self.receive(rank) for rank in range(self.mesh.size)]
 
     def post(self, tree: Any, peer: int, topic: str, is_exact: bool) -> None:
         """Send activations or their gradients, for `receive` with the same topic."""
-        self.mesh.links.post(peer, topic, self._pack(tree, self._uses_int8 and not is_exact))
+        self.mesh.post(peer, topic, self._pack(tree, self._uses_int8 and not is_exact))
 
     def _pack(self, tree: Any, quantizes: bool) -> bytes:
         tensors: list[Tensor] = []

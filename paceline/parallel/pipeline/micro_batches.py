@@ -10,13 +10,14 @@ from enum import Enum
 from itertools import pairwise
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model import trees
 
 
-@dataclass
+@dataclass(eq=False)
 class Workload:
     """A call of the model in the plain loop, or of a loss function under `Pipeline.backward`."""
 
@@ -62,6 +63,13 @@ def take_rows(batch: Any, batched: Collection[int], rows: slice) -> Any:
     """Return a micro-batch. It is a copy, because the model may change its inputs and runs on them repeatedly."""
     leaves = enumerate(trees.leaves(batch))
     return trees.with_leaves(batch, (leaf[rows].clone() if index in batched else leaf for index, leaf in leaves))
+
+
+def continue_backward(batch: Any, detached: Any) -> None:
+    """Pass the gradients of a batch's detached copy on to the graph that has produced the batch."""
+    pairs = zip(trees.differentiable(batch), trees.differentiable(detached), strict=True)
+    if upstream := [(tensor, leaf.grad) for tensor, leaf in pairs if leaf.grad is not None]:
+        torch.autograd.backward([tensor for tensor, _ in upstream], [gradient for _, gradient in upstream])
 
 
 def signature(batch: Any) -> object:

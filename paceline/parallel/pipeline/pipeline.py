@@ -38,6 +38,7 @@ from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.tracing import Interceptor, Invocation, Plan, outside_use_error
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.parallel.whole.hooks import postponed_hooks
 from paceline.parallel.whole.scope import using_shards
 
 MAX_SPANS = 4096
@@ -54,6 +55,7 @@ class Pipeline:
         memory: The limits of joined machines.
         uses_int8: Whether joined machines quantize activations and their gradients.
         may_defer: Whether joined machines may defer weight gradients, which bypasses the hooks of loss scaling.
+        is_shared: Whether all ranks keep the whole model for now. Only a subclass can run it then.
 
     Attributes:
         after_backward: Functions that every stage calls when a whole backward pass has ended.
@@ -73,6 +75,7 @@ class Pipeline:
         memory: MemoryPlan | None = None,
         uses_int8: bool = False,
         may_defer: bool = True,
+        is_shared: bool = False,
     ) -> None:
         self.after_backward: list[Callable[[], None]] = []
         self.spares = SpareWeights(mesh)
@@ -80,7 +83,10 @@ class Pipeline:
         self._channel = LinkChannel(mesh, uses_int8) if isinstance(mesh, LinkMesh) else Channel(mesh)
         has_links = isinstance(mesh, LinkMesh)
         self._placement = placement = Placement(model, blocks, parallel, self.spares, has_links)
-        assign_first_cuts(placement, parallel, memory)
+        if is_shared:
+            placement.sharers = placement.stage_ranks
+        else:
+            assign_first_cuts(placement, parallel, memory)
         placement.keeps_spares &= self.spares.are_lasting or not parallel.cuts
         placement.release_foreign_parameters(self._channel.rank)
         self.buffers = BufferCopies(placement, self._channel)
@@ -88,7 +94,7 @@ class Pipeline:
         if has_links:
             layers = {module: None for unit in placement.units.values() for module in unit.module.modules()}
             self._overlap = Overlap(WeightGradients(layers if may_defer else (), self._may_defer))
-        self._interceptor = Interceptor(model, placement.units.values(), self._enter)
+        self._interceptor = Interceptor(model, placement.units.values(), self._enter, is_shared)
         can_send = remote_outputs.can_send if has_links else lambda _: False
         self._probe = Probe(placement, self._interceptor, self._channel, can_send)
         self._assignment = StageAssignment(placement, self._interceptor, self._channel, parallel, memory)
@@ -99,6 +105,7 @@ class Pipeline:
         self._spans: deque[Span] = deque(maxlen=MAX_SPANS)
         self._guarded = WeakIdKeyDictionary()
         self._is_in_backward = self._has_new_gradients = False
+        self._micro_batches = parallel.micro_batches or MICRO_BATCHES_PER_RANK * parallel.pipeline
         self._micro_batches_run, self._awaited_task = 0, -1
 
     @property
@@ -168,8 +175,7 @@ class Pipeline:
             ScriptError: `loss_fn` does not call the model, or a weight is invalid.
         """
         work = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight)
-        function = loss_fn.func if isinstance(loss_fn, functools.partial) else loss_fn
-        plan = self._prepare(work, getattr(function, "__code__", type(function)))
+        plan = self._prepare(work, caller_of(loss_fn))
         if not plan.calls:
             raise ScriptError("loss_fn does not call the model's blocks", "call the model inside loss_fn")
         weights = [work.weigh(plan.batched, rows) for rows in work.parts]
@@ -188,9 +194,7 @@ class Pipeline:
         self._end_backward()
         self.buffers.after_planned_pass(plan.changed_buffers)
         mean = sum(loss.detach() * share for loss, share in zip(runner.results, shares, strict=False))
-        pairs = zip(trees.differentiable(batch), inputs, strict=True)
-        if upstream := [(tensor, leaf.grad) for tensor, leaf in pairs if leaf.grad is not None]:
-            torch.autograd.backward([tensor for tensor, _ in upstream], [gradient for _, gradient in upstream])
+        micro_batches.continue_backward(batch, work.batch)
         return self._channel.broadcast(mean, runner.stages[-1].rank)
 
     @using_shards()
@@ -216,7 +220,7 @@ class Pipeline:
         if not plan.calls:
             return forward(*args, **kwargs)
         loop = remote_outputs if plan.has_self_contained_end else plain_loop
-        backward = functools.partial(self._plain_backward, module, plan)
+        backward = functools.partial(self._plain_backward, work, module, plan)
         output = loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
         self.buffers.after_planned_pass(plan.changed_buffers)
         return output
@@ -232,7 +236,7 @@ class Pipeline:
 
     def _prepare_evaluation(self, work: Workload, module: nn.Module) -> Plan | None:
         """Return a plan if joined machines can run this call in micro-batches, instead of relaying every output."""
-        key = module, micro_batches.signature(work.batch), self._modes()
+        key = self._kind(work, module)
         is_padded = any(isinstance(each, nn.TransformerEncoder) for each in module.modules())  # with nested tensors
         if self._overlap is None or module in self._placement.units or is_padded or key in self._relayed:
             return None
@@ -242,12 +246,28 @@ class Pipeline:
         self._relayed.add(key)
         return None
 
-    def _modes(self) -> bytes:
-        return bytes([torch.is_grad_enabled(), *(module.training for module in self._placement.model.modules())])
+    def _kind(self, work: Workload, caller: object) -> Hashable:
+        """Identify the calls that take the same path through the model."""
+        modes = bytes([torch.is_grad_enabled(), *(module.training for module in self._placement.model.modules())])
+        return caller, micro_batches.signature(work.batch), modes
 
     def _prepare(self, work: Workload, caller: object, is_divided: bool = True) -> Plan:
+        """Return the plan for a pass that runs now."""
+        plan = self._plan(work, caller, is_divided)
+        if torch.is_grad_enabled():
+            if self._assignment.settle(work, plan) and self._overlap is not None and isinstance(self._mesh, LinkMesh):
+                self._assignment.spend_spare_memory(self._overlap, self._mesh)
+            self._guard_parameters()
+        self._micro_batches_run += len(work.parts)
+        if plan.is_random:
+            randomness.draw_seed()
+        else:  # The script's stream stays that of one process. Dropout that is turned on later still gets new masks.
+            work.seed += self._micro_batches_run
+        return plan
+
+    def _plan(self, work: Workload, caller: object, is_divided: bool) -> Plan:
         """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
-        key = caller, micro_batches.signature(work.batch), self._modes()
+        key = self._kind(work, caller)
         batched = set(micro_batches.batched_leaves(work.batch))
         usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
         own = micro_batches.count_rows(work.batch), randomness.fingerprint(self._mesh.device), usable
@@ -260,23 +280,12 @@ class Pipeline:
         if len(sizes := {rows[peer] for peer in peers}) > 1:
             raise ScriptError(f"pipeline stages got batches of {sorted(sizes)} rows", "give all stages the same batch")
         # FSDP ranks gather weights for each micro-batch together, so they need the same number.
-        wanted = self._parallel.micro_batches or MICRO_BATCHES_PER_RANK * self._parallel.pipeline
-        count = max(1, min(wanted, *rows)) if is_divided else 1
+        count = max(1, min(self._micro_batches, *rows)) if is_divided else 1
         work.parts, work.seed = micro_batches.divide(own[0], count), seeds[peers[0]]
         if not all((count > 1) in each for each in known):
             plan = self._find_plan(work)
             self._plans.setdefault(key, {})[count > 1] = plan
-        plan = self._plans[key][count > 1]
-        if torch.is_grad_enabled():
-            if self._assignment.settle(work, plan) and self._overlap is not None and isinstance(self._mesh, LinkMesh):
-                self._assignment.spend_spare_memory(self._overlap, self._mesh)
-            self._guard_parameters()
-        self._micro_batches_run += count
-        if plan.is_random:
-            randomness.draw_seed()
-        else:  # The script's stream stays that of one process. Dropout that is turned on later still gets new masks.
-            work.seed += self._micro_batches_run
-        return plan
+        return self._plans[key][count > 1]
 
     def _find_plan(self, work: Workload) -> Plan:
         """Probe a new kind of call. If it fails with medium layers on one rank, replicate those, and probe again."""
@@ -321,7 +330,7 @@ class Pipeline:
             callback()
 
     def _plain_backward(
-        self, module: nn.Module, plan: Plan, inputs: list[Tensor]
+        self, work: Workload, module: nn.Module, plan: Plan, inputs: list[Tensor]
     ) -> contextlib.AbstractContextManager[None]:
         if self._parallel.schedule == "1f1b" and module not in self._placement.units:
             raise ScriptError(
@@ -333,12 +342,16 @@ class Pipeline:
         return self._summed_gradients(inputs)
 
     @contextlib.contextmanager
-    def _summed_gradients(self, inputs: list[Tensor]) -> Iterator[None]:
+    def _summed_gradients(self, inputs: list[Tensor], sends_early: bool = False) -> Iterator[None]:
         self._is_in_backward = True
         try:
             with using_shards():
                 leaves = [*self._replicated_parameters(), *inputs]
-                with replicated.summed_over_stages(leaves, self._channel, self._finish_weight_gradients):
+                is_unsharded = self._mesh.size == self._mesh.parallel.pipeline
+                with (
+                    postponed_hooks(self._placement.model.parameters() if is_unsharded else ()),
+                    replicated.summed_over_stages(leaves, self._channel, self._finish_weight_gradients, sends_early),
+                ):
                     yield
         finally:
             self._is_in_backward = False
@@ -346,13 +359,19 @@ class Pipeline:
                 self._overlap.weights.discard()
 
     def _finish_weight_gradients(self) -> None:
-        if self._overlap is not None:
+        if self._overlap is not None and not self._placement.sharers:
             start_s = time.time()
             self._overlap.weights.finish()
             self._spans.append(Span(self._channel.rank, self._channel.rank, -1, "weights", start_s, time.time()))
 
     def _replicated_parameters(self) -> list[nn.Parameter]:
         return [each for each in self._placement.parameters(replicated=True).values() if each.requires_grad]
+
+
+def caller_of(loss_fn: Callable[..., Any]) -> object:
+    """Identify a loss function, even if the script creates it anew for each batch."""
+    function = loss_fn.func if isinstance(loss_fn, functools.partial) else loss_fn
+    return getattr(function, "__code__", type(function))
 
 
 def _relay(channel: Channel, invocation: Invocation) -> Any:

@@ -45,9 +45,15 @@ class Placement:
     Args:
         spares: Receives the parameters of other ranks while `keeps_spares` is set.
         owns_medium_layers: Whether to make units of smaller layers too, until `replicate_medium_layers`.
+
+    Attributes:
+        stage_ranks: The ranks to which the stages go in turn.
+        sharers: If it is not empty, these ranks hold the whole model, and the stages do not apply.
+        heads: The units outside the blocks that belong to the last stage.
     """
 
-    cuts: tuple[int, ...]
+    cuts: tuple[int, ...] = ()
+    sharers: tuple[int, ...] = ()
 
     def __init__(
         self,
@@ -76,18 +82,21 @@ class Placement:
         self.units = {each: Unit(names[each], each, rank, _estimate_cost(each)) for each, rank in ranks.items()}
         self.blocks = [self.units[block] for block in blocks]
         self._named_owners = self._name_owners()
+        self.stage_ranks = tuple(range(self.size))
+        self.heads = {self.units[layer] for layer, rank in outer_layers.items() if rank}
 
-    def assign(self, cuts: tuple[int, ...]) -> None:
-        """Give the blocks their ranks. This moves no tensors."""
-        self.cuts = cuts
+    def assign(self, cuts: tuple[int, ...], stage_ranks: tuple[int, ...] = ()) -> None:
+        """Give the units their ranks. This moves no tensors."""
+        self.cuts, self.stage_ranks, self.sharers = cuts, stage_ranks or self.stage_ranks, ()
         for unit, rank in self.ranks_under(cuts).items():
             unit.rank = rank
 
     def ranks_under(self, cuts: tuple[int, ...]) -> dict[Unit, int | None]:
         """Return the rank that each unit would have."""
-        ranks = {unit: unit.rank for unit in self.units.values()}
+        stages = self.stage_ranks
+        ranks = {u: None if u.rank is None else stages[-1 if u in self.heads else 0] for u in self.units.values()}
         placed = [(index, unit) for index, unit in enumerate(self.blocks) if unit.rank is not None]
-        return ranks | {unit: bisect_right(cuts, index) % self.size for index, unit in placed}
+        return ranks | {unit: stages[bisect_right(cuts, index) % len(stages)] for index, unit in placed}
 
     def replicate_medium_layers(self) -> None:
         """Let all ranks hold these layers, because the model needs that. This moves no tensors."""
@@ -116,13 +125,18 @@ class Placement:
 
     def holders(self, name: str) -> tuple[int, ...]:
         """Return the pipeline indices that hold the parameter or buffer called `name`."""
-        unit = self._named_owners.get(name)
-        return tuple(range(self.size)) if unit is None or unit.rank is None else (unit.rank,)
+        if (unit := self._named_owners.get(name)) is None or unit.rank is None:
+            return tuple(range(self.size))
+        return self.sharers or (unit.rank,)
 
     def parameters(self, *, replicated: bool) -> dict[str, nn.Parameter]:
         """Return the replicated or the owned parameters. They are looked up by name, because FSDP replaces them."""
-        named = self.model.named_parameters()
-        return {name: parameter for name, parameter in named if (name not in self._named_owners) == replicated}
+        owned = () if self.sharers else self._named_owners
+        return {name: each for name, each in self.model.named_parameters() if (name not in owned) == replicated}
+
+    def outer_parameters(self) -> list[nn.Parameter]:
+        """Return the parameters that belong to no unit."""
+        return [each for name, each in self.model.named_parameters() if name not in self._named_owners]
 
     def release_foreign_parameters(self, rank: int) -> None:
         """Empty other ranks' parameters in place."""

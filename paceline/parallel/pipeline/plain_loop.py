@@ -50,10 +50,12 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientS
     return output
 
 
-def attach(backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any) -> Sequence[Tensor]:
+def attach(
+    backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any, way: str = "a pipeline"
+) -> Sequence[Tensor]:
     """Return the tensors that `makers` create, with a graph that calls `backward` and continues into `arguments`."""
     anchor = torch.empty(0, requires_grad=True, device="cpu")
-    return _PipelineBackward.apply(backward, makers, anchor, *trees.differentiable(arguments)) if makers else ()
+    return _PipelineBackward.apply(backward, makers, way, anchor, *trees.differentiable(arguments)) if makers else ()
 
 
 def join_results(runner: StageRunner) -> list[Any]:
@@ -90,18 +92,18 @@ class _PipelineBackward(torch.autograd.Function):
     """Represents all stages in the script's graph. `anchor` makes the outputs differentiable."""
 
     @staticmethod
-    def forward(ctx: Any, backward: Any, makers: Any, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
-        ctx.run_backward = backward
+    def forward(ctx: Any, backward: Any, makers: Any, way: str, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
+        ctx.run_backward, ctx.way = backward, way
         ctx.set_materialize_grads(False)
         return tuple(make() for make in makers)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
-            what = "a pipeline does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
-            raise ScriptError(what, "call loss.backward(), or train without a pipeline")
+            what = f"{ctx.way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
+            raise ScriptError(what, f"call loss.backward(), or train without {ctx.way}")
         if ctx.run_backward is None:
-            what = "a pipeline cannot run backward twice for one forward pass, even with retain_graph=True"
+            what = f"{ctx.way} cannot run backward twice for one forward pass, even with retain_graph=True"
             raise ScriptError(what, "add the losses and call backward() once")
         backward, ctx.run_backward = ctx.run_backward, None
-        return None, None, None, *backward(gradients)
+        return None, None, None, None, *backward(gradients)

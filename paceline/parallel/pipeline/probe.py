@@ -87,7 +87,7 @@ class Probe:
         plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
         if not plan.calls:
             return plan
-        norms = self._weight_norms()  # A first pass may clamp or round them, as the real one will.
+        norms = weight_norms(self._placement.model)  # A first pass may clamp or round them, as the real one will.
         traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changed_buffers))
         plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
         plan.changed_buffers = tuple({name: None for _, names in traces for name in names})
@@ -97,7 +97,7 @@ class Probe:
             self._check_buffers(parts[-1].changed_buffers, len(samples))
             if parts[-1].flow.units != whole.flow.units:
                 raise changed_path_error()
-            self._check_weights(norms)
+            check_weights(self._placement.model, norms)
         if len(samples) > 1:
             self._consensus.check()
             flags = whole.flow.is_repeatable, whole.flow.has_half_precision or self._channel.device.type != "cpu"
@@ -106,26 +106,11 @@ class Probe:
             tolerance = tolerance if all(repeatable) else math.inf
             if work.is_loss:
                 weights = [work.weigh(batched, rows) for rows in samples]
-                _compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)
+                compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)
             else:
                 for index, call in enumerate(plan.calls):
                     _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
         return plan
-
-    def _weight_norms(self) -> dict[str, float]:
-        weights = {name: to_local(each.detach()) for name, each in self._placement.model.named_parameters()}
-        return {
-            name: float(each.norm()) for name, each in weights.items() if each.dtype in (torch.float32, torch.float64)
-        }
-
-    def _check_weights(self, before: dict[str, float]) -> None:
-        """Raise ModelError if every pass changes a weight further, because a pipeline makes more passes."""
-        for name, norm in self._weight_norms().items():
-            if abs(norm - before[name]) > WEIGHT_TOLERANCE * norm:
-                what = (
-                    f"every forward pass changes parameter {name}, and a pipeline makes more of them than one process"
-                )
-                raise ModelError(what, "change it in the training loop instead")
 
     def _run(self, work: Workload, batched: list[int], rows: slice, stop: int | None = None) -> _Trial:
         # In the plain loop, a number drawn once per batch would be drawn once per micro-batch. Make that visible.
@@ -325,6 +310,19 @@ def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[lis
                 raise ModelError(what, "leave the parameter as it is, and compute with a changed copy of it")
 
 
+def weight_norms(model: nn.Module) -> dict[str, float]:
+    weights = {name: to_local(each.detach()) for name, each in model.named_parameters()}
+    return {name: float(each.norm()) for name, each in weights.items() if each.dtype in (torch.float32, torch.float64)}
+
+
+def check_weights(model: nn.Module, before: dict[str, float]) -> None:
+    """Raise ModelError if every pass changes a weight further, because trials and micro-batches are further passes."""
+    for name, norm in weight_norms(model).items():
+        if abs(norm - before[name]) > WEIGHT_TOLERANCE * norm:
+            what = f"every forward pass changes parameter {name}, and a split model makes more of them than one process"
+            raise ModelError(what, "change it in the training loop instead")
+
+
 def _versions(batch: Any) -> list[int]:
     return [tensor._version for tensor in trees.tensors(batch) if not tensor.is_inference()]
 
@@ -347,7 +345,7 @@ def _choose_samples(work: Workload, batched: list[int]) -> list[slice]:
     return [slice(0, sizes[0]), slice(sizes[0], sum(sizes))]
 
 
-def _compare_losses(whole: float, losses: Sequence[float], weights: Sequence[float], tolerance: float) -> None:
+def compare_losses(whole: float, losses: Sequence[float], weights: Sequence[float], tolerance: float) -> None:
     terms = [loss * weight / sum(weights) for loss, weight in zip(losses, weights, strict=True) if weight]
     if terms and abs(sum(terms) - whole) > tolerance * max(sum(map(abs, terms)), 0.1):
         raise ModelError(
@@ -366,14 +364,14 @@ def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: fl
                     call.batch_dims[index] = dim
     joined = call.join([call.prune(part, END) for part in parts])
     for expected, found in zip(trees.leaves(whole), trees.leaves(joined), strict=True):
-        if not isinstance(found, trees.Placeholder) and not _is_close(expected, found, tolerance):
+        if not isinstance(found, trees.Placeholder) and not is_close(expected, found, tolerance):
             raise ModelError(
                 f"the output of {call.unit.name} changes when the batch is divided into micro-batches",
                 f"give inputs the batch dimension first and keep examples independent, or {WHOLE_BATCHES}",
             )
 
 
-def _is_close(expected: Any, found: Any, tolerance: float) -> bool:
+def is_close(expected: Any, found: Any, tolerance: float) -> bool:
     if not isinstance(expected, Tensor):
         return bool(expected == found)
     if expected.shape != found.shape:

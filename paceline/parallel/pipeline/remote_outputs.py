@@ -21,7 +21,7 @@ from paceline.log import notice
 from paceline.model import trees
 from paceline.model.trees import Placeholder
 from paceline.parallel.pipeline import huggingface, plain_loop, randomness
-from paceline.parallel.pipeline.messages import Channel, decode, encode
+from paceline.parallel.pipeline.messages import Channel, LinkChannel, decode, encode
 from paceline.parallel.pipeline.stages import StageRunner
 
 EAGER_BYTES = 64 << 10
@@ -54,7 +54,7 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: plain_loo
         with randomness.preserved(channel.device):
             output = huggingface.without_caches(runner.replay(runner.work.batch, 0, joined, None))
         flags = [tensor.requires_grad for tensor in trees.tensors(output)]
-        message = trees.map_tensors(_small_or_placeholder, output), flags
+        message = trees.map_tensors(small_or_placeholder, output), flags
     skeleton, flags = channel.broadcast(message, owner)
     computed: Sequence[Tensor | None] = trees.tensors(output) if channel.rank == owner else [None] * len(flags)
     sent = [leaf for leaf in trees.leaves(skeleton) if isinstance(leaf, Tensor | Placeholder)]
@@ -66,7 +66,7 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: plain_loo
         inputs = trees.differentiable(runner.work.batch)
         with summed_gradients(inputs):
             with torch.autocast(channel.device.type, enabled=False):
-                _differentiate(roots, gradients)
+                differentiate(roots, gradients)
             plain_loop.set_gradients(runner, layout, [leaf.grad for leaf in leaves])
             del roots[:], leaves[:]
             runner.run("backward")
@@ -79,12 +79,12 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: plain_loo
     return trees.map_leaves(lambda leaf: next(tensors) if isinstance(leaf, Tensor | Placeholder) else leaf, skeleton)
 
 
-def _differentiate(roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None]) -> None:
+def differentiate(roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None]) -> None:
     pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
     torch.autograd.backward([root for root, _ in pairs], [gradient for _, gradient in pairs])
 
 
-def _small_or_placeholder(tensor: Tensor) -> Tensor | Placeholder:
+def small_or_placeholder(tensor: Tensor) -> Tensor | Placeholder:
     return tensor.detach() if tensor.nbytes <= EAGER_BYTES else Placeholder(tensor.shape, tensor.dtype)
 
 
@@ -94,9 +94,25 @@ def _make_output(channel: Channel, owner: int, sent: Tensor | Placeholder, compu
         return sent.detach().clone()
     value = None if computed is None else computed.detach()
 
-    def fetch() -> Tensor:
-        channel.mesh.check_in("reading an output of the model")
+    def collect() -> Tensor:
         values: Tensor = channel.broadcast(value, owner)
+        return values.clone(memory_format=torch.contiguous_format) if values is value else values
+
+    return lazy_output(channel, sent, collect)
+
+
+def lazy_output(channel: Channel, like: Placeholder, collect: Callable[[], Tensor]) -> Tensor:
+    """Return a tensor that calls `collect` on all ranks when the script first uses it."""
+    machines = list(channel.mesh.ranks("pipeline"))
+
+    def fetch() -> Tensor:
+        assert isinstance(channel, LinkChannel)
+        if channel.mesh.ranks("pipeline") != machines:
+            what = "the script reads the model's output of an earlier step, which was on a machine that is idle now"
+            raise ScriptError(what, "read or clone() it before the next step")
+        channel.mesh.check_in("reading an output of the model")
+        values = collect()
+        channel.fetched_bytes += values.nbytes
         if values.nbytes >= NOTICE_BYTES and channel not in _warned:
             _warned.add(channel)
             notice(
@@ -104,9 +120,9 @@ def _make_output(channel: Channel, owner: int, sent: Tensor | Placeholder, compu
                 "to every other machine each time. To avoid that, let the model return the loss or the metric, as "
                 "with labels=..., or call worker.backward(loss_fn, batch)"
             )
-        return values.clone(memory_format=torch.contiguous_format) if values is value else values
+        return values
 
-    return RemoteOutput(sent.shape, sent.dtype, channel.device, fetch)
+    return RemoteOutput(like.shape, like.dtype, channel.device, fetch)
 
 
 _warned: weakref.WeakSet[Channel] = weakref.WeakSet()

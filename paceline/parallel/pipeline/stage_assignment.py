@@ -20,13 +20,12 @@ from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.link_stages import Overlap
-from paceline.parallel.pipeline.memory import MemoryPlan, Room, describe_machines, overflow_bytes
+from paceline.parallel.pipeline.memory import MemoryPlan, Room, describe_machines, overflow_bytes, saved_bytes
 from paceline.parallel.pipeline.messages import Channel
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
 from paceline.parallel.pipeline.placement import Placement, sum_by_rank
 from paceline.parallel.pipeline.probe import without_side_effects
 from paceline.parallel.pipeline.tracing import END, Interceptor, Invocation, Plan
-from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +99,7 @@ class StageAssignment:
         self.on_moved: Callable[[], None] = lambda: None
         self._placement, self._channel, self._parallel, self._memory = placement, channel, parallel, memory
         self._balancer = Balancer(placement, interceptor, channel, memory)
-        self._is_settled = self._is_restored = False
+        self.is_settled = self._is_restored = False
 
     def move(self, reassign: Callable[[], object]) -> None:
         """Call `reassign`, which changes the placement, and bring the tensors to their new holders."""
@@ -139,9 +138,9 @@ class StageAssignment:
             ModelError: The stages do not fit in the machines' memory.
         """
         placement, memory, called = self._placement, self._memory, {call.unit for call in plan.calls}
-        if self._is_settled or called.isdisjoint(placement.blocks):
+        if self.is_settled or called.isdisjoint(placement.blocks):
             return False
-        self._is_settled, cuts, has_own_cuts = True, placement.cuts, bool(self._parallel.cuts)
+        self.is_settled, cuts, has_own_cuts = True, placement.cuts, bool(self._parallel.cuts)
         if memory is not None:
             self._balancer.measure_activations(work, plan, not work.is_loss or self._parallel.schedule == "gpipe")
             self.may_move |= self._is_restored and not has_own_cuts and not memory.fits(placement, cuts)
@@ -161,9 +160,7 @@ class StageAssignment:
             return
         placement = self._placement
         spare_bytes, held_bytes = memory.spare_bytes(placement), sum(p.nbytes for p in placement.model.parameters())
-        overlap.weights.limit_bytes = spare_bytes / 3
-        overlap.max_extra = spare_bytes / 3 / (memory.micro_batch_bytes() or 1)
-        overlap.weights.layouts.is_enabled = spare_bytes / 3 > MEMORY_FACTOR * held_bytes
+        overlap.spend(spare_bytes, memory.micro_batch_bytes(), held_bytes)
         if spare_bytes > memory.needs(placement, placement.cuts)[mesh.rank]:
             mesh.on_ample_memory()
         for line in describe_machines(placement, memory, self._balancer.slowdowns, mesh):
@@ -233,18 +230,9 @@ class Balancer:
         outputs: list[int] = []
 
         def counted(invocation: Invocation) -> Any:
-            saved: dict[int, Tensor] = {}
-            weights = {each.untyped_storage().data_ptr() for each in invocation.unit.module.parameters()}
-
-            def pack(tensor: Tensor) -> Tensor:
-                if type(tensor) is Tensor and tensor.layout is torch.strided:
-                    saved[tensor.untyped_storage().data_ptr()] = tensor.detach()
-                return tensor.detach()
-
-            with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+            with torch.enable_grad(), saved_bytes(invocation.unit.module.parameters()) as saved:
                 output = trees.map_tensors(Tensor.detach, invocation.compute())
-            sizes = (each.untyped_storage().nbytes() for address, each in saved.items() if address not in weights)
-            kept[invocation.unit.name] += sum(sizes)
+            kept[invocation.unit.name] += saved[0]
             outputs.append(sum(each.nbytes for each in trees.tensors(plan.calls[len(outputs)].prune(output, END))))
             return output
 

@@ -23,6 +23,7 @@ from paceline.parallel.blocks import has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.pipeline.placement import Unit
 from paceline.parallel.state_dicts import COPY_FIX
+from paceline.parallel.whole.scope import using_shards
 
 Entry = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
 
@@ -53,9 +54,12 @@ class Interceptor:
 
     Args:
         enter: Handles the script's outermost call into the model. It gets the module, the function and its arguments.
+        enters_roots: Whether to handle calls of the outermost callable modules even if they contain no unit.
     """
 
-    def __init__(self, model: nn.Module, units: Iterable[Unit], enter: Entry) -> None:
+    def __init__(self, model: nn.Module, units: Iterable[Unit], enter: Entry, enters_roots: bool = False) -> None:
+        self.is_bypassed = False
+        self._classes: dict[nn.Module, tuple[type, type]] = {}
         self.enter: Entry = torch.compiler.disable(enter)
         self.handler: Callable[[Invocation], Any] | None = None
         owned = set()
@@ -63,9 +67,17 @@ class Interceptor:
             self._patch(unit)
             if unit.rank is not None:
                 owned.add(unit.module)
+        roots = set(_callable_roots(model)) if enters_roots else set()
         for module in model.modules():
-            if has_forward(module) and module not in owned and not owned.isdisjoint(module.modules()):
+            if has_forward(module) and module not in owned and (module in roots or owned & set(module.modules())):
                 _EntryPoint(module, self)
+
+    def bypass(self) -> None:
+        """Let all further calls run as they are, which `torch.compile` can trace."""
+        self.is_bypassed = True
+        for module, (original, patched) in self._classes.items():
+            if type(module) is patched:
+                module.__class__ = original
 
     @contextlib.contextmanager
     def routed_to(self, handler: Callable[[Invocation], Any]) -> Iterator[None]:
@@ -90,7 +102,7 @@ class Interceptor:
                 with self.routed_to(lambda nested: nested.compute()):
                     return original.__call__(module, *args, **kwargs)
 
-            if module is not unit.module or unit.is_dissolved:  # A slice of an nn.Sequential has the same class.
+            if module is not unit.module or unit.is_dissolved or self.is_bypassed:  # A slice has the same class.
                 return original.__call__(module, *args, **kwargs)
             if self.handler is not None:
                 return self.handler(Invocation(unit, args, kwargs, compute))
@@ -102,6 +114,15 @@ class Interceptor:
             "__reduce__": self.__reduce__,
         }
         unit.module.__class__ = type(original.__name__, (original,), members)
+        self._classes[unit.module] = original, type(unit.module)
+
+
+def _callable_roots(module: nn.Module) -> Iterator[nn.Module]:
+    if has_forward(module):
+        yield module
+    else:
+        for child in module.children():
+            yield from _callable_roots(child)
 
 
 class _EntryPoint(ForwardWrapper):
@@ -110,7 +131,10 @@ class _EntryPoint(ForwardWrapper):
         self._interceptor = interceptor
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if self._interceptor.handler is not None:
+        if self._interceptor.is_bypassed and not torch.compiler.is_compiling():
+            with using_shards():
+                return self.__wrapped__(*args, **kwargs)
+        if self._interceptor.handler is not None or self._interceptor.is_bypassed:
             return self.__wrapped__(*args, **kwargs)
         return self._interceptor.enter(self.module, self.__wrapped__, args, kwargs)
 

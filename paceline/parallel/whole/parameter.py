@@ -19,7 +19,9 @@ from torch.utils.hooks import RemovableHandle
 from paceline.errors import ModelError
 from paceline.model.dirty_tracking import PLAIN_DATA
 from paceline.model.tensor_bytes import is_own_hook
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.shards import ParameterShard, to_local
+from paceline.parallel.whole.hooks import ScriptHook
 from paceline.parallel.whole.scope import is_using_shards, using_shards
 from paceline.parallel.whole.tensor import BEFORE_PREPARE, WholeTensor
 from paceline.parallel.whole.values import SplitValues
@@ -201,12 +203,13 @@ class Binding:
     def hook_shard(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         """Call a gradient hook of the script for the gradients that the model's own layers compute."""
         on_gradient = functools.partial(self._gradients.on_whole_gradient, self.shard, hook)
-        return _register(self.shard.parameter, Tensor.register_hook, on_gradient)
+        return _register(self.shard.parameter, Tensor.register_hook, ScriptHook(on_gradient))
 
     def hook_accumulation(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         """Call a hook of the script whenever the shard's gradient has grown."""
         shard = self.shard
-        return _register(shard.parameter, Tensor.register_post_accumulate_grad_hook, lambda _: hook(shard.handle))
+        on_gradient = ScriptHook(lambda _: hook(shard.handle))
+        return _register(shard.parameter, Tensor.register_post_accumulate_grad_hook, on_gradient)
 
     def _take_gradient(self, handle: Tensor) -> None:
         """Add the gradient of a use outside the model's layers, such as a penalty, to the shard's."""
@@ -384,7 +387,8 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
     shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
     for shard in shards.values():
         is_in_graph = shard.is_replicated or shard.mesh.parallel.tensor == shard.mesh.size
-        if not is_in_graph or (options.get("create_graph") and not shard.is_replicated):
+        is_divided = isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1
+        if not is_in_graph or is_divided or (options.get("create_graph") and not shard.is_replicated):
             what = f"torch.autograd.grad() cannot differentiate a split model with respect to {shard.name}"
             raise ModelError(what, "call backward() and read .grad; second derivatives need an unsplit model")
     leaves = [shards[index].parameter if index in shards else each for index, each in enumerate(inputs)]

@@ -20,5 +20,16 @@ def using_shards() -> Iterator[None]:
         _depth -= 1
 
 
+@contextlib.contextmanager
+def using_stand_ins() -> Iterator[None]:
+    """Suspend `using_shards`, for code that all ranks run together."""
+    global _depth
+    depth, _depth = _depth, 0
+    try:
+        yield
+    finally:
+        _depth = depth
+
+
 def is_using_shards() -> bool:
     return _depth > 0

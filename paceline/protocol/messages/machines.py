@@ -10,6 +10,9 @@ SERVER = -1
 TUNNEL, FILES = "tunnel", "files"
 """The topics between a machine and server 0: the leader's connection to the coordinator, and checkpoint files."""
 
+IDLE = "idle"
+"""The topic on which the leader tells server 0 the ranks that its worker no longer needs, one in each byte."""
+
 StoredStage = tuple[int, str, int]
 """A stage file on a machine's own disk: its checkpoint's number, its name and its CRC-32."""
 
@@ -18,7 +21,8 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     """The first message on each of a machine's connections to server 0.
 
     `machine` is a random id of the process, and `address` is where other machines can try to reach it. A machine that
-    belongs to a `group` already names it. A launched machine also brings its `rank`.
+    belongs to a `group` already names it. A launched machine also brings its `rank`, and one that may be left out or
+    lead alone brings its `flops`.
     """
 
     machine: str
@@ -27,6 +31,7 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     stages: tuple[StoredStage, ...] = ()
     group: str = ""
     rank: int = -1
+    flops: float = 0.0
 
 
 class Roster(Message, frozen=True, tag="Roster"):

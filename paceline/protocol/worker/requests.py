@@ -86,6 +86,7 @@ class WorkerProtocol:
     weights: WeightSync = field(default_factory=WeightSync)
     stopped: bool = False
     """Whether training has ended for this worker."""
+    has_asked_to_stop: bool = False
     timed_out: bool = False
     """Whether the coordinator has timed this worker out."""
     was_interrupted: bool = False

@@ -27,6 +27,9 @@ from paceline.runtime.server.stage_copies import StageCopies
 RESTART = "RestartRequired"
 """The error that makes a machine run its script again."""
 
+LEADER_SPEED = 1.5
+"""Only the leader can train without the others, so a machine that is this many times as fast leads from afar."""
+
 
 @dataclass(eq=False)
 class Machine:
@@ -40,6 +43,8 @@ class Machine:
     stream: MachineStream = field(default_factory=lambda: MachineStream(m.SERVER, m.SERVER))
     tunnel: Tunnel | None = None
     has_left: bool = False
+    is_idle: bool = False
+    """Whether its worker trains without it. It is needed again only if the run restarts."""
 
     @property
     def rank(self) -> int:
@@ -176,6 +181,7 @@ class MachineHub:
         waiting = [each for each in waiting if each.hello.rank < 0]
         groups = [each.group for each in machines if each.group[:1] == [each]]
         absent = [each for group in groups for each in group if each.link is None and each.hello.rank < 0]
+        absent = [each for each in absent if not each.is_idle]
         if len(waiting) >= size and len(groups) < self._job.max_workers:
             self._form_joined(waiting[:size])
         elif waiting and absent:
@@ -184,8 +190,11 @@ class MachineHub:
             self._notice(f"{len(waiting)} of {size} machines have joined")
 
     def _form_joined(self, machines: list[Machine]) -> None:
-        """The machine nearest to the server leads, unless stage files on the machines' disks decide the order."""
+        """The machine on the server's host leads, or a much faster one. Stage files on their disks override that."""
         machines.sort(key=lambda each: each.hello.host != transport.host())
+        fastest = max(machines, key=lambda each: each.hello.flops)
+        if fastest.hello.flops > LEADER_SPEED * machines[0].hello.flops:
+            machines.sort(key=lambda each: each is not fastest)
         if (order := self._copies.order([each.hello.stages for each in machines])) is None:
             what = "the newest checkpoint is partly on the disk of a machine that has not joined"
             self._copies.abandon_unless_held([each.hello.stages for each in machines])
@@ -241,6 +250,11 @@ class MachineHub:
                 machine.tunnel.deliver(frame)
                 if not frame:
                     machine.stream.acknowledge()
+            case (m.IDLE, ranks) if machine.rank == 0:
+                for each in (each for each in machine.group[1:] if each.rank in ranks):
+                    each.is_idle = each.has_left = True
+                    if each.hello.rank < 0:
+                        self._notice(f"machine {each.rank} is idle, because the run is faster without it")
             case (m.FILES, body):
                 self._copies.receive(machine.rank, body, functools.partial(machine.post, m.FILES))
         machine.flush()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
@@ -12,12 +13,14 @@ from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
+from paceline.exchange.allreduce.operations import Update
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
 from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.spec import FROZEN
+from paceline.parallel.automatic.ways import Way
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.protocol import messages as m
@@ -27,15 +30,52 @@ from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.whole_model import WholeModel
 
+MAX_UNANSWERED = 256
+"""A leader that has lost its server pauses after this many steps."""
+
 
 class PooledExchange(AllReduceExchange):
-    """Adds stage files to the protocol of a single worker."""
+    """Adds stage files to the protocol of a single worker, and spares a distant leader the wait for each release.
+
+    The coordinator has no other worker to consider, so its answer to a step is known. The leader waits only where it
+    may carry news at a fixed step: a checkpoint, or the stop that the script has asked for.
+    """
 
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
         self._stages = PooledOperations(job, client, meter, whole, commands)
         super().__init__(client, meter, self._stages)
+        self._job, self._unanswered, self._updates = job, 0, 0
+        self._has_captured = self._is_stopped = False
+
+    def _wait_for_release(self, optimizer_index: int, update: Update, step: int) -> Any:
+        client, (every_updates, _, is_replicated) = self._client, self._job.saves
+        self._unanswered, self._updates = self._unanswered + 1, self._updates + (update.weight > 0)
+        is_saved = self._has_captured or is_replicated or (every_updates and self._updates % every_updates == 0)
+        must_wait = is_saved or client.protocol.has_asked_to_stop or not update.weight or not client.protocol.is_remote
+        self._has_captured = False
+        while not self._is_stopped:
+            waits = must_wait or self._unanswered > MAX_UNANSWERED
+            if (
+                answer := super()._wait_for_release(optimizer_index, update, step) if waits else client.poll(m.Release)
+            ) is None:
+                break
+            if self._unanswered == 1 or not isinstance(answer, m.Release):
+                self._unanswered = 0
+                return answer
+            self._on_admitted(answer)
+        version = self._progress.versions[optimizer_index] + (update.weight > 0)
+        return m.Release(step, version, stop=self._is_stopped, optimizer_index=optimizer_index)
+
+    def _on_admitted(self, release: m.Release) -> None:
+        """Any wait passes the late answers to earlier steps here, too."""
+        if release.step < 0:
+            self._unanswered = 0
+            super()._on_admitted(release)
+        else:
+            self._unanswered, self._is_stopped = self._unanswered - 1, self._is_stopped or release.stop
 
     def save_stages(self, number: int) -> m.CheckpointSaved:
+        self._has_captured = True
         return self._stages.save(number)
 
     def resume_from(self, model: Sequence[Path]) -> None:
@@ -53,6 +93,7 @@ class PooledOperations(SingleWorkerOperations):
         assert isinstance(commands.mesh, LinkMesh)
         assert whole.shards.split.pipeline is not None
         self._mesh, self._pipeline = commands.mesh, whole.shards.split.pipeline
+        self._adaptive = whole.shards.split.adaptive
         self.resumed: checkpoint_folder.Checkpoint | None = None
         """The resumed checkpoint, if it has stage files."""
         self._own_files: SavedModel | None = None
@@ -79,40 +120,44 @@ class PooledOperations(SingleWorkerOperations):
         stored = self._open_all(self.resumed.manifest.number, self.resumed.stages)
         self._load_all(stored)
         saved.download = self.archive.download
-        loaded = {name for names, _, _ in stored for name in names}
+        loaded = {name for names, *_ in stored for name in names}
         checkpoints.restore(self._whole, saved, loaded | self._still_archived())
 
     # All ranks --------------------------------------------------------------------------------------------------------
 
     def _on_save(self, number: int, archived: Collection[str]) -> m.CheckpointFile:
         """Write at once, because a copy for a background thread would double the stage's memory."""
-        whole, file = self._whole, stage_file(self._mesh.rank)
+        whole, file = self._whole, stage_file(self._mesh.machines[self._mesh.rank])
         shards = [whole.shard(name) for name in whole.specs.keys() - set(archived)]
-        writer = ModelWriter(whole.spec, self._pipeline.cuts)
+        way = "" if self._adaptive is None else msgspec.json.encode(self._adaptive.way_of_machines).decode()
+        writer = ModelWriter(whole.spec, self._pipeline.cuts, way)
         values = {shard.name: shard.value for shard in shards if shard.is_primary}
         checkpoints.add_tensors(writer, whole.spec, values, whole.shards.state)
         return m.CheckpointFile(file, *writer.write(self._client.folder.stages.path(number, file)))
 
-    def _on_open(self, number: int, stages: object) -> tuple[list[str], tuple[int, ...], bool]:
-        """Get this rank's files. Return their tensors' names, their cuts, and whether this machine had them."""
+    def _on_open(self, number: int, stages: object) -> tuple[list[str], tuple[int, ...], str, bool]:
+        """Get this rank's files. Return their tensors' names, their cuts and way, and whether this machine had them."""
         parts = msgspec.convert(stages, dict[int, m.CheckpointFile], from_attributes=True)
         own = [part for rank, part in parts.items() if rank % self._mesh.size == self._mesh.rank]
         if self._own_files is None:
             fetched = [self._client.folder.stages.fetch(number, part) for part in own]
             self._own_files = SavedModel([path for path, _ in fetched])
             self._had_files = all(had_file for _, had_file in fetched)
-        return self._own_files.names, self._own_files.cuts, self._had_files
+        return self._own_files.names, self._own_files.cuts, self._own_files.way, self._had_files
 
     @torch.no_grad()
-    def _on_load(self, stored: Sequence[tuple[list[str], Sequence[int], bool]]) -> None:
+    def _on_load(self, stored: Sequence[tuple[list[str], Sequence[int], str, bool]]) -> None:
         """Return to the saved cuts, so that few tensors travel. A new machine may differ, so it is timed again."""
         whole, saved, channel = self._whole, self._own_files, LinkChannel(self._mesh)
         assert saved is not None
-        if self._pipeline.restore_cuts(tuple(stored[0][1])) and all(had_files for _, _, had_files in stored):
+        (_, cuts, way, _), has_same_machines = stored[0], all(had_files for *_, had_files in stored)
+        if self._adaptive is not None:
+            self._adaptive.restore(msgspec.json.decode(way, type=Way) if way else None, has_same_machines)
+        elif self._pipeline.restore_cuts(tuple(cuts)) and has_same_machines:
             self._pipeline.disable_balancing()
         whole.refresh_locally()
         owners = {tensor.name: tensor.optimizer_index for tensor in whole.spec.tensors if tensor.group != FROZEN}
-        for source, (names, _, _) in enumerate(stored):
+        for source, (names, *_) in enumerate(stored):
             for name in (name for name in names if name in whole.specs):
                 shard, message = whole.shard(name), None
                 if source == channel.rank:

@@ -56,9 +56,20 @@ class WholeModel:
                 index for indices in self._mesh.all_gather("moving optimizer state", own) for index in indices
             }
             for index, (old, new) in enumerate(zip(before, self.shards.placement, strict=True)):
-                if old.regions != new.regions and index in with_state:
+                if old.regions == new.regions or index not in with_state:
+                    continue
+                if new.is_split or not {*new.holders} <= {*old.holders}:
                     self._gather_state(index, old)
                     self._scatter_state(index)
+                elif not new.is_held:
+                    self.shards.set_state(index, {})
+
+    def follow_machines(self, is_renumbered: bool) -> None:
+        """Follow a new arrangement of the machines at once, since some may leave. All ranks call this."""
+        if is_renumbered:
+            self.moves += self.shards.refresh()
+        else:
+            self.refresh_locally()
 
     # Weights, buffers and gradients -----------------------------------------------------------------------------------
 

@@ -44,6 +44,10 @@ class SplitClient(Client):
             lambda: Client.wait_for(self, *kinds, others=others, timeout_s=timeout_s), REPLY, "the coordinator's reply"
         )
 
+    def send(self, message: m.Message) -> None:
+        self.protocol.has_asked_to_stop |= isinstance(message, m.Stop)
+        super().send(message)
+
     def return_batches(self, grants: tuple[int, ...]) -> None:
         """This is no collective, because it also runs when an exception on one rank closes the loader."""
         Client.run(self, self.protocol.return_batches(grants))

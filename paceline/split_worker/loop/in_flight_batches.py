@@ -91,7 +91,7 @@ class SplitInFlightBatches(InFlightBatches):
         super().__init__(client.protocol, usual_size=self._mesh.parallel.fsdp)
         self.rank_weight = BatchWeight(self._mesh.index("fsdp"))
         self.model_calls = same_inputs.ModelCalls(self._mesh)
-        self.wants_stop = False
+        self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
         self._readers = same_inputs.first_readers(self._mesh)
         self._stated: float | None = None
         self._stated_examples: float | None = None
@@ -122,7 +122,7 @@ class SplitInFlightBatches(InFlightBatches):
         """Share the observations, and return each rank's `extra`. Raises ScriptError if a rank is at another place."""
         for call in self._logged:
             call.weight = self.rank_weight.current if call.weight is None else call.weight
-        is_pipeline = self._mesh.parallel.pipeline > 1  # its parameters get a gradient from each micro-batch
+        is_pipeline = self._has_micro_batches  # Parameters get a gradient from each of them.
         gradients = [
             tracker.observe(max(1, len(self.model_calls.passes)) if is_pipeline else None) for tracker in self._trackers
         ]
@@ -160,10 +160,13 @@ class SplitInFlightBatches(InFlightBatches):
 
     def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
         mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
-        hashes = [same_inputs.checksum(each) if is_shared else 0 for each in (batch, torch.get_rng_state())]
-        own = [0 if examples == 0 else self.size_of(batch, examples), order_digest, *hashes]
+        hashes = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())] if is_shared else [0, 0]
+        size = 0 if examples == 0 else self.size_of(batch, examples)
+        own = [size, order_digest, *hashes]
         is_settled = not (self.model_calls.passes or any(each.reached for each in self._batches))
         if isinstance(mesh, LinkMesh) and is_settled:  # The next pooling is soon enough for the observations.
+            if not is_shared:
+                return self._add_pooled(batch, [size], grant)
             offer = same_inputs.offer(batch) if mesh.is_leader else None
             first, offer = mesh.broadcast([own, offer], name="the next batch")
             if offer is not None:

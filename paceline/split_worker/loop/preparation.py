@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -109,6 +110,9 @@ class SplitPreparation(Preparation):
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         split.averaging_buffers = stepper.buffer_check.averaging
         exchange.attach(split)
+        if (adaptive := split.adaptive) is not None and adaptive.chooser is not None:
+            adaptive.is_representative = self._is_in_loop
+            adaptive.chooser.on_event = functools.partial(context.log.write, "arrangement")
         stepper.clipper = SplitClipper(stepper.windows, job, split)
         stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
@@ -120,6 +124,10 @@ class SplitPreparation(Preparation):
             stepper.scaler = LossScaler(stepper.windows, self._on_any_rank)
         parameters: list[Tensor] = [shard.handle for shard in split.shards]
         cleanup.enter_context(loss_scaling.deciding_together(parameters, split.finish_gradients, self._on_any_rank))
+
+    def _is_in_loop(self) -> bool:
+        context = self._context
+        return not context.state.is_replaying and (context.loader is None or context.loader.is_iterating)
 
     def _on_any_rank(self, has_overflowed: bool) -> bool:
         return any(self._mesh.all_gather("the check for overflowed gradients", has_overflowed))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import socket
 import time
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.exchange.interfaces import Contribution
@@ -59,8 +59,16 @@ class SplitStepper(Stepper):
             self.split.finish_gradients()
             inspection = exchange.inspect(optimizer_index)
         whole = self.split.whole
-        own = [calls.inputs, skipped, inspection, whole.own_gradients(), self._copies.sample(self.split, self.count)]
-        inputs, skips, inspections, gradients, samples = zip(*self._in_flight.pool(place, own), strict=True)
+        own: list[Any] = [
+            calls.inputs,
+            skipped,
+            inspection,
+            whole.own_gradients(),
+            self._copies.sample(self.split, self.count),
+        ]
+        adaptive, ends_step = self.split.adaptive, optimizer_index == len(self.windows) - 1 and self.is_due
+        own.append(adaptive.take_times() if adaptive is not None and ends_step else None)
+        inputs, skips, inspections, gradients, samples, times = zip(*self._in_flight.pool(place, own), strict=True)
         whole.learn_gradients(gradients)  # This saves `model.zero_grad()` a round trip in a pipeline.
         self._copies.compare(self.split, self.count, samples)
         exchange.inspections = () if inspection is None else inspections
@@ -73,6 +81,8 @@ class SplitStepper(Stepper):
             self.split.pipeline.buffers.after_step()
         if self.is_accumulating:
             whole.forget_gradients()
+        if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
+            adaptive.after_step(times)
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
         """Leave accumulated gradients in `.grad`, where the exchange reads them. A joint clip applies its own limit."""

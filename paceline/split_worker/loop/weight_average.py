@@ -30,12 +30,24 @@ class SplitWeightAverage(WeightAverage):
         self._on_leader: dict[str, Tensor] = {}
         self._gather_on_leader = commands.register(name, self._on_gather)
         super().__init__(split.model, decay, lambda: None)
+        if split.adaptive is not None:
+            split.adaptive.on_rearranged[name] = self._follow
+
+    def _follow(self, is_renumbered: bool) -> None:
+        """Move the averages to the weights' holders. All ranks call this."""
+        for name, shard in self._shards.items():
+            if shard.regions == (layout := self._layouts[name]).regions:
+                continue
+            if is_renumbered or (not shard.is_split and {*shard.holders} <= {*layout.holders}):
+                self._layouts[name] = copy.copy(shard)
+                if not shard.is_held:
+                    self._averages.pop(name, None)
+            else:
+                self._keep(name, self._values(name).gather())
 
     def _current(self) -> dict[str, Tensor]:
         self._split.whole.check_closed("using the weight average")
-        for name, shard in self._shards.items():
-            if shard.regions != self._layouts[name].regions:
-                self._keep(name, self._values(name).gather())
+        self._follow(False)
         return {name: shard.value for name, shard in self._shards.items() if shard.is_held}
 
     @contextlib.contextmanager

@@ -70,7 +70,7 @@ class SplitWorkerState(WorkerState):
         followers = [torch.empty(size, dtype=torch.uint8, device="cpu") for size in sizes[1:]]
         for rank, buffer in enumerate(followers, 1):
             mesh.receive(buffer, rank)
-        return rank_states.combine(state, followers, self.layout)
+        return rank_states.combine(state, followers, self.layout._replace(pipeline=mesh.parallel.pipeline))
 
     def _on_leader(self, function: Callable[[], None]) -> None:
         self._lead(function, None, "a progress report")

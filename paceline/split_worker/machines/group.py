@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import secrets
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
+from typing import NoReturn
 
 import msgspec
+import torch
 
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
@@ -23,8 +27,13 @@ from paceline.parallel.failure import FirstFailure
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
 from paceline.split_worker.machines.links import POLL_S, MachineLinks
+from paceline.split_worker.machines.speed import measure_flops
 from paceline.split_worker.ranks.lifetime import GroupLifetime
 from paceline.train.device import select_device
+
+logger = logging.getLogger(__name__)
+
+IDLE_POLL_S = 0.1
 
 FAILED, PREEMPTED, INTERRUPTED, LEAVING = "failed", "preempted", "interrupted", "leaving"
 """The topics that the group handles itself, while the script may be busy."""
@@ -64,7 +73,8 @@ class MachineGroup(GroupLifetime):
         key: str = "",
         rank: int = -1,
     ) -> None:
-        hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank)
+        flops = measure_flops(select_device(0)) if job.chooses_split and rank < 0 else 0.0
+        hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank, flops)
         self.links = links = MachineLinks(job, transport.connect(address, token, ATTEMPT_S), address, token, hello)
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
@@ -75,6 +85,7 @@ class MachineGroup(GroupLifetime):
         self._early_files: list[bytes] = []
         self._deliver: Callable[[int, str, bytes], object] = lambda *message: self._early.append(message)
         self._left: set[int] = set()
+        self._is_idle = False
         self._tunnel: Tunnel | None = None
         self._heard: PacelineError | None = None
         """An error that came from another process, and need not be passed on."""
@@ -99,6 +110,7 @@ class MachineGroup(GroupLifetime):
                 raise TimedOut(what, "check their output, or raise start_s")
         device = select_device(max(roster.local_rank, roster.hosts[: roster.rank].count(transport.host())))
         self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
+        self.mesh.on_leaving = self._on_leaving
         self.links.loop.call(self._attach_mesh)
         if device.type == "cpu":
             release_freed_tensors(PIPELINE_TENSOR_BYTES)
@@ -142,8 +154,36 @@ class MachineGroup(GroupLifetime):
         """Pass a follower's Ctrl-C to the leader. A signal handler may call this."""
         self.links.loop.call_soon(self.links.post, 0, INTERRUPTED, b"")
 
+    def _on_leaving(self, machines: list[int]) -> None:
+        """Continue without these machines, whose failure then does no harm."""
+        if (own := self.mesh.machines[self.mesh.rank]) in machines:
+            self._wait_idly(own)
+        self._left.update(machines)
+        if self.mesh.is_leader:
+            self.links.post(m.SERVER, m.IDLE, bytes(machines))
+
+    def _wait_idly(self, own: int) -> NoReturn:
+        """Stay until the run ends or restarts, and then end the process.
+
+        Unwinding the script would run its `finally` blocks, which might save the untrained model over the trained one.
+        """
+        self._is_idle = True
+        if self.mesh.device.type != "cpu":
+            torch.accelerator.empty_cache()
+        if not self._is_launched:
+            logger.info("machine %d is idle, because the run is faster without it. Stopping it does no harm", own)
+            for number in (
+                (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+            ):
+                signal.signal(number, lambda *_: setattr(self, "has_finished", True))
+        while not self.has_finished or self.failure.error is not None:  # After a failure, another thread exits.
+            time.sleep(IDLE_POLL_S)
+        sys.stdout.flush()
+        self.cleanup.close()
+        os._exit(0)
+
     def _tell_peers(self, topic: str, payload: bytes = b"") -> None:
-        for peer in self.links.streams.keys() - {m.SERVER}:
+        for peer in () if self._is_idle else self.links.streams.keys() - {m.SERVER}:
             self.links.post(peer, topic, payload)
 
     def _spread(self, error: PacelineError) -> None:

@@ -154,6 +154,7 @@ class ClampInGradientHook(Idiom):
 
     def build(self, run):
         run.model.head.bias.register_hook(lambda gradient: gradient.clamp(-0.05, 0.05))
+        run.model.blocks[1].norm.weight.register_hook(lambda gradient: gradient.clamp(-0.002, 0.002))
 
 
 class GradientNoise(Idiom):

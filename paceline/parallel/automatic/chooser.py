@@ -1,0 +1,219 @@
+"""Choose a way at the first training pass, and another one when the steps show that it would be faster."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from paceline.costs.units import Bytes, Seconds
+from paceline.errors import ModelError
+from paceline.parallel.automatic import prediction, report, step_watch
+from paceline.parallel.automatic.measurement import measure_links, with_links
+from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
+from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.pipeline.memory import REMEDIES
+from paceline.parallel.pipeline.micro_batches import Workload
+
+logger = logging.getLogger(__name__)
+
+MIN_HORIZON_S = 300.0
+"""Moving weights must pay within this time, or within as long again as the run has trained."""
+
+
+class Arrangeable(Protocol):
+    """The model's side. All ranks make each call together."""
+
+    way: Way
+
+    def measure(self, work: Workload) -> Profile: ...
+
+    def try_way(self, way: Way, work: Workload, caller: object) -> None:
+        """Raise ModelError unless this way keeps the call's result."""
+
+    def adopt(self, chosen: Prediction) -> None:
+        """Continue in this way. On a machine that it leaves out, the call does not return."""
+
+
+class Chooser:
+    """All ranks call it together. They have the same figures, and the leader's ranking counts.
+
+    Attributes:
+        on_event: Receives the fields of an `arrangement` event on the leader.
+        keeps_way: Whether the first choice is the current way, as that of a checkpoint is.
+        has_trained: Whether moving a trained weight means sending it.
+    """
+
+    def __init__(self, model: Arrangeable, mesh: LinkMesh) -> None:
+        self.on_event: Callable[..., object] = lambda **_: None
+        self.keeps_way = self.has_trained = False
+        self._model, self._mesh, self._watch = model, mesh, StepWatch()
+        self._profile: Profile | None = None
+        self._observed: list[StepTimes] | None = None
+        self._predicted_s: float | None = None
+        """The prediction for the current way, until a measurement has been reported."""
+        self._alone_s, self._count, self._steps = 0.0, mesh.size, 0
+
+    @property
+    def has_chosen(self) -> bool:
+        return self._profile is not None
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the next training pass should call `decide`."""
+        return self._mesh.size > 1 and (self._profile is None or self._observed is not None)
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether `on_step` is still needed. A machine that is alone has nothing to change."""
+        return self._mesh.size > 1 or self._predicted_s is not None
+
+    def on_step(self, by_rank: Sequence[StepTimes]) -> None:
+        self._steps += 1
+        if self._profile is None or (observed := self._watch.add(by_rank)) is None:
+            return
+        if self._predicted_s is not None:
+            self._report_result(observed)
+        self._observed = observed if self._mesh.size > 1 else None
+
+    def decide(self, work: Workload, caller: object) -> None:
+        """Choose or review the way. Raises ModelError if no way fits in the machines' memory."""
+        began_s = time.monotonic()
+        if self._profile is None:
+            self._profile = self._model.measure(work)
+            if self.keeps_way and (kept := prediction.predict(self._profile, self._model.way)).load <= 1:
+                self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
+                self._adopt(kept, began_s)
+            else:
+                self._choose(work, caller, began_s)
+        elif (observed := self._observed) is not None:
+            self._observed = None
+            self._review(observed, work, caller, began_s)
+
+    def exclude(self, error: ModelError, work: Workload, caller: object) -> None:
+        """Leave the current way, because it fails for this call. Raises `error` if no other way fits."""
+        assert self._profile is not None
+        self._profile.obstacles[self._model.way.kind] = error.what
+        if not self._switch(prediction.candidates, work, caller, time.monotonic(), "a new kind of call"):
+            raise error
+
+    def leave_to_leader(self) -> None:
+        """Explain that there is nothing to choose."""
+        self._say("the script never calls the model, so its work cannot be divided; machine 0 trains alone")
+        self._event(Way("alone"))
+
+    def _choose(self, work: Workload, caller: object, began_s: float) -> None:
+        def ranking(profile: Profile) -> list[Prediction]:
+            found = prediction.candidates(profile)
+            return sorted(
+                found, key=lambda each: prediction.preference(replace(each, step_s=self._with_moving_s(each)))
+            )
+
+        if not self._switch(ranking, work, caller, began_s, ""):
+            assert self._profile is not None
+            raise _memory_error(self._profile, self._mesh.machines)
+
+    def _review(self, observed: list[StepTimes], work: Workload, caller: object, began_s: float) -> None:
+        assert self._profile is not None
+        way, step_s = self._model.way, observed[0].step_s
+        profile = step_watch.corrected(self._profile, way, observed)
+        self._profile = with_links(profile, measure_links(self._mesh)) if self._watch.has_changed else profile
+
+        def ranking(profile: Profile) -> list[Prediction]:
+            return [
+                each for each in step_watch.improvements(profile, way, step_s) if self._with_moving_s(each) < step_s
+            ]
+
+        if not self._switch(ranking, work, caller, began_s, f"steps of {Seconds(step_s)}"):
+            self._model.try_way(way, work, None)  # A rejected way may have moved the weights.
+            if step_watch.improvements(self._profile, way, step_s):  # Moving may pay after a longer time.
+                self._watch.insist()
+
+    def _with_moving_s(self, other: Prediction) -> float:
+        """Return another way's step time, with its share of the time to bring the weights there."""
+        assert self._profile is not None
+        moving_s = prediction.moving_s(self._profile, self._model.way, other.way) if self.has_trained else 0.0
+        return other.step_s * (1 + moving_s / max(MIN_HORIZON_S, self._watch.trained_s))
+
+    def _switch(
+        self, ranking: Callable[[Profile], list[Prediction]], work: Workload, caller: object, began_s: float, cause: str
+    ) -> bool:
+        """Adopt the best way that fits and keeps the result, and return whether there was one."""
+        profile, mesh = self._profile, self._mesh
+        assert profile is not None
+        while True:
+            found = [each for each in ranking(profile) if each.load <= 1][:1] if mesh.is_leader else []
+            if not (found := mesh.broadcast(found, name="the machines' choice", kind=list[Prediction])):
+                return False
+            try:
+                self._model.try_way(found[0].way, work, caller)
+                break
+            except ModelError as error:
+                profile.obstacles[_blamed(found[0].way)] = error.what
+        self._say(f"choosing again after {cause}" if cause else "choosing how to use the machines")
+        if mesh.is_leader:
+            lines = report.machine_lines(profile, mesh.machines) + report.candidate_lines(
+                profile, found[0].way, mesh.machines
+            )
+            self._say(*lines, *report.hints(profile, found[0], mesh.machines))
+        self._say(f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(found[0].way)}")
+        self._adopt(found[0], began_s)
+        return True
+
+    def _adopt(self, chosen: Prediction, began_s: float) -> None:
+        assert self._profile is not None
+        self._alone_s = min(
+            prediction.predict(self._profile.of_ranks([rank]), Way("alone")).step_s for rank in range(self._mesh.size)
+        )
+        self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s)
+        self._model.adopt(chosen)
+        self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
+        self._predicted_s, self._observed = chosen.step_s, None
+        self._watch.restart()
+
+    def _report_result(self, observed: Sequence[StepTimes]) -> None:
+        assert self._predicted_s is not None
+        way, step_s = self._model.way, observed[0].step_s
+        predicted_s, self._predicted_s = self._predicted_s, None
+        self._event(way, predicted_s=predicted_s, measured_s=step_s)
+        alone = f", and {Seconds(self._alone_s)} for the fastest machine alone" if len(way.ranks) > 1 else ""
+        names = report.listed([self._mesh.machines[rank] for rank in way.ranks])
+        place = f" on machine{'s' * (len(way.ranks) > 1)} {names}" if len(way.ranks) < self._count else ""
+        repeat = f"To repeat this without measuring, use {way.flags}{place}"
+        self._say(f"a step takes {Seconds(step_s)}; the prediction was {Seconds(predicted_s)}{alone}. {repeat}")
+
+    def _describe(self, way: Way) -> str:
+        return report.describe(way, self._mesh.machines)
+
+    def _event(self, way: Way, **figures: Any) -> None:
+        if self._mesh.is_leader:
+            self.on_event(way=self._describe(way), flags=way.flags, step=self._steps, **figures)
+
+    def _say(self, *lines: str) -> None:
+        for line in lines if self._mesh.is_leader else ():
+            logger.info(line)
+
+
+def _blamed(way: Way) -> str:
+    """Return the obstacle that a failed trial of this way has found."""
+    if way.kind != "pipeline":
+        return "divided"
+    return "micro-batches" if way.micro_batches > 1 else "pipeline"
+
+
+def _memory_error(profile: Profile, machines: Sequence[int]) -> ModelError:
+    best = prediction.candidates(profile)[0]
+    limits = [profile.machines[rank].memory_bytes for rank in best.way.ranks]
+    triples = list(zip(best.way.ranks, best.memory_bytes, limits, strict=True))
+    missing = sum(max(0.0, need - limit) for _, need, limit in triples)
+    needs = [f"machine {machines[rank]} needs {Bytes(need)} and has {Bytes(limit)}" for rank, need, limit in triples]
+    excluded = [f"no {report.KINDS[kind].removeprefix('a ')}, because {why}" for kind, why in profile.obstacles.items()]
+    return ModelError(
+        f"the machines lack {Bytes(missing)} of memory for the weights, gradients, optimizer state and activations, "
+        f"even as {report.describe(best.way, machines)}: {'; '.join([*needs, *excluded])}",
+        "; or ".join(["use smaller batches and `accumulate`, or worker.backward()", *REMEDIES]),
+    )

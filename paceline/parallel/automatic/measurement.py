@@ -1,0 +1,285 @@
+"""Time a training pass and the optimizer on every machine, and the link from the leader to each of them."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from paceline.errors import PacelineError
+from paceline.model import trees
+from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
+from paceline.parallel.divided.division import buffer_problem
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.pipeline import probe
+from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
+from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, count_rows, take_rows
+from paceline.parallel.pipeline.placement import Placement, Unit
+from paceline.parallel.pipeline.stage_assignment import read_clock
+from paceline.parallel.pipeline.tracing import Interceptor, Invocation
+from paceline.parallel.recompute import BlockState
+
+BUDGET_S = 5.0
+"""A machine starts no further trial pass that would end later than this."""
+
+REPEAT_S = 0.3
+"""Passes are repeated until they have taken this long, because a short one is easily disturbed."""
+
+MAX_REPEATS = 5
+
+OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
+"""The limits of a trial step."""
+
+PINGS, FIRST_BYTES, MOST_BYTES, ENOUGH_S = 3, 64 << 10, 16 << 20, 0.3
+"""A message grows fourfold until its echo takes `ENOUGH_S` longer than an empty one's."""
+
+LINK = "link"
+
+
+def measure_links(mesh: LinkMesh) -> list[tuple[float, float]]:
+    """Return each rank's one-way delay from the leader, and its bits per second. All ranks call this."""
+    mesh.barrier("measuring the link")
+    found = [(0.0, math.inf)]
+    if mesh.is_leader:
+        found += [_measure_link(mesh, peer) for peer in mesh.peers]
+    else:
+        while payload := mesh.take(0, LINK):
+            mesh.post(0, LINK, payload)
+    return list(mesh.broadcast(found, name="the links' speeds", kind=list[tuple[float, float]]))
+
+
+def _measure_link(mesh: LinkMesh, peer: int) -> tuple[float, float]:
+    def echo_s(nbytes: int) -> float:
+        payload, began_s = bytes(nbytes), time.perf_counter()
+        mesh.post(peer, LINK, payload)
+        mesh.take(peer, LINK)
+        return time.perf_counter() - began_s
+
+    round_trip_s, nbytes = min(echo_s(1) for _ in range(PINGS)), FIRST_BYTES
+    while (extra_s := echo_s(nbytes) - round_trip_s) < ENOUGH_S / 2 and nbytes < MOST_BYTES:
+        nbytes *= 4
+    if extra_s < 2 * ENOUGH_S + 10 * round_trip_s:  # The first message of a size may have waited for TCP's window.
+        extra_s = min(extra_s, echo_s(nbytes) - round_trip_s)
+    mesh.post(peer, LINK, b"")
+    return round_trip_s / 2, 2 * 8 * nbytes / max(extra_s, 1e-6)
+
+
+def with_links(profile: Profile, links: Sequence[tuple[float, float]]) -> Profile:
+    pairs = zip(profile.machines, links, strict=True)
+    return replace(profile, machines=[replace(each, latency_s=s, bits_per_s=bits) for each, (s, bits) in pairs])
+
+
+class Profiler:
+    """Runs the whole model on every machine, one unit at a time, so that it need not fit in memory."""
+
+    def __init__(
+        self,
+        placement: Placement,
+        interceptor: Interceptor,
+        mesh: LinkMesh,
+        memory: MemoryPlan,
+        optimizers: Sequence[Optimizer],
+    ) -> None:
+        self._placement, self._interceptor, self._mesh = placement, interceptor, mesh
+        self._memory, self._optimizers = memory, optimizers
+
+    def measure(self, work: Workload) -> Profile:
+        """Return the same profile on all ranks. Raises ModelError if every pass changes the weights."""
+        links, rows = measure_links(self._mesh), count_rows(work.batch)
+        own = self._measure_here(work, rows)
+        ranks: list[Profile] = self._mesh.all_gather("the machines' speeds", own, Profile)
+        # The fastest machine has timed the largest pass, in which fixed costs distort the layers' shares the least.
+        fastest = min(ranks, key=lambda each: each.machines[0].pass_s(rows))
+        return with_links(replace(fastest, machines=[each.machines[0] for each in ranks]), links)
+
+    def _measure_here(self, work: Workload, rows: int) -> Profile:
+        model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()
+        smallest = min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size)))
+        first = self._first_pass(work, smallest, rows)
+        norms, latest, smallest = probe.weight_norms(model), first, first.rows
+        profile = self._profile(work, rows, first, first)
+        held_bytes, row_bytes = profile.total("held_bytes"), profile.total("kept_bytes")
+        if 2 * (held_bytes + rows * row_bytes) < limit:
+            self._mesh.on_ample_memory()
+        points: list[tuple[int, float]] = []
+        for size in sorted({smallest, max(smallest, rows // 2), rows}):
+            has_room = size * (profile.outer.kept_bytes + max(each.kept_bytes for each in first.layers())) < (
+                MARGINS[0] * limit - sum(each.nbytes for each in model.parameters())
+            )
+            expected_s = Machine(points).pass_s(size) if points else first.total_s
+            if time.monotonic() - began_s + expected_s > BUDGET_S * (1 if points else 2) or (points and not has_room):
+                break
+            passes = [self._pass(work, size, first.batched, first.has_backward)]
+            while len(passes) < MAX_REPEATS and sum(each.total_s for each in passes) < REPEAT_S:
+                passes.append(self._pass(work, size, first.batched, first.has_backward))
+            latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
+            points.append((size, latest.total_s))
+        probe.check_weights(model, norms)
+        profile = self._profile(work, rows, first, latest)
+        profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
+        return profile
+
+    def _first_pass(self, work: Workload, size: int, rows: int) -> _Pass:
+        """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
+        batched = batched_leaves(work.batch)
+        parts = [batched, *([index for index in batched if index != whole] for whole in batched[1:])]
+        attempts = [(size, each, has_backward) for has_backward in (True, False) for each in parts]
+        for attempt in [*attempts, (rows, [], True)]:
+            try:
+                return self._pass(work, *attempt, counts_bytes=True)
+            except PacelineError:
+                raise
+            except Exception:  # The last attempt is the script's own call, and shows its error.
+                continue
+        return self._pass(work, rows, [], False, counts_bytes=True)
+
+    def _pass(
+        self, work: Workload, rows: int, batched: list[int], has_backward: bool, counts_bytes: bool = False
+    ) -> _Pass:
+        model, device = self._placement.model, self._mesh.device
+        trial = _Pass(self._placement, device, rows, batched, has_backward, counts_bytes)
+        with (
+            BlockState(model).replayed(),
+            probe.without_side_effects(model, device) as trial.changed_buffers,
+            _without_hooks(model),
+            self._interceptor.routed_to(trial),
+            torch.enable_grad(),
+        ):
+            batch = take_rows(work.batch, batched, slice(0, rows))
+            trial.run(work, batch if batched else trees.map_tensors(Tensor.clone, batch))
+        return trial
+
+    def _profile(self, work: Workload, rows: int, sized: _Pass, timed: _Pass) -> Profile:
+        placement, timed = self._placement, timed if timed.units == sized.units else sized
+        held, trained = self._memory.bytes_by_unit(placement)
+        layers = []
+        for unit, size, times in zip([*sized.units, None], sized.layers(), timed.layers(), strict=True):
+            forward, backward = times.forward / timed.total_s, times.backward / timed.total_s
+            layer = Layer(self._place(unit), forward, backward, held.pop(unit, 0.0), trained.pop(unit, 0.0))
+            layers.append(replace(layer, kept_bytes=size.kept_bytes, output_bytes=size.output_bytes))
+        outer = layers.pop()
+        outer.held_bytes += sum(held.values())
+        is_complete = set(sized.units).issuperset(placement.blocks)
+        profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
+        if sized.changed_buffers:
+            problem = buffer_problem(sized.changed_buffers[0])
+            profile.obstacles = dict.fromkeys(("divided", "micro-batches"), problem)
+        elif rows > 1 and not sized.batched:
+            profile.obstacles = dict.fromkeys(("divided", "micro-batches"), "the model failed on a part of the batch")
+        if len(placement.blocks) < 2:
+            profile.obstacles["pipeline"] = "the model has no list of blocks; name them in parallel.blocks"
+        elif not is_complete:
+            profile.obstacles["pipeline"] = "the script's first call does not run all of the model's blocks"
+        return profile
+
+    def _place(self, unit: Unit | None) -> int:
+        if unit is None or unit.rank is None:
+            return PREVIOUS
+        if unit in self._placement.blocks:
+            return self._placement.blocks.index(unit)
+        return LAST if unit in self._placement.heads else FIRST
+
+    def _optimizer_s(self) -> float:
+        """Step a few tensors of the mean size with the script's settings, and scale the time."""
+        total_s, device = 0.0, self._mesh.device
+        for optimizer in self._optimizers:
+            sizes = [each.numel() for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
+            if sum(sizes):
+                size, count = min(OPTIMIZER_ELEMENTS, sum(sizes) // len(sizes) + 1), min(OPTIMIZER_TENSORS, len(sizes))
+                weights = [torch.zeros(size, 1, device=device) for _ in range(count)]
+                step = trial_optimizer(optimizer, weights) or trial_optimizer(torch.optim.Adam(weights), weights)
+                assert step is not None
+                began_s = read_clock(device)
+                step()
+                total_s += (read_clock(device) - began_s) * sum(sizes) / (size * count)
+        return total_s
+
+
+class _Pass:
+    """One trial pass. Each unit's backward pass follows its forward pass at once, and that of the outer code is last.
+
+    The layers have seconds in place of shares. Without `has_backward`, a backward pass counts as two forward passes.
+    """
+
+    def __init__(
+        self,
+        placement: Placement,
+        device: torch.device,
+        rows: int,
+        batched: list[int],
+        has_backward: bool,
+        counts_bytes: bool,
+    ) -> None:
+        self.rows, self.batched, self.has_backward = rows, batched, has_backward
+        self.units: list[Unit] = []
+        self.changed_buffers: list[str] = []
+        self.total_s = 0.0
+        self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
+        self._layers: list[Layer] = []
+        self._outputs: list[Tensor] = []
+        self._inside_s, self._is_in_backward = 0.0, False
+
+    def layers(self) -> list[Layer]:
+        """Return one for each of `units`, and a last one for the outer code."""
+        return self._layers
+
+    def run(self, work: Workload, batch: Any) -> None:
+        outer = self._placement.outer_parameters()
+        self._timed(lambda: work.function(batch), outer, lambda: self._outputs)
+        self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
+        self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
+        self.total_s = sum(each.forward + each.backward for each in self._layers)
+        self._outputs = []
+
+    def __call__(self, invocation: Invocation) -> Any:
+        if self._is_in_backward:
+            return invocation.compute()
+        began_s, unit = read_clock(self._device), invocation.unit
+        inputs = trees.differentiable((invocation.args, invocation.kwargs))
+        with self._placement.borrowed(unit, self._device):
+            edges = [torch.autograd.graph.get_gradient_edge(each) for each in inputs]  # It may change them in place.
+            output = self._timed(invocation.compute, list(unit.module.parameters()), lambda: edges)
+        self.units.append(unit)
+        leaves = trees.detach(output)
+        self._outputs += trees.differentiable(leaves)
+        output = trees.map_tensors(Tensor.clone, leaves)
+        self._inside_s += read_clock(self._device) - began_s
+        return output
+
+    def _timed(self, compute: Any, weights: list[nn.Parameter], sources: Any) -> Any:
+        began_s, kept = read_clock(self._device), [0]
+        with saved_bytes(weights) if self._counts_bytes else contextlib.nullcontext(kept) as kept:
+            output = compute()
+        forward_s, results = read_clock(self._device) - began_s, trees.differentiable(output)
+        roots = [each for each in results if not each.ndim] or results  # Of a loss and its logits, take the loss.
+        gradients, inputs = [torch.ones_like(each) for each in roots], [*sources(), *trees.differentiable(weights)]
+        backward_s, began_s = 2 * forward_s * bool(roots), read_clock(self._device)
+        if roots and inputs and self.has_backward:
+            self._is_in_backward = True
+            with torch.autocast(self._device.type, enabled=False):
+                torch.autograd.grad(roots, inputs, gradients, allow_unused=True)
+            self._is_in_backward, backward_s = False, read_clock(self._device) - began_s
+        output_bytes = sum(each.nbytes for each in trees.dense_tensors(output))
+        self._layers.append(Layer(0, forward_s, backward_s, 0, 0, kept[0] / self.rows, output_bytes / self.rows))
+        return output
+
+
+@contextlib.contextmanager
+def _without_hooks(model: nn.Module) -> Iterator[None]:
+    """Keep the script's gradient hooks, and paceline's, from seeing a trial."""
+    tables = [(hooks, dict(hooks)) for each in model.parameters() if (hooks := each._backward_hooks)]
+    for hooks, _ in tables:
+        hooks.clear()
+    try:
+        yield
+    finally:
+        for hooks, saved in tables:
+            hooks.update(saved)

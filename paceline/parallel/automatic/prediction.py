@@ -1,0 +1,280 @@
+"""Predict the step time and the memory of each way from a profile, with the formulas of `paceline.costs`."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from paceline.costs import pipeline, transfer
+from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Prediction, Profile, Way
+from paceline.parallel.pipeline.memory import MARGINS, Room
+from paceline.parallel.pipeline.stage_assignment import best_cuts
+
+MIN_GAIN = 0.05
+"""More machines must save this share of a step, because they add ways to fail, and predictions have errors."""
+
+ALONE_S, TOGETHER_S, TASK_S = 0.002, 0.008, 0.001
+"""paceline's own work in a step on one machine and on several, and in one pass of a micro-batch through a stage."""
+
+SEND_S_PER_BYTE = 1.5e-9
+"""The processor's time to copy, encrypt and add a byte that crosses the link in each direction."""
+
+STEP_LATENCIES = 2
+"""The one-way delays of a step outside its passes: the machines pool their checks, and the leader answers."""
+
+MAX_MICRO_BATCHES_PER_STAGE = 4
+
+FULLY_TRAINED = 0.15
+"""With Adam, gradients are a quarter of a trained layer's bytes. An adapter's are far less."""
+
+
+def candidates(profile: Profile) -> list[Prediction]:
+    """Return the best way of each kind for each number of machines, in the order of preference."""
+    by_speed = sorted(range(1, len(profile.machines)), key=lambda rank: profile.machines[rank].pass_s(profile.rows))
+    groups = [(0, *sorted(by_speed[:count])) for count in range(1, len(profile.machines))]
+    families = [_unsplit_ways(profile, (0,))]
+    if "divided" not in profile.obstacles:
+        families += [_unsplit_ways(profile, ranks) for ranks in groups if len(ranks) <= profile.rows]
+    if "pipeline" not in profile.obstacles:
+        faster = [(rank,) for rank in by_speed[:1] if _is_faster(profile, rank)]
+        families += [_pipelines(profile, ranks) for ranks in (*faster, *groups) if len(ranks) <= profile.blocks]
+    return sorted((min((predict(profile, way) for way in ways), key=preference) for ways in families), key=preference)
+
+
+def preference(prediction: Prediction) -> tuple[int, float]:
+    """Order ways by whether they fit with a margin, without one or not at all, and then by time."""
+    misses = sum(prediction.load > margin for margin in MARGINS)
+    if misses == len(MARGINS):
+        return misses, prediction.load
+    return misses, prediction.step_s * (1 - MIN_GAIN if prediction.way.kind == "alone" else 1)
+
+
+def predict(profile: Profile, way: Way) -> Prediction:
+    """Return a way's step time and memory."""
+    passes_s, busy_s, memory = (_pipelined if way.kind == "pipeline" else _unsplit)(profile, way)
+    machines = [profile.machines[rank] for rank in way.ranks]
+    trained = trained_shares(profile, way)
+    rest_s = [each.optimizer_s * share + each.other_s for each, share in zip(machines, trained, strict=True)]
+    step_s = profile.passes * passes_s + max(*rest_s, profile.machines[0].other_s) + ALONE_S
+    if len(way.members) > 1:
+        fetched = profile.fetched_bytes * (1 - min(way.shares) / sum(way.shares) if way.shares else 1)
+        step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, STEP_LATENCIES + bool(fetched))
+    load = max(need / each.memory_bytes for need, each in zip(memory, machines, strict=True))
+    return Prediction(way, step_s, [profile.passes * each for each in busy_s], memory, load)
+
+
+def trained_shares(profile: Profile, way: Way) -> list[float]:
+    """Return the share of the trained weights that each of the way's ranks steps."""
+    pairs, total = list(zip(profile.layers, _holders(profile, way), strict=True)), profile.total("trained_bytes") or 1
+    return [1 - sum(each.trained_bytes for each, holders in pairs if rank not in holders) / total for rank in way.ranks]
+
+
+def moving_s(profile: Profile, old: Way, new: Way) -> float:
+    """Return the time to bring trained weights and their optimizer state to the machines that `new` needs them on."""
+    pairs = zip(profile.layers, _holders(profile, old), _holders(profile, new), strict=True)
+    moved = sum(layer.held_bytes * len(now - before) for layer, before, now in pairs if layer.trained_bytes)
+    return _send_s(profile, replace(old, ranks=old.ranks + new.ranks), moved, 0)
+
+
+def _is_faster(profile: Profile, rank: int) -> bool:
+    own_s, leader_s = (profile.machines[each].pass_s(profile.rows) for each in (rank, 0))
+    return own_s < (1 - 2 * MIN_GAIN) * leader_s
+
+
+def _send_s(profile: Profile, way: Way, nbytes: float, latencies: int) -> float:
+    """Return the time of a transfer over the worst link among the way's machines."""
+    ends = [profile.machines[rank] for rank in way.members if rank]
+    if not ends:
+        return 0.0
+    link, latency_s = min(each.bits_per_s for each in ends), max(each.latency_s for each in ends)
+    return float(transfer.time_s(Bytes(nbytes), BitsPerSecond(link), Seconds(latency_s), Count(latencies)))
+
+
+def _recompute_options(profile: Profile) -> tuple[bool, ...]:
+    if not profile.can_recompute or profile.blocks < 2:
+        return (False,)
+    return (True,) if profile.is_recomputed else (False, True)
+
+
+def _backward(layer: Layer, recomputes: bool) -> float:
+    return layer.backward + (layer.forward if recomputes and layer.place >= 0 else 0.0)
+
+
+def _kept_bytes(layer: Layer, recomputes: bool) -> float:
+    return min(layer.kept_bytes, layer.output_bytes) if recomputes and layer.place >= 0 else layer.kept_bytes
+
+
+def _recomputed_bytes(profile: Profile, recomputes: bool) -> float:
+    """Return the activations of the one block that is being recomputed, for each row."""
+    return max(layer.kept_bytes for layer in profile.layers if layer.place >= 0) if recomputes else 0.0
+
+
+# Every machine holds the whole model ----------------------------------------------------------------------------------
+
+
+def _unsplit_ways(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
+    can_accumulate = profile.is_loss and "divided" not in profile.obstacles
+    counts = [2**power for power in range((profile.rows // len(ranks)).bit_length())] if can_accumulate else [1]
+    for recomputes in _recompute_options(profile):
+        for count in counts:
+            way = Way("divided" if len(ranks) > 1 else "alone", ranks, micro_batches=count, recomputes=recomputes)
+            yield replace(way, shares=_shares(profile, way)) if len(ranks) > 1 else way
+
+
+def _unsplit_bytes(profile: Profile, way: Way, rows: int) -> float:
+    kept = sum(_kept_bytes(layer, way.recomputes) for layer in profile.layers) + profile.outer.kept_bytes
+    kept += _recomputed_bytes(profile, way.recomputes)
+    return profile.total("held_bytes") + kept * math.ceil(rows / way.micro_batches)
+
+
+def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
+    """Give each machine one row, and each further row to the machine that has room and would finish it first."""
+    machines, shares = [profile.machines[rank] for rank in way.ranks], [1] * len(way.ranks)
+    fixed = _unsplit_bytes(profile, way, 0)
+    per_row = (_unsplit_bytes(profile, way, way.micro_batches) - fixed) / way.micro_batches
+
+    def offer(index: int) -> tuple[float, float, int]:
+        rows, machine = shares[index] + 1, machines[index]
+        return max(MARGINS[0], (fixed + rows * per_row) / machine.memory_bytes), machine.pass_s(rows), index
+
+    offers = sorted(map(offer, range(len(shares))))
+    for _ in range(profile.rows - len(shares)):
+        shares[offers[0][-1]] += 1
+        heapq.heapreplace(offers, offer(offers[0][-1]))
+    return tuple(shares)
+
+
+def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
+    """Return the time of a pass, and by rank its time in the model and its memory."""
+    rows = [round(profile.rows * share / sum(way.shares)) or 1 for share in way.shares] or [profile.rows]
+    counts = [min(way.micro_batches, each) for each in rows]
+    machines = [profile.machines[rank] for rank in way.ranks]
+    whole_s = [count * each.pass_s(own / count) for each, own, count in zip(machines, rows, counts, strict=True)]
+    work = profile.total("forward") + sum(_backward(each, way.recomputes) for each in (*profile.layers, profile.outer))
+    peers = len(way.ranks) - 1
+    busy_s = [each * work + peers * profile.total("trained_bytes") * SEND_S_PER_BYTE for each in whole_s]
+    passes_s = max(busy_s)
+    if peers:  # Each gradient is sent as soon as it exists, and the machines meet once before the backward pass.
+        scale_s = max(whole_s) / max(counts)
+        ready_s = sent_s = passes_s - scale_s * sum(_backward(layer, way.recomputes) for layer in profile.layers)
+        byte_s = _send_s(profile, way, peers, 0)
+        for layer in reversed(profile.layers):
+            ready_s += scale_s * _backward(layer, way.recomputes)
+            sent_s = max(sent_s, ready_s) + layer.trained_bytes * byte_s
+        passes_s = sent_s + _send_s(profile, way, peers * profile.outer.trained_bytes, 1 if profile.is_loss else 2)
+    return passes_s, busy_s, [_unsplit_bytes(profile, way, each) for each in rows]
+
+
+# Pipelines ------------------------------------------------------------------------------------------------------------
+
+
+def _stage_indices(profile: Profile, way: Way) -> list[int]:
+    """Return for each layer the position of its machine in `way.ranks`."""
+    indices: list[int] = []
+    for layer in profile.layers:
+        ends = {FIRST: 0, LAST: len(way.ranks) - 1, PREVIOUS: indices[-1] if indices else 0}
+        indices.append(ends.get(layer.place, bisect_right(way.cuts, layer.place)))
+    return indices
+
+
+def _holders(profile: Profile, way: Way) -> list[set[int]]:
+    if way.kind != "pipeline":
+        return [set(way.ranks)] * len(profile.layers)
+    return [{way.ranks[index]} for index in _stage_indices(profile, way)]
+
+
+def _rows_in_flight(profile: Profile, way: Way, index: int) -> float:
+    """Return the rows whose activations a stage holds: all under GPipe, and a few micro-batches under 1F1B."""
+    held = min(way.micro_batches, len(way.ranks) - index) if profile.is_loss else way.micro_batches
+    return profile.rows * held / way.micro_batches
+
+
+def _stage_bytes(profile: Profile, way: Way, index: int, layers: Sequence[Layer]) -> float:
+    kept = sum(_kept_bytes(layer, way.recomputes) for layer in layers)
+    return sum(layer.held_bytes for layer in layers) + kept * _rows_in_flight(profile, way, index)
+
+
+def _outer_bytes(profile: Profile, way: Way, has_loss: bool) -> float:
+    micro_rows = profile.rows / way.micro_batches
+    loss_bytes = has_loss * profile.outer.kept_bytes * (micro_rows if profile.is_loss else profile.rows)
+    return profile.outer.held_bytes + loss_bytes + _recomputed_bytes(profile, way.recomputes) * micro_rows
+
+
+def _pipelines(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
+    most = 1 if "micro-batches" in profile.obstacles else min(profile.rows, MAX_MICRO_BATCHES_PER_STAGE * len(ranks))
+    blocks = [[layer for layer in profile.layers if layer.place == block] for block in range(profile.blocks)]
+    for recomputes in _recompute_options(profile):
+        for count in sorted({most, *(2**power for power in range(most.bit_length()))}):
+            way = Way("pipeline", ranks, micro_batches=count, recomputes=recomputes)
+            yield replace(way, cuts=_cuts(profile, way, blocks)) if len(ranks) > 1 else way
+
+
+def _cuts(profile: Profile, way: Way, blocks: list[list[Layer]]) -> tuple[int, ...]:
+    def cost(layers: Sequence[Layer]) -> float:
+        return sum(layer.forward + _backward(layer, way.recomputes) for layer in layers)
+
+    machines, last = [profile.machines[rank] for rank in way.ranks], len(way.ranks) - 1
+    ends = [[each for each in profile.layers if each.place == {0: FIRST, last: LAST}.get(i)] for i in range(last + 1)]
+    with_loss = 0 if profile.layers[-1].place == FIRST else last
+    slowdowns = [each.pass_s(profile.rows / way.micro_batches) for each in machines]
+    loss = cost([profile.outer]) if profile.is_loss else 0.0
+    fixed = [(cost(ends[i]) + loss * (i == with_loss)) * slowdown for i, slowdown in enumerate(slowdowns)]
+    sizes = [[_stage_bytes(profile, way, index, block) for block in blocks] for index in range(last + 1)]
+    used = [
+        _stage_bytes(profile, way, i, ends[i]) + _outer_bytes(profile, way, i == with_loss) for i in range(last + 1)
+    ]
+    rooms = [
+        Room(sizes, [margin * each.memory_bytes - own for each, own in zip(machines, used, strict=True)])
+        for margin in MARGINS
+    ]
+    return best_cuts(list(map(cost, blocks)), last + 1, fixed, slowdowns, rooms)
+
+
+def _deferred(layer: Layer) -> float:
+    """Return the share of a pass for which no other stage waits: the weight gradients of a fully trained layer."""
+    is_trained = layer.trained_bytes > FULLY_TRAINED * layer.held_bytes
+    return max(0.0, layer.backward - layer.forward) if is_trained else 0.0
+
+
+def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
+    """See `_unsplit`."""
+    count, indices, outer = way.micro_batches, _stage_indices(profile, way), profile.outer
+    machines, rows = [profile.machines[rank] for rank in way.ranks], profile.rows / way.micro_batches
+    stages = [[each for each, at in zip(profile.layers, indices, strict=True) if at == i] for i in range(len(machines))]
+    whole_s = [each.pass_s(rows) for each in machines]
+    forward_s = [TASK_S + s * sum(each.forward for each in own) for s, own in zip(whole_s, stages, strict=True)]
+    backward_s = [
+        s * sum(_backward(each, way.recomputes) for each in own) for s, own in zip(whole_s, stages, strict=True)
+    ]
+    hops = [(layer, pair) for layer, pair in zip(profile.layers, pairwise(indices), strict=False) if len(set(pair)) > 1]
+    sent: Counter[tuple[int, int]] = Counter()
+    for layer, pair in hops:
+        sent[pair] += math.ceil(layer.output_bytes * rows * profile.activation_scale)
+    links_s = [_send_s(profile, way, nbytes, 0) for nbytes in sent.values()]
+
+    def through(times_s: Sequence[float], links_s: Sequence[float]) -> float:
+        return float(pipeline.uneven_time(Count(count), tuple(map(Seconds, (*times_s, *links_s)))))
+
+    loss_s = (outer.forward + outer.backward) * machines[indices[-1]].pass_s(rows if profile.is_loss else profile.rows)
+    busy_s = [forward + backward for forward, backward in zip(forward_s, backward_s, strict=True)]
+    if profile.is_loss:
+        busy_s[indices[-1]] += loss_s
+        passes_s = through(busy_s, links_s) + sum(links_s)
+    else:  # The loss of the whole batch lies between two separate sweeps.
+        passes_s = through(forward_s, links_s) + loss_s + through(backward_s, links_s)
+        busy_s[indices[-1]] += loss_s / count
+    deferred_s = [s * sum(map(_deferred, own)) for s, own in zip(whole_s, stages, strict=True)]
+    passes_s -= sum(deferred_s) - max(deferred_s)
+    passes_s += _send_s(profile, way, outer.trained_bytes, 2 * len(hops) + 2)
+    memory = [
+        _stage_bytes(profile, way, index, own) + _outer_bytes(profile, way, index == indices[-1])
+        for index, own in enumerate(stages)
+    ]
+    return passes_s, [count * each for each in busy_s], memory

@@ -1,0 +1,99 @@
+"""Explain the machines' choice to the user."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from paceline.costs.units import BitsPerSecond, Bytes, Seconds
+from paceline.parallel.automatic import prediction
+from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.pipeline.messages import INT8_SCALE
+
+HINT_GAIN = 1.2
+"""A setting that changes the result is mentioned if it should be this many times as fast."""
+
+LONGEST_INTERVAL = 64
+"""Local steps are mentioned only if they hide the link within this many steps."""
+
+KINDS = {"divided": "a divided batch", "micro-batches": "micro-batches", "pipeline": "a pipeline"}
+
+
+def describe(way: Way, machines: Sequence[int]) -> str:
+    """Name a way. `machines` has the number under which the user knows each rank.
+
+    >>> describe(Way("pipeline", (0, 1), cuts=(4,), micro_batches=8), [0, 2])
+    'a pipeline of machines 0 and 2, cut at block 4, in 8 micro-batches'
+    """
+    names = listed([machines[rank] for rank in way.ranks])
+    if len(way.ranks) == 1:
+        text = f"machine {names} alone"
+    elif way.kind == "divided":
+        text = f"machines {names} with {listed(way.shares)} rows of each batch"
+    else:
+        text = f"a pipeline of machines {names}, cut at block{'s' * (len(way.cuts) > 1)} {listed(way.cuts)}"
+    text += f", in {way.micro_batches} micro-batches" if way.micro_batches > 1 else ""
+    return text + (", with recomputation" if way.recomputes else "")
+
+
+def listed(numbers: Sequence[int]) -> str:
+    return " and ".join(filter(None, [", ".join(map(str, numbers[:-1])), str(numbers[-1])]))
+
+
+def machine_lines(profile: Profile, machines: Sequence[int]) -> list[str]:
+    """Return each machine's speed, memory and link."""
+    lines = []
+    for number, each in zip(machines, profile.machines, strict=True):
+        facts = [f"{Seconds(each.pass_s(profile.rows))} for a pass over {profile.rows} rows"]
+        facts += [f"{Bytes(each.memory_bytes)} of memory"] if each.memory_bytes < float("inf") else []
+        facts += [f"{BitsPerSecond(each.bits_per_s)} and {Seconds(each.latency_s)} from machine 0"] if number else []
+        lines.append(f"machine {number}: {', '.join(facts)}")
+    return lines
+
+
+def candidate_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> list[str]:
+    """Return a table of the candidates, and the reasons against the ways that it lacks."""
+    rows = [("", "step", "memory", "predicted for")]
+    for each in prediction.candidates(profile):
+        memory = " + ".join(str(Bytes(need)) for need in each.memory_bytes) + (" (too much)" if each.load > 1 else "")
+        rows.append(
+            ("*" if each.way == chosen else "", str(Seconds(each.step_s)), memory, describe(each.way, machines))
+        )
+    widths = [max(len(row[column]) for row in rows) for column in range(3)]
+    lines = [f"{mark:1} {step:>{widths[1]}}  {memory:<{widths[2]}}  {name}" for mark, step, memory, name in rows]
+    for reason in dict.fromkeys(profile.obstacles.values()):
+        kinds = " or ".join(KINDS[kind] for kind, own in profile.obstacles.items() if own == reason)
+        lines.append(f"not considered: {kinds}, because {reason}")
+    return lines
+
+
+def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list[str]:
+    """Return the settings that should be much faster, but that only the user may choose."""
+    found = []
+    compressed = prediction.candidates(replace(profile, activation_scale=INT8_SCALE))[0]
+    if compressed.way.kind == "pipeline" and HINT_GAIN * compressed.step_s < chosen.step_s:
+        found.append(
+            f"--codec int8 should shorten a step to {Seconds(compressed.step_s)}, by rounding a pipeline's activations"
+        )
+    alone = [prediction.predict(profile.of_ranks([rank]), Way("alone")) for rank in range(len(profile.machines))]
+    gain = chosen.step_s * sum(1 / each.step_s for each in alone)
+    exchange_s = 8 * INT8_SCALE * profile.total("trained_bytes") / min(each.bits_per_s for each in profile.machines)
+    is_hidden = exchange_s + 4 * max(each.latency_s for each in profile.machines) < LONGEST_INTERVAL * chosen.step_s
+    if (
+        gain > HINT_GAIN
+        and is_hidden
+        and all(each.load <= 1 for each in alone)
+        and chosen.step_s > 10 * prediction.ALONE_S
+    ):
+        found.append(
+            f"--workers {len(alone)} --preset auto could train on up to {gain:.1f} times as many examples per second. "
+            "Its local steps change the result, and may need more examples"
+        )
+    fastest = min(range(len(alone)), key=lambda rank: alone[rank].step_s)
+    if fastest and alone[fastest].load <= 1 and HINT_GAIN * alone[fastest].step_s < chosen.step_s:
+        found.append(
+            f"machine {machines[fastest]} would take {Seconds(alone[fastest].step_s)} for a step by itself: "
+            "run `paceline train --workers 1` there"
+        )
+    return found

@@ -1,0 +1,159 @@
+"""The ways in which machines can share a model's work, and the measurements that decide between them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import Literal
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+Kind = Literal["alone", "divided", "pipeline"]
+
+FIRST, LAST, PREVIOUS = -1, -2, -3
+"""Where a layer outside the blocks runs: on the first stage, on the last, or with the layer before it."""
+
+
+class Way(Struct, frozen=True):
+    """How a worker uses its machines.
+
+    Attributes:
+        kind: Only the leader computes "alone". Another machine does so as a "pipeline" of one stage.
+        ranks: The machines that compute, in the order of their stages.
+        shares: The rows of a divided batch that each of them takes. Other batches are divided in proportion.
+        cuts: The first block of each stage after the first.
+        micro_batches: The parts of a pipeline's batch, or of each machine's rows under `worker.backward`.
+    """
+
+    kind: Kind
+    ranks: tuple[int, ...] = (0,)
+    shares: tuple[int, ...] = ()
+    cuts: tuple[int, ...] = ()
+    micro_batches: int = 1
+    recomputes: bool = False
+
+    @property
+    def members(self) -> list[int]:
+        """The ranks that must keep running the script. The leader talks to the coordinator, so it always does."""
+        return sorted({0, *self.ranks})
+
+    def among_members(self) -> Way:
+        """Return this way after the other ranks have left, and the members are numbered from 0."""
+        return replace(self, ranks=tuple(map(self.members.index, self.ranks)))
+
+    @property
+    def flags(self) -> str:
+        """The settings that repeat this way without measuring.
+
+        >>> Way("divided", (0, 1), shares=(13, 3)).flags
+        '--machines 2 --shares 13,3'
+        """
+        flags = [f"--machines {len(self.ranks)}" if len(self.ranks) > 1 else "--workers 1"]
+        flags += [f"--shares {','.join(map(str, self.shares))}"] if self.shares else []
+        flags += [f"--cuts {','.join(map(str, self.cuts))}"] if self.cuts else []
+        flags += [f"--micro-batches {self.micro_batches}"] if self.cuts or self.micro_batches > 1 else []
+        return " ".join([*flags, *(["--recompute 1"] if self.recomputes else [])])
+
+
+class Layer(Struct):
+    """One call of a block, an embedding or a head, or else all the code outside those.
+
+    Attributes:
+        place: The index of the block, or FIRST, LAST or PREVIOUS.
+        forward: The share of a whole forward and backward pass that its forward pass takes.
+        held_bytes: Its weights, gradients and optimizer state.
+        trained_bytes: Its gradients.
+        kept_bytes: The activations that autograd keeps for each row.
+        output_bytes: Its output for each row.
+    """
+
+    place: int
+    forward: float = 0.0
+    backward: float = 0.0
+    held_bytes: float = 0.0
+    trained_bytes: float = 0.0
+    kept_bytes: float = 0.0
+    output_bytes: float = 0.0
+
+
+class Machine(Struct):
+    """What one machine needs for the whole model.
+
+    Attributes:
+        passes_s: Ascending pairs of a number of rows and the time of a forward and backward pass over them.
+        other_s: The rest of a step, such as loading the data. It is 0 until steps have been watched.
+        latency_s: The one-way delay from the leader.
+    """
+
+    passes_s: list[tuple[int, float]]
+    optimizer_s: float = 0.0
+    memory_bytes: float = float("inf")
+    other_s: float = 0.0
+    latency_s: float = 0.0
+    bits_per_s: float = float("inf")
+
+    def pass_s(self, rows: float) -> float:
+        """Interpolate the measured passes. Beyond the largest one, time grows in proportion.
+
+        >>> machine = Machine([(2, 1.0), (8, 2.5)])
+        >>> machine.pass_s(1), machine.pass_s(4), machine.pass_s(16)
+        (0.75, 1.5, 5.0)
+        """
+        points = self.passes_s
+        if rows >= points[-1][0] or len(points) == 1:
+            return points[-1][1] * rows / points[-1][0]
+        index = max(1, bisect_left(points, (rows, 0.0)))
+        (low, low_s), (high, high_s) = points[index - 1 : index + 1]
+        found_s = low_s + (high_s - low_s) * (rows - low) / (high - low)
+        return found_s if rows >= low else min(max(found_s, low_s * rows / low), low_s)
+
+
+class Profile(Struct):
+    """A model's training pass on a worker's machines.
+
+    Attributes:
+        layers: In the order of their calls.
+        outer: The rest of the model, with its loss. Every machine holds it.
+        blocks: The number of blocks, or 0 if this pass does not call all of them.
+        is_loss: Whether the script calls `worker.backward`, which frees each micro-batch's activations.
+        can_recompute: Whether recomputation is possible and not already counted.
+        is_recomputed: Whether an earlier way has turned it on, which is for good.
+        passes: The passes in each step.
+        fetched_bytes: The large outputs that the script reads in each step.
+        activation_scale: The share of an activation's bytes that a pipeline's codec sends.
+        obstacles: By kind, why a way would not keep one process's result.
+    """
+
+    rows: int
+    machines: list[Machine]
+    layers: list[Layer]
+    outer: Layer
+    blocks: int
+    is_loss: bool = False
+    can_recompute: bool = True
+    is_recomputed: bool = False
+    passes: float = 1.0
+    fetched_bytes: float = 0.0
+    activation_scale: float = 1.0
+    obstacles: dict[str, str] = field(default_factory=dict)
+
+    def total(self, attribute: str) -> float:
+        """Sum an attribute of `Layer` over the whole model."""
+        return float(sum(getattr(layer, attribute) for layer in (*self.layers, self.outer)))
+
+    def of_ranks(self, ranks: Sequence[int]) -> Profile:
+        return replace(self, machines=[self.machines[rank] for rank in ranks])
+
+
+class Prediction(Struct):
+    """A way's step time, and for each of its ranks the time in the model and the memory.
+
+    `load` is the largest share of a machine's memory that it needs.
+    """
+
+    way: Way
+    step_s: float
+    busy_s: list[float]
+    memory_bytes: list[float]
+    load: float

@@ -1,0 +1,165 @@
+"""The choice among the ways, from profiles with known figures."""
+
+import shlex
+
+import pytest
+from msgspec.structs import replace
+
+from paceline import job as jobs
+from paceline.errors import JobError
+from paceline.parallel.automatic import prediction, report, step_watch
+from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
+
+ROWS, MB, GB = 16, 1e6, 1e9
+
+
+def profile(trained_mb, passes_s, bits_per_s=100e6, latency_s=0.02, memory=(64 * GB,) * 3, **changes):
+    """Twelve equal blocks of 40 MB, each of which keeps 4 MB for a row and passes on 0.2 MB."""
+    trained = trained_mb * MB / 12
+    blocks = [Layer(i, 1 / 36, 2 / 36, 40 * MB + 3 * trained, trained, 4 * MB, 0.2 * MB) for i in range(12)]
+    machines = [
+        Machine([(ROWS, s)], 0.0, limit, 0.0, latency_s, bits_per_s) for s, limit in zip(passes_s, memory, strict=False)
+    ]
+    return Profile(ROWS, machines, [Layer(FIRST), *blocks, Layer(LAST)], Layer(PREVIOUS), 12, **changes)
+
+
+def best(*args, **kwargs):
+    return prediction.candidates(profile(*args, **kwargs))[0]
+
+
+def test_few_trained_weights_divide_the_batch_by_speed():
+    assert best(0.6, [2, 2]).way == Way("divided", (0, 1), (8, 8))
+    chosen = best(0.6, [2, 8])
+    assert chosen.way.shares == (13, 3)
+    assert chosen.step_s == pytest.approx(2 * 13 / 16 + 4 * 0.02, abs=0.03)
+
+
+def test_all_weights_on_a_slow_link_form_a_pipeline_whose_cut_follows_speed():
+    assert (best(480, [4, 4]).way.kind, best(480, [4, 4]).way.cuts) == ("pipeline", (6,))
+    assert best(480, [4, 8]).way.cuts == (8,)
+    assert best(48, [4, 4], bits_per_s=100e9, latency_s=0).way.kind == "divided"
+
+
+@pytest.mark.parametrize("passes_s", [[0.001, 0.001], [0.05, 0.2], [2, 100]])
+def test_short_steps_or_a_very_slow_partner_leave_the_leader_alone(passes_s):
+    assert best(0.6, passes_s).way == Way("alone")
+
+
+def test_a_useless_machine_is_left_out_and_a_fast_follower_may_compute_everything():
+    assert best(0.6, [2, 200, 2]).way == Way("divided", (0, 2), (8, 8))
+    assert best(0.6, [200, 2]).way == Way("pipeline", (1,))
+
+
+@pytest.mark.parametrize("trained_mb", [0.6, 480])
+@pytest.mark.parametrize("slowdown", [1, 2, 4, 30])
+@pytest.mark.parametrize("pass_s", [0.002, 0.1, 5])
+@pytest.mark.parametrize("bits_per_s", [1e6, 1e8, 1e10])
+def test_no_choice_is_predicted_to_lose_to_the_leader(trained_mb, slowdown, pass_s, bits_per_s):
+    assert best(trained_mb, [pass_s, slowdown * pass_s], bits_per_s).step_s <= pass_s + prediction.ALONE_S + 1e-9
+
+
+def test_memory_decides_before_speed():
+    # The whole model needs 1.92 GB, and 0.77 GB for its activations.
+    assert best(480, [0.01, 0.01], memory=[4 * GB] * 2).way == Way("alone")
+    assert best(480, [0.01, 0.01], memory=[2.6 * GB, 0.1 * GB]).way == Way("alone", recomputes=True)
+    roomy, tight = (best(480, [0.01, 0.01], memory=[limit * GB] * 2) for limit in (1.7, 1.3))
+    assert (roomy.way.kind, roomy.way.recomputes, tight.way.recomputes) == ("pipeline", False, True)
+    assert max(tight.load, roomy.load) <= 0.85
+    assert best(480, [0.01, 0.01], memory=[0.9 * GB] * 2).load > 1
+    assert best(0.6, [2, 2], memory=[64 * GB, 0.75 * GB], can_recompute=False).memory_bytes[1] <= 0.85 * 0.75 * GB
+
+
+def test_batch_norm_rules_out_parts_of_a_batch_and_is_explained():
+    blocked = profile(0.6, [2, 2], obstacles=dict.fromkeys(["divided", "micro-batches"], "of batch norm"))
+    assert {each.way.micro_batches for each in prediction.candidates(blocked)} == {1}
+    lines = report.candidate_lines(blocked, Way("alone"), [0, 1])
+    assert lines[1].split() == ["*", "2.002", "s", "1.25", "GB", "machine", "0", "alone"]
+    assert lines[-1] == "not considered: a divided batch or micro-batches, because of batch norm"
+
+
+def test_settings_that_change_the_result_are_only_mentioned():
+    def hints(*args):
+        return " ".join(report.hints(profile(*args), best(*args), [0, 1]))
+
+    assert not hints(0.6, [2, 2])
+    assert "--codec int8" in hints(480, [4, 4], 15e6)
+    assert "--workers 2 --preset auto" in hints(48, [0.2, 0.2])
+    assert not hints(0.6, [0.001, 0.001])
+
+
+def test_reading_large_outputs_counts_against_using_the_link():
+    assert best(0.6, [2, 2], fetched_bytes=200 * MB).way == Way("alone")
+
+
+@pytest.mark.parametrize(
+    "way", [Way("divided", (0, 1), (13, 3)), Way("pipeline", (0, 1, 2), (), (4, 9), 8, recomputes=True), Way("alone")]
+)
+def test_the_flags_give_a_job_that_does_not_choose(way):
+    words = shlex.split(way.flags)
+    job = jobs.job(**{key[2:].replace("-", "_"): value for key, value in zip(words[::2], words[1::2], strict=True)})
+    assert not job.chooses_split
+    found = job.machines, job.workers, job.parallel.shares, job.parallel.cuts, bool(job.recompute)
+    assert found == (len(way.ranks), 1, way.shares, way.cuts, way.recomputes)
+
+
+def test_machines_choose_unless_the_job_has_a_split():
+    job = jobs.job(machines=2)
+    assert job.chooses_split
+    assert jobs.job(**jobs.to_table(job)) == job
+    assert jobs.job(job, machines=1).parallel.ranks == 1
+    assert jobs.job(job, machines=3).parallel.pipeline == 3
+    for split in {"pipeline": 2}, {"micro_batches": 4}, {"shares": "1,1"}, {"workers": 2}, {"automatic": False}:
+        assert not (fixed := jobs.job(job, **split)).chooses_split
+        assert jobs.job(**jobs.to_table(fixed)) == fixed
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"machines": 2, "shares": "1,1,1"}, "machines = 3"),
+        ({"shares": "3,1"}, "machines = 2"),
+        ({"machines": 2, "shares": "1,0"}, "1 or more"),
+        ({"machines": 2, "shares": "1,1", "cuts": "2"}, "leave one of them out"),
+        ({"machines": 2, "automatic": True, "cuts": "2"}, "which it chooses"),
+        ({"automatic": True}, "set machines = 2"),
+    ],
+)
+def test_invalid_splits(settings, message):
+    with pytest.raises(JobError, match=message):
+        jobs.job(**settings)
+
+
+def reviews(steps_s):
+    """Return the steps at which a watch asks for a review."""
+    watch = StepWatch()
+    return [step for step, s in enumerate(steps_s) if watch.add([StepTimes(s, 0.8, s - 0.8, 1, 0)] * 2)]
+
+
+def test_only_the_first_steps_and_lasting_changes_are_reviewed():
+    assert reviews([9, 3] + [1.0, 1.1, 0.9] * 100) == [4]
+    assert reviews([1.0] * 50 + [30.0] * 2 + [1.0] * 50) == [4]
+    first, second = reviews([1.0] * 50 + [2.0] * 100)
+    assert (first, 50 < second < 65) == (4, True)
+
+
+def test_a_review_follows_a_slower_machine_and_a_slower_link():
+    start, way = profile(4, [2, 2]), Way("divided", (0, 1), (8, 8))
+    as_predicted = [StepTimes(1.12, 1.0, 0.11, 1, 0)] * 2
+    assert not step_watch.improvements(step_watch.corrected(start, way, as_predicted), way, 1.12)
+
+    slowed = step_watch.corrected(start, way, [StepTimes(3.1, 1.0, 2.09, 1, 0), StepTimes(3.1, 3.0, 0.09, 1, 0)])
+    assert step_watch.improvements(slowed, way, 3.1)[0].way.shares == (12, 4)
+
+    slow_loader = [StepTimes(4.1, 1.0, 3.0, 1, 0), StepTimes(4.1, 1.0, 0.1, 1, 0)]
+    assert step_watch.improvements(step_watch.corrected(start, way, slow_loader), way, 4.1)[0].way == Way("alone")
+
+    throttled = replace(start, machines=[replace(each, bits_per_s=10e6) for each in start.machines])
+    assert step_watch.improvements(throttled, way, 3.6)[0].way == Way("alone")
+
+
+def test_only_trained_weights_take_time_to_move():
+    stages, alone, shared = Way("pipeline", (0, 1), cuts=(6,)), Way("alone"), Way("divided", (0, 1), (8, 8))
+    assert prediction.moving_s(profile(480, [4, 4]), stages, alone) == pytest.approx(6 * 160 * MB * 8 / 100e6)
+    assert prediction.moving_s(profile(480, [4, 4]), shared, alone) == 0
+    assert prediction.moving_s(profile(0, [4, 4]), stages, alone) == 0
