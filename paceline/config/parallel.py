@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -54,7 +55,7 @@ class Parallel:
     """The index of the first block of each pipeline stage after the first. By default, stages are balanced."""
     replicate: tuple[str, ...] = ()
     """The names of embeddings or heads that all pipeline stages hold, because the model uses their weights directly."""
-    shares: tuple[int, ...] = ()
+    shares: tuple[float, ...] = ()
     """With `machines`, each one holds the whole model in place of a stage, and computes this share of each batch."""
     automatic: bool = False
     """Whether `machines` measure themselves, and choose a divided batch, a pipeline or fewer machines. It is their
@@ -77,8 +78,10 @@ class Parallel:
             raise JobError(f"parallel.micro_batches = {self.micro_batches}", "give 1 or more, or 0 for the default")
         if self.cuts:
             self._check_cuts()
-        if self.shares and min(self.shares) < 1:
-            raise JobError(f"parallel.shares = {list(self.shares)}", "give whole numbers of rows, 1 or more")
+        if self.shares and not all(0 < share < math.inf for share in self.shares):
+            raise JobError(
+                f"parallel.shares = {list(self.shares)}", "give a positive number for each machine, such as 3,1"
+            )
         given = [key for key in SPLIT_KEYS if fields[key] not in ((), 0, "auto")]
         if self.automatic and given:
             raise JobError(f"parallel.automatic with parallel.{given[0]}, which it chooses", "leave one of them out")
@@ -158,6 +161,8 @@ def parse(value: Any, machines: int = 1) -> Parallel:
     True
     """
     given = given_settings(value)
+    if given.get("shares") and "pipeline" in given:
+        raise JobError("parallel.shares divides the batch, and parallel.pipeline the model", "leave one of them out")
     if 1 < machines <= MAX_RANKS and all(str(given.get(key, 1)) == "1" for key in DIMENSIONS):
         return Parallel(**{"automatic": given.keys().isdisjoint(SPLIT_KEYS), **given, "pipeline": machines})
     return Parallel(**given)

@@ -52,9 +52,14 @@ def _check_ranges(job: Any) -> None:
         raise JobError(f"name = {job.name[:40]!r}... is too long", f"use at most {MAX_NAME_BYTES} bytes")
     if job.shards > MAX_SERVERS:
         raise JobError(f"the job has {job.shards} servers", f"use at most {MAX_SERVERS:,}")
-    if (shares := job.parallel.shares) and (len(shares) != job.machines or job.machines == 1 or job.max_workers > 1):
-        what = f"parallel.shares = {list(shares)} with machines = {job.machines} and workers = {job.max_workers}"
-        raise JobError(what, f"give one share for each machine of a single worker: machines = {max(2, len(shares))}")
+    if shares := job.parallel.shares:
+        what = f"parallel.shares = {list(shares)}"
+        if len(shares) != job.machines or job.machines == 1:
+            fix = "give one share for each machine, as in machines = 2 with shares = 3,1"
+            raise JobError(f"{what} with machines = {job.machines}", fix)
+        if job.max_workers > 1 or job.codec != "none":
+            other = f"workers = {job.max_workers}" if job.max_workers > 1 else f'codec = "{job.codec}"'
+            raise JobError(f"{what} with {other}, which needs machines that form a pipeline", "leave one of them out")
     if job.parallel.automatic and job.machines == 1:
         raise JobError("parallel.automatic without machines", "set machines = 2, or leave it out")
     if job.machines > 1 and not job.parallel.ranks == job.parallel.pipeline == job.machines:

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import dataclasses
 import inspect
+import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
@@ -147,7 +148,20 @@ class BlockState:
         try:
             yield
         finally:
-            current._load(lambda buffer: buffer)
+            current.restore()
+
+    def changed_floats(self) -> list[str]:
+        """Name the attributes to which the block has since assigned another float, such as a running statistic."""
+        return [
+            f"{path}.{key}".removeprefix(".")
+            for path, module in self._block.named_modules()
+            for key, value in vars(module).items()
+            if isinstance(value, float) and value != self._attributes.get(module, {}).get(key) and not math.isnan(value)
+        ]
+
+    def restore(self) -> None:
+        """Undo the block's later changes of attributes and random states. Writes into its buffers remain."""
+        self._load(lambda buffer: buffer)
 
     def _load(self, take: Callable[[Tensor], Tensor]) -> None:
         for module, attributes in self._attributes.items():

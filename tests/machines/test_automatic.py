@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 import paceline
-from tests.machines import script
+from paceline.parallel.automatic.ways import Way
+from tests.machines import script, tour
 from tests.machines.pool import Pool, assert_weights, launch
 from tests.support.deployment import wait_for
 
@@ -103,3 +104,39 @@ def test_batch_norm_keeps_its_whole_batch_and_is_explained(tmp_path, capfd):
     run = paceline.launch(train_sleeping, machines=2, threads=1, runs=tmp_path, progress=False, args={"norm": True})
     assert_weights(run.weights(), train_sleeping().state_dict(), 1e-6)
     assert "because the forward pass updates the buffer 1.running_mean, as batch norm" in "".join(capfd.readouterr())
+
+
+class Changing(nn.Module):
+    """It gains a second mean at its third call, and mixes examples from its fifth."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers, self.calls = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 3)), 0
+
+    def forward(self, x, y):
+        self.calls += 1
+        logits = self.layers(x)
+        loss = nn.functional.cross_entropy(logits + logits.flip(0) if self.calls >= 5 else logits, y)
+        return loss + 0.1 * logits.square().mean() if self.calls >= 3 else loss
+
+
+def train_changing(worker=None):
+    torch.manual_seed(0)
+    model, data = Changing().double(), list(zip(torch.randn(7, 8, 4).double(), torch.randint(3, (7, 8)), strict=True))
+    data[3][1][:5] = -100
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    if worker is not None:
+        tour.follow([Way("divided", (0, 1), shares=(5, 3))], reviews=False)
+        model, optimizer = worker.prepare(model, optimizer)
+    for x, y in data:
+        model(x, y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model
+
+
+def test_a_model_that_starts_to_mix_examples_is_no_longer_divided(tmp_path):
+    run = paceline.launch(train_changing, machines=2, threads=1, runs=tmp_path, progress=False)
+    assert_weights(run.weights(), train_changing().state_dict(), 1e-12)
+    ways = [(event["step"], event["flags"]) for event in arrangements(run.folder) if "choosing_s" in event]
+    assert ways == [(0, "--machines 2 --shares 5,3"), (4, "--workers 1")]

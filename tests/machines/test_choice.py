@@ -117,9 +117,11 @@ def test_machines_choose_unless_the_job_has_a_split():
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"machines": 2, "shares": "1,1,1"}, "machines = 3"),
+        ({"machines": 2, "shares": "1,1,1"}, "one share for each machine"),
         ({"shares": "3,1"}, "machines = 2"),
-        ({"machines": 2, "shares": "1,0"}, "1 or more"),
+        ({"machines": 2, "shares": "1,0"}, "a positive number"),
+        ({"machines": 2, "shares": "0.7,0.3", "pipeline": 2}, "leave one of them out"),
+        ({"machines": 2, "shares": "1,1", "codec": "int8"}, "form a pipeline"),
         ({"machines": 2, "shares": "1,1", "cuts": "2"}, "leave one of them out"),
         ({"machines": 2, "automatic": True, "cuts": "2"}, "which it chooses"),
         ({"automatic": True}, "set machines = 2"),

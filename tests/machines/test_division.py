@@ -7,13 +7,14 @@ from torch.nn import functional as F
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
-from paceline.parallel.divided.division import find_division, mean_shares, weighted_mean
-from paceline.parallel.divided.means import MeanCounts
+from paceline.parallel.divided.division import describe_terms, find_division, weighted_mean
+from paceline.parallel.divided.observer import PassObserver
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.micro_batches import Workload
 
 torch.manual_seed(0)
 MODEL, X = nn.Linear(3, 4), torch.randn(6, 5, 3)
+MODEL.gate = nn.Parameter(torch.zeros(()))
 Y, WEIGHTS = torch.randint(4, (6, 5)), torch.tensor([1.0, 5.0, 0.2, 2.0])
 PADDED = Y.clone()
 PADDED[3, 1:] = PADDED[4] = -100  # The trial passes see no padding.
@@ -28,6 +29,13 @@ def token_losses(logits, y):
     return F.cross_entropy(logits.mT, y, reduction="none")
 
 
+def added_in_place(logits, y):
+    loss = F.cross_entropy(logits.mT, y)
+    loss += logits.mean()
+    loss /= 2
+    return loss
+
+
 MEANS = {
     "tokens": lambda logits, y: F.cross_entropy(logits.mT, y),
     "class weights": lambda logits, y: nn.CrossEntropyLoss(WEIGHTS, label_smoothing=0.1)(logits.mT, y),
@@ -35,6 +43,9 @@ MEANS = {
     "elements": lambda logits, y: F.mse_loss(logits[..., 0], y.float()),
     "selected": lambda logits, y: logits[y >= 0].square().mean(),
     "masked": lambda logits, y: token_losses(logits, y).sum() / (y >= 0).sum(),
+    "clamped": lambda logits, y: token_losses(logits, y).sum() / (y >= 0).sum().clamp(min=1),
+    "several": lambda logits, y: sum([F.cross_entropy(logits.mT, y), 0.1 * logits.square().mean()]) - logits.mean() / 2,
+    "in place": added_in_place,
 }
 
 
@@ -42,9 +53,9 @@ MEANS = {
 @pytest.mark.parametrize("parts", [[3, 3], [4, 1, 1]], ids=str)
 def test_means_combine_by_what_they_count(name, parts):
     assert rules(MEANS[name]) == ["mean"]
-    with MeanCounts() as counts:
+    with PassObserver() as observer:
         losses = [MEANS[name](MODEL(x), y) for x, y in zip(X.split(parts), PADDED.split(parts), strict=True)]
-    found = weighted_mean(losses, mean_shares([counts.of(each) for each in losses]))
+    found = weighted_mean(*zip(*(describe_terms(observer.terms(each)) for each in losses), strict=True))
     torch.testing.assert_close(found, MEANS[name](MODEL(X), PADDED).detach())
 
 
@@ -72,15 +83,18 @@ kept = []
         (lambda logits, y: logits[:, 0] @ logits[:, 1].T, "depends on the other examples"),
         (
             lambda logits, y: F.cross_entropy(logits[:, 0] @ logits[:, 1].T, torch.arange(len(y))),
-            "not one sum or one mean",
+            "no sum of means",
         ),
-        (lambda logits, y: F.cross_entropy(logits.mT, y) + logits.mean(), "not one sum or one mean"),
-        (lambda logits, y: logits.max(), "not one sum or one mean"),
+        (lambda logits, y: F.cross_entropy(logits.mT, y) * logits.mean(), "no sum of means"),
+        (lambda logits, y: logits.max(), "no sum of means"),
         (lambda logits, y: logits[:, 0, 0].squeeze(), "squeeze"),
         (lambda logits, y: logits[torch.randperm(len(y))], "permutation"),
         (lambda logits, y: logits * torch.rand(()), "depends on the other examples"),
+        (lambda logits, y: logits.flip(0) if torch.rand(()) < 0.05 else logits, "depends on the other examples"),
+        (lambda logits, y: logits + MODEL.gate * logits.mean(0), "depends on the other examples"),
         (lambda logits, y: (logits, len(logits)), "int that depends"),
         (lambda logits, y: torch.distributions.Categorical(logits=logits), "cannot be sent"),
+        (lambda logits, y: setattr(MODEL, "scale", logits.max().item()) or logits, "updates the attribute scale"),
         (lambda logits, y: kept.append(logits.mean()) or logits, "a hook or an attribute"),
     ],
 )

@@ -21,7 +21,7 @@ SHRINKING = [
 ALONE = [Way("alone")]
 
 
-def follow(ways):
+def follow(ways, reviews=True):
     """Call this on every machine, before `prepare`. A way that cannot keep the script's result is skipped."""
     remaining = list(ways)
 
@@ -38,4 +38,4 @@ def follow(ways):
         return [prediction.replace(each, step_s=0.0) for each in candidates(profile) if remaining]
 
     prediction.candidates, step_watch.improvements = candidates, improvements
-    step_watch.WARM_UP_STEPS = step_watch.FIRST_STEPS = 1
+    step_watch.WARM_UP_STEPS = step_watch.FIRST_STEPS = 1 if reviews else 1000

@@ -187,6 +187,7 @@ class Arrangement(_Tagged):
     predicted_s: float = 0.0
     measured_s: float = 0.0
     choosing_s: float = 0.0
+    is_joined: bool = False
 
 
 # Servers
@@ -343,7 +344,7 @@ class Finish(Outcome):
 
 _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
-    | (Loader | Model | Pretrained | Step | Log | Now | Pipeline)
+    | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
     | (TrainingStage | Backend),
     strict=False,

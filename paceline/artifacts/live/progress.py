@@ -111,6 +111,8 @@ class Progress:
                 self._totals.add(name, event)
                 if name == "server-0":
                     self._announce(event)
+                elif isinstance(event, ev.Arrangement) and event.is_joined and event.choosing_s:
+                    self._print(f"chosen: {event.way}; machine 0 prints the candidates", "green")
 
     def _announce(self, event: ev.TypedEvent) -> None:
         match event:

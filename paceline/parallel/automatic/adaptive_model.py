@@ -24,6 +24,7 @@ from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
 from paceline.parallel.divided import passes
 from paceline.parallel.divided.division import Division, find_division
+from paceline.parallel.divided.path_guard import PathChanged, PathGuard
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import huggingface, micro_batches, randomness, replicated
 from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan
@@ -76,8 +77,9 @@ class AdaptiveModel(Pipeline):
         self.on_rearranged: dict[str, Callable[[bool], object]] = {}
         self._job, self._memory = job, memory
         self._profiler = Profiler(self._placement, self._interceptor, mesh, memory, optimizers)
-        self._divisions: dict[Hashable, Division | None] = {}
+        self._divisions: dict[Hashable, tuple[Division, PathGuard] | None] = {}
         """By kind of call. None computes it whole on every machine."""
+        self._failures: dict[Hashable, ModelError] = {}
         self._open: weakref.WeakSet[Any] = weakref.WeakSet()
         """The passes whose backward pass may still need the other machines."""
         self._evaluation: tuple[Hashable, float] | None = None
@@ -109,7 +111,7 @@ class AdaptiveModel(Pipeline):
             self._plan(work, caller, caller not in self._placement.units)
         elif caller is not None and (way.kind == "divided" or way.micro_batches > 1):
             self._place(Way("divided", tuple(range(self._mesh.size))))
-            self._divisions[self._kind(work, caller)] = self._find_division(work)
+            self._divisions[self._kind(work, caller)] = self._find_division(work, caller)
 
     def adopt(self, chosen: Prediction) -> None:
         way, mesh = chosen.way, self._mesh
@@ -233,14 +235,30 @@ class AdaptiveModel(Pipeline):
         work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach((args, kwargs)))
         if is_training and not has_cache:
             self._before_pass(work, module)
+        try:
+            return self._forward(work, module, forward, (args, kwargs), is_training, is_recomputation or has_cache)
+        except PathChanged:
+            self._passes -= is_training
+            return self._enter(module, forward, args, kwargs)
+
+    def _forward(
+        self,
+        work: Workload,
+        module: nn.Module,
+        forward: Callable[..., Any],
+        arguments: Any,
+        is_training: bool,
+        is_whole: bool,
+    ) -> Any:
+        args, kwargs = arguments
         with self._timed() if is_training else contextlib.nullcontext():
             if not self._placement.sharers:
                 return super()._enter(module, forward, args, kwargs)
             with self._interceptor.routed_to(_compute):
-                if is_recomputation or has_cache or (division := self._divide(work, module)) is None:
+                if is_whole or (found := self._divide(work, module)) is None:
                     return forward(*args, **kwargs)
                 summed = functools.partial(self._summed, work)
-                output = passes.run_forward(work, division, self._channel, (args, kwargs), summed)
+                output = passes.run_forward(self._placement.model, work, *found, self._channel, arguments, summed)
         if is_training:
             self._open.add(work)
         else:
@@ -262,11 +280,18 @@ class AdaptiveModel(Pipeline):
             if not self._placement.sharers:
                 return super().backward(loss_fn, batch, weight, scale)
             with self._interceptor.routed_to(_compute):
-                if (division := self._divide(work, caller)) is None:
+                if (found := self._divide(work, caller)) is None:
                     torch.autograd.backward(scale(loss := loss_fn(batch)))
                     return loss.detach()
                 summed = functools.partial(self._summed_gradients, sends_early=self.way.micro_batches == 1)
-                mean = passes.run_loss(work, division.batched, self._channel, self.way.micro_batches, summed, scale)
+                mean = None
+                with contextlib.suppress(PathChanged):
+                    mean = passes.run_loss(
+                        self._placement.model, work, *found, self._channel, self.way.micro_batches, summed, scale
+                    )
+        if mean is None:
+            self._passes -= 1
+            return self.backward(loss_fn, batch, weight, scale)
         self._end_backward()
         micro_batches.continue_backward(batch, work.batch)
         return mean
@@ -285,7 +310,7 @@ class AdaptiveModel(Pipeline):
                 self._plan(work, caller, caller not in self._placement.units)
             elif self._placement.sharers and kind not in self._divisions and self._has_enough_rows(work):
                 self._divisions[kind] = None
-                self._divisions[kind] = self._find_division(work)
+                self._divisions[kind] = self._find_division(work, caller)
         except ModelError as error:
             if self._is_idle():
                 chooser.exclude(error, work, caller)
@@ -295,11 +320,29 @@ class AdaptiveModel(Pipeline):
     def _has_enough_rows(self, work: Workload) -> bool:
         return micro_batches.count_rows(work.batch) >= max(2, self._mesh.size)
 
-    def _find_division(self, work: Workload) -> Division:
-        with self._interceptor.routed_to(_compute):
-            return find_division(self._placement.model, work, self._mesh)
+    def _find_division(self, work: Workload, caller: object, parts: Sequence[slice] = ()) -> tuple[Division, PathGuard]:
+        """Raises ModelError, also for a kind of call whose division has failed before."""
+        if (kind := self._kind(work, caller)) in self._failures:
+            raise self._failures[kind]
 
-    def _divide(self, work: Workload, caller: object) -> Division | None:
+        def verify(work: Workload) -> bool:
+            try:  # Small parts expose a selection among examples, and the real ones a path that depends on the data.
+                found = self._find_division(work, caller)
+                found = self._find_division(work, caller, work.parts) if len(work.parts) > 1 else found
+            except ModelError as error:
+                self._failures[kind] = error
+                del self._divisions[kind]
+                return False
+            if not (holds := (found[0].batched, found[0].rules) == (division.batched, division.rules)):
+                self._divisions[kind] = found
+            division.is_random |= found[0].is_random
+            return holds
+
+        with self._interceptor.routed_to(_compute):
+            division = find_division(self._placement.model, work, self._mesh, parts)
+        return division, PathGuard(verify)
+
+    def _divide(self, work: Workload, caller: object) -> tuple[Division, PathGuard] | None:
         """Set the workload's parts and seed, and return its division. Return None to compute it whole."""
         mesh, way, rows = self._mesh, self.way, micro_batches.count_rows(work.batch)
         evaluation, self._evaluation = self._evaluation, None
@@ -311,18 +354,18 @@ class AdaptiveModel(Pipeline):
         mesh.check_in(f"a pass over {rows} rows")
         if (kind := self._kind(work, caller)) not in self._divisions:
             try:
-                self._divisions[kind] = self._find_division(work)
+                self._divisions[kind] = self._find_division(work, caller)
             except ModelError:
                 if torch.is_grad_enabled() and self.chooser is None:
                     raise
                 self._divisions[kind] = None
-        division = self._divisions[kind]
-        if division is None or not set(micro_batches.batched_leaves(work.batch)).issuperset(division.batched):
+        found = self._divisions[kind]
+        if found is None or not set(micro_batches.batched_leaves(work.batch)).issuperset(found[0].batched):
             return None
         work.parts = passes.divide_rows(rows, way.shares or [1])
         self._micro_batches_run += mesh.size
-        work.seed = randomness.draw_seed() if division.is_random else self._job.seed + self._micro_batches_run
-        return division
+        work.seed = randomness.draw_seed() if found[0].is_random else self._job.seed + self._micro_batches_run
+        return found
 
     @contextlib.contextmanager
     def _summed(self, work: Workload, inputs: list[Tensor]) -> Iterator[None]:

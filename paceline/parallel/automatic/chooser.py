@@ -56,7 +56,7 @@ class Chooser:
         self._observed: list[StepTimes] | None = None
         self._predicted_s: float | None = None
         """The prediction for the current way, until a measurement has been reported."""
-        self._alone_s, self._count, self._steps = 0.0, mesh.size, 0
+        self._count, self._steps = mesh.size, 0
 
     @property
     def has_chosen(self) -> bool:
@@ -98,7 +98,7 @@ class Chooser:
         """Leave the current way, because it fails for this call. Raises `error` if no other way fits."""
         assert self._profile is not None
         self._profile.obstacles[self._model.way.kind] = error.what
-        if not self._switch(prediction.candidates, work, caller, time.monotonic(), "a new kind of call"):
+        if not self._switch(prediction.candidates, work, caller, time.monotonic(), "a new kind of call of the model"):
             raise error
 
     def leave_to_leader(self) -> None:
@@ -166,9 +166,6 @@ class Chooser:
 
     def _adopt(self, chosen: Prediction, began_s: float) -> None:
         assert self._profile is not None
-        self._alone_s = min(
-            prediction.predict(self._profile.of_ranks([rank]), Way("alone")).step_s for rank in range(self._mesh.size)
-        )
         self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s)
         self._model.adopt(chosen)
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
@@ -178,9 +175,16 @@ class Chooser:
     def _report_result(self, observed: Sequence[StepTimes]) -> None:
         assert self._predicted_s is not None
         way, step_s = self._model.way, observed[0].step_s
+        assert self._profile is not None
+        # A library may accumulate several passes in a step, which the first choice could not know.
+        passes = observed[0].passes or self._profile.passes
         predicted_s, self._predicted_s = self._predicted_s, None
+        if passes != self._profile.passes:
+            predicted_s = prediction.predict(replace(self._profile, passes=passes), way).step_s
+        profile = step_watch.corrected(self._profile, way, observed)
+        alone_s = min(prediction.predict(profile.of_ranks([rank]), Way("alone")).step_s for rank in way.ranks)
         self._event(way, predicted_s=predicted_s, measured_s=step_s)
-        alone = f", and {Seconds(self._alone_s)} for the fastest machine alone" if len(way.ranks) > 1 else ""
+        alone = f". The fastest machine alone would take about {Seconds(alone_s)}" if len(way.ranks) > 1 else ""
         names = report.listed([self._mesh.machines[rank] for rank in way.ranks])
         place = f" on machine{'s' * (len(way.ranks) > 1)} {names}" if len(way.ranks) < self._count else ""
         repeat = f"To repeat this without measuring, use {way.flags}{place}"

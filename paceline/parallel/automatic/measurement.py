@@ -17,7 +17,7 @@ from paceline.errors import PacelineError
 from paceline.model import trees
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
-from paceline.parallel.divided.division import buffer_problem
+from paceline.parallel.divided.division import state_problem
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import probe
 from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
@@ -121,8 +121,9 @@ class Profiler:
             while len(passes) < MAX_REPEATS and sum(each.total_s for each in passes) < REPEAT_S:
                 passes.append(self._pass(work, size, first.batched, first.has_backward))
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
+            if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
+                probe.check_weights(model, norms)
             points.append((size, latest.total_s))
-        probe.check_weights(model, norms)
         profile = self._profile(work, rows, first, latest)
         profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
         return profile
@@ -147,7 +148,7 @@ class Profiler:
         model, device = self._placement.model, self._mesh.device
         trial = _Pass(self._placement, device, rows, batched, has_backward, counts_bytes)
         with (
-            BlockState(model).replayed(),
+            (state := BlockState(model)).replayed(),
             probe.without_side_effects(model, device) as trial.changed_buffers,
             _without_hooks(model),
             self._interceptor.routed_to(trial),
@@ -155,6 +156,7 @@ class Profiler:
         ):
             batch = take_rows(work.batch, batched, slice(0, rows))
             trial.run(work, batch if batched else trees.map_tensors(Tensor.clone, batch))
+            trial.changed_floats = state.changed_floats()
         return trial
 
     def _profile(self, work: Workload, rows: int, sized: _Pass, timed: _Pass) -> Profile:
@@ -169,8 +171,7 @@ class Profiler:
         outer.held_bytes += sum(held.values())
         is_complete = set(sized.units).issuperset(placement.blocks)
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
-        if sized.changed_buffers:
-            problem = buffer_problem(sized.changed_buffers[0])
+        if problem := state_problem(sized.changed_buffers, sized.changed_floats):
             profile.obstacles = dict.fromkeys(("divided", "micro-batches"), problem)
         elif rows > 1 and not sized.batched:
             profile.obstacles = dict.fromkeys(("divided", "micro-batches"), "the model failed on a part of the batch")
@@ -221,6 +222,7 @@ class _Pass:
         self.rows, self.batched, self.has_backward = rows, batched, has_backward
         self.units: list[Unit] = []
         self.changed_buffers: list[str] = []
+        self.changed_floats: list[str] = []
         self.total_s = 0.0
         self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
         self._layers: list[Layer] = []

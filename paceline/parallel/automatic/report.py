@@ -37,8 +37,9 @@ def describe(way: Way, machines: Sequence[int]) -> str:
     return text + (", with recomputation" if way.recomputes else "")
 
 
-def listed(numbers: Sequence[int]) -> str:
-    return " and ".join(filter(None, [", ".join(map(str, numbers[:-1])), str(numbers[-1])]))
+def listed(numbers: Sequence[float]) -> str:
+    *first, last = (f"{number:g}" for number in numbers)
+    return f"{', '.join(first)} and {last}" if first else last
 
 
 def machine_lines(profile: Profile, machines: Sequence[int]) -> list[str]:

@@ -28,7 +28,7 @@ class Way(Struct, frozen=True):
 
     kind: Kind
     ranks: tuple[int, ...] = (0,)
-    shares: tuple[int, ...] = ()
+    shares: tuple[float, ...] = ()
     cuts: tuple[int, ...] = ()
     micro_batches: int = 1
     recomputes: bool = False
@@ -50,7 +50,7 @@ class Way(Struct, frozen=True):
         '--machines 2 --shares 13,3'
         """
         flags = [f"--machines {len(self.ranks)}" if len(self.ranks) > 1 else "--workers 1"]
-        flags += [f"--shares {','.join(map(str, self.shares))}"] if self.shares else []
+        flags += [f"--shares {','.join(format(each, 'g') for each in self.shares)}"] if self.shares else []
         flags += [f"--cuts {','.join(map(str, self.cuts))}"] if self.cuts else []
         flags += [f"--micro-batches {self.micro_batches}"] if self.cuts or self.micro_batches > 1 else []
         return " ".join([*flags, *(["--recompute 1"] if self.recomputes else [])])

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.model import trees
-from paceline.parallel.divided.means import MeanCounts
+from paceline.parallel.divided.observer import PassObserver, Term
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import huggingface, probe, remote_outputs
 from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, count_rows, take_rows
@@ -24,6 +25,9 @@ Rule = int | Literal["mean", "sum", "same"]
 """How an output of the whole batch follows from the parts'. A number is the dimension along which they are joined."""
 
 UNDIVIDED = "leave `shares` out, so that the machines choose a way that keeps the result"
+
+WHOLE_DRAW, PART_DRAW = 0.999, 0.001
+"""A number that is drawn once for a batch would be drawn once on each machine. Trials make that visible."""
 
 
 class Division(Struct):
@@ -41,20 +45,22 @@ class Division(Struct):
 
 class _Trial(NamedTuple):
     leaves: list[Any]
-    counts: list[float | None]
+    terms: list[list[Term]]
     flow: Dataflow
 
 
-def find_division(model: nn.Module, work: Workload, mesh: RankMesh) -> Division:
-    """Return a verified division. All ranks call this, and all raise ModelError if one finds none.
+def find_division(model: nn.Module, work: Workload, mesh: RankMesh, parts: Sequence[slice] = ()) -> Division:
+    """Return a division that holds for these parts of the batch. All ranks raise ModelError if one finds none.
 
-    An input that has the batch's length by chance, such as a mask, is left whole.
+    The default parts are small and unequal, so that a mean differs from a sum and from an unweighted mean. An input
+    that has the batch's length by chance, such as a mask, is left whole.
     """
     batched, problems = batched_leaves(work.batch), list[tuple[str, str]]()
-    found = None
+    parts, found = parts or [slice(0, 1), slice(1, min(3, count_rows(work.batch)))], None
     for each in [batched, *([index for index in batched if index != whole] for whole in batched[1:])]:
         try:
-            found = _verify(model, work, each, mesh.device)
+            with _without_zero_weights(model):
+                found = _verify(model, work, each, parts, mesh.device)
             break
         except ModelError as error:
             problems.append((error.what, UNDIVIDED))
@@ -72,15 +78,31 @@ def find_division(model: nn.Module, work: Workload, mesh: RankMesh) -> Division:
     return found
 
 
-def buffer_problem(name: str) -> str:
-    return f"the forward pass updates the buffer {name}, as batch norm does in training mode"
+def state_problem(buffers: Sequence[str], floats: Sequence[str]) -> str:
+    """Return why a pass that has changed these buffers and attributes needs the whole batch, if it does."""
+    if buffers:
+        return f"the forward pass updates the buffer {buffers[0]}, as batch norm does in training mode"
+    return f"the forward pass updates the attribute {floats[0]}" if floats else ""
 
 
-def _verify(model: nn.Module, work: Workload, batched: list[int], device: torch.device) -> Division:
-    """The parts have unequal sizes, so that a mean differs from a sum and from an unweighted mean."""
-    end = min(3, count_rows(work.batch))
-    ranges = [slice(0, 1), slice(1, end)]
-    whole = _run(model, work, batched, slice(0, end), device)
+@contextlib.contextmanager
+def _without_zero_weights(model: nn.Module) -> Iterator[None]:
+    """A gate or an adapter that starts at zero would hide what lies behind it."""
+    trained = [each for each in model.parameters() if each.requires_grad and each.is_floating_point()]
+    zeros, generator = {each: each.data for each in trained if not each.any()}, torch.Generator().manual_seed(0)
+    for parameter, data in zeros.items():
+        parameter.data = torch.empty_like(data).copy_(0.1 * torch.randn(data.shape, generator=generator, device="cpu"))
+    try:
+        yield
+    finally:
+        for parameter, data in zeros.items():
+            parameter.data = data
+
+
+def _verify(
+    model: nn.Module, work: Workload, batched: list[int], ranges: Sequence[slice], device: torch.device
+) -> Division:
+    whole = _run(model, work, batched, slice(0, ranges[-1].stop), device)
     norms = probe.weight_norms(model)  # A first pass may clamp or round them, as the real one will.
     parts = [_run(model, work, batched, rows, device) for rows in ranges]
     probe.check_weights(model, norms)
@@ -97,38 +119,38 @@ def _verify(model: nn.Module, work: Workload, batched: list[int], device: torch.
     if any(len(part.leaves) != len(whole.leaves) for part in parts):
         raise ModelError("the number of the model's outputs depends on the number of examples")
     rules = [
-        _find_rule(leaf, [part.leaves[i] for part in parts], [part.counts[i] for part in parts], *tolerances)
+        _find_rule(leaf, [part.leaves[i] for part in parts], [part.terms[i] for part in parts], *tolerances)
         for i, leaf in enumerate(whole.leaves)
     ]
     return Division(batched, rules, whole.flow.is_random)
 
 
 def _run(model: nn.Module, work: Workload, batched: list[int], rows: slice, device: torch.device) -> _Trial:
-    # A number that is drawn once for a batch would be drawn once on each machine. Make that visible.
-    flow = Dataflow({}, scalar_draw=0.25 if rows.start and not work.is_loss else 0.75)
-    with BlockState(model).replayed(), probe.without_side_effects(model, device) as changed_buffers:
+    flow = Dataflow({}, PART_DRAW if rows.start and not work.is_loss else WHOLE_DRAW)
+    with (state := BlockState(model)).replayed(), probe.without_side_effects(model, device) as changed_buffers:
         batch = take_rows(work.batch, batched, rows)
         flow.label_output([leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched])
-        with flow, MeanCounts() as means:
+        with flow, PassObserver() as observer:
             output = huggingface.without_caches(work.function(batch))
         if not work.is_loss and not remote_outputs.can_send(output):
             raise ModelError(f"the model returns a {type(output).__name__} with objects that cannot be sent or joined")
-        counts = list(map(means.of, trees.leaves(output)))
+        terms = [
+            [Term(each.mean.clone(), float(each.size), each.factor) for each in observer.terms(leaf)]
+            for leaf in trees.leaves(output)
+        ]
         leaves = trees.leaves(trees.map_tensors(Tensor.clone, output))
-        del output, batch, means
+        del output, batch, observer
         if flow.has_live_results():
             gc.collect()
-        is_collected = flow.has_live_results()
-    if changed_buffers:
-        raise ModelError(f"{buffer_problem(changed_buffers[0])}, so a divided batch would change the result")
+        is_collected, changed_floats = flow.has_live_results(), state.changed_floats()
+    if problem := state_problem(changed_buffers, changed_floats):
+        raise ModelError(f"{problem}, so a divided batch would change the result")
     if is_collected and not work.is_loss:
         raise ModelError("a hook or an attribute keeps a tensor of the forward pass, which would lack the other rows")
-    return _Trial(leaves, counts, flow)
+    return _Trial(leaves, terms, flow)
 
 
-def _find_rule(
-    whole: Any, parts: Sequence[Any], counts: Sequence[float | None], tolerance: float, exact: float
-) -> Rule:
+def _find_rule(whole: Any, parts: Sequence[Any], terms: Sequence[list[Term]], tolerance: float, exact: float) -> Rule:
     if not isinstance(whole, Tensor):
         if isinstance(whole, huggingface.MissingCache) or all(part == whole for part in parts):
             return "same"
@@ -140,22 +162,31 @@ def _find_rule(
         return dims[0]
     if dims:
         raise ModelError("the model's output for an example depends on the other examples of the batch")
-    if None not in counts:
-        mean = weighted_mean(parts, mean_shares([each or 0.0 for each in counts]))
+    if terms[0] and len(set(map(len, terms))) == 1:
+        mean = weighted_mean(*zip(*map(describe_terms, terms), strict=True))
         if math.isfinite(float(whole)) and probe.is_close(whole, mean, exact):
             return "mean"
     if all(part.equal(whole) for part in parts):
         return "same"
     if probe.is_close(whole, sum(parts), exact):
         return "sum"
-    raise ModelError("the model returns a value of the whole batch, such as a loss, that is not one sum or one mean")
+    raise ModelError(
+        "the model returns a value of the whole batch, such as a loss, that is no sum, and no sum of means"
+    )
+
+
+def describe_terms(terms: Sequence[Term]) -> tuple[list[Tensor], list[float]]:
+    """Return the values and the counts of one part's terms."""
+    return [term.mean.detach() * term.factor for term in terms], [float(term.size) for term in terms]
 
 
 def mean_shares(counts: Sequence[float]) -> list[float]:
-    """Return each part's share of a mean. If nothing was counted, the mean stays the NaN of one process."""
+    """Return each part's share of a mean. If nothing was counted, the mean stays what it is in one process."""
     return [count / sum(counts) if sum(counts) else 1 / len(counts) for count in counts]
 
 
-def weighted_mean(parts: Sequence[Tensor], shares: Sequence[float]) -> Tensor:
-    """A part that has counted nothing is NaN, and is left out."""
-    return torch.stack([part.detach() * share for part, share in zip(parts, shares, strict=True) if share]).sum(0)
+def weighted_mean(values: Sequence[Sequence[Tensor]], counts: Sequence[Sequence[float]]) -> Tensor:
+    """Combine each part's `describe_terms`. A term that has counted nothing may be NaN, and is left out."""
+    by_term = zip(zip(*values, strict=True), map(mean_shares, zip(*counts, strict=True)), strict=True)
+    pairs = (pair for parts, shares in by_term for pair in zip(parts, shares, strict=True))
+    return torch.stack([part * share for part, share in pairs if share]).sum()

@@ -6,29 +6,30 @@ All machines then compute the same loss from it, and each takes its rows of the 
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.random_states import torch_preserved
 from paceline.model.trees import Placeholder
-from paceline.parallel.divided.division import UNDIVIDED, Division, Rule, mean_shares, weighted_mean
-from paceline.parallel.divided.means import MeanCounts
+from paceline.parallel.divided.division import Division, Rule, describe_terms, mean_shares, weighted_mean
+from paceline.parallel.divided.observer import PassObserver, Term
+from paceline.parallel.divided.path_guard import PathGuard
 from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, randomness, remote_outputs
 from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
+from paceline.parallel.recompute import BlockState
 
 LOSSES = "losses"
 """The topic on which the losses of `worker.backward` travel beside the gradients."""
 
 
-def divide_rows(rows: int, shares: Sequence[int]) -> list[slice]:
+def divide_rows(rows: int, shares: Sequence[float]) -> list[slice]:
     """Return consecutive ranges in proportion to `shares`, with at least one row each.
 
     >>> [part.stop - part.start for part in divide_rows(16, (13, 3)) + divide_rows(2, (13, 3))]
@@ -49,7 +50,13 @@ def _own_stream(seed: int, device: torch.device) -> Iterator[None]:
 
 
 def run_forward(
-    work: Workload, division: Division, channel: LinkChannel, arguments: Any, summed: plain_loop.GradientScope
+    model: nn.Module,
+    work: Workload,
+    division: Division,
+    guard: PathGuard,
+    channel: LinkChannel,
+    arguments: Any,
+    summed: plain_loop.GradientScope,
 ) -> Any:
     """Return the model's output for the whole batch. `work.parts` has each machine's rows.
 
@@ -58,31 +65,35 @@ def run_forward(
         summed: Surrounds the backward pass, and sums the gradients over the machines.
 
     Raises:
-        ModelError: The output does not combine as it did in the trial passes.
+        PathChanged: The division does not hold for this pass.
     """
-    rank, rules, means = channel.rank, division.rules, MeanCounts()
+    rank, rules, before = channel.rank, division.rules, BlockState(model)
     batch = take_rows(work.batch, division.batched, work.parts[rank])
-    with _own_stream(work.seed + rank, channel.device), means if "mean" in rules else contextlib.nullcontext():
-        output = huggingface.without_caches(work.function(batch))
-    leaves = trees.leaves(output)
-    if len(leaves) != len(rules):
-        raise _changed_output_error()
-    positions = [index for index, leaf in enumerate(leaves) if isinstance(leaf, Tensor)]
+    with _own_stream(work.seed + rank, channel.device), PassObserver() as observer:
+        output = work.function(batch)
+    leaves = trees.leaves(output := huggingface.without_caches(output))
+    tensors = {index: leaf for index, leaf in enumerate(leaves) if isinstance(leaf, Tensor)}
+    terms = {index: observer.terms(leaf) for index, leaf in tensors.items()}
     own = [
-        (remote_outputs.small_or_placeholder(leaves[index]), means.of(leaves[index]), leaves[index].requires_grad)
-        for index in positions
+        (remote_outputs.small_or_placeholder(leaf), leaf.requires_grad, *describe_terms(terms[index]))
+        for index, leaf in tensors.items()
     ]
-    columns = zip(positions, zip(*channel.all_gather(own), strict=True), strict=True)
+    flags, by_rank = zip(*channel.all_gather((guard.is_new(observer) or len(leaves) != len(rules), own)), strict=True)
+    if any(flags):
+        guard.check(work, before)
     parts = {
-        index: _Output(channel, rules[index], leaves[index], *zip(*column, strict=True)) for index, column in columns
+        index: _Output(channel, rules[index], tensors[index], terms[index], column)
+        for index, column in zip(tensors, zip(*by_rank, strict=True), strict=True)
     }
     trained = [each for each in parts.values() if each.requires_grad]
 
     def backward(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         inputs = trees.differentiable(work.batch)
         with summed(inputs), torch.autocast(channel.device.type, enabled=False):
-            own = [each.own_gradient(gradient) for each, gradient in zip(trained, gradients, strict=True)]
-            remote_outputs.differentiate([each.take_root() for each in trained], own)
+            pairs = [
+                pair for each, gradient in zip(trained, gradients, strict=True) for pair in each.take_roots(gradient)
+            ]
+            remote_outputs.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
         return [tensor.grad for tensor in inputs]
 
     attached = plain_loop.attach(backward, [each.joined for each in trained], arguments, "a divided batch")
@@ -92,72 +103,66 @@ def run_forward(
 
 
 class _Output:
-    """One tensor of the model's output. `sent` has each machine's part, or only the shape of a large one."""
+    """One tensor of the model's output. `by_rank` has what each machine has sent about its part."""
 
     def __init__(
-        self,
-        channel: LinkChannel,
-        rule: Rule,
-        own: Tensor,
-        sent: Sequence[Any],
-        counts: Sequence[float | None],
-        have_graphs: Sequence[bool],
+        self, channel: LinkChannel, rule: Rule, own: Tensor, terms: list[Term], by_rank: Sequence[Any]
     ) -> None:
-        if rule == "mean" and None in counts:
+        self._sent, have_graphs, self._values, self._counts = zip(*by_rank, strict=True)
+        if rule == "mean" and (not terms or len(set(map(len, self._counts))) > 1):
             raise _changed_output_error()
         self.requires_grad = any(have_graphs)
-        self._channel, self._rule, self._sent = channel, rule, sent
-        self._own: Tensor | None = own
-        self._shares = mean_shares([count or 0.0 for count in counts])
+        self._channel, self._rule, self._own, self._terms = channel, rule, own, terms
 
     def joined(self) -> Tensor:
         """Return a new tensor without a graph. A large one is sent when the script first uses it."""
-        assert self._own is not None
         channel, rule, own = self._channel, self._rule, self._own.detach()
+        if rule == "mean":
+            return weighted_mean(self._values, self._counts).to(own.device, own.dtype)
         if all(isinstance(each, Tensor) for each in self._sent):
-            return _join(rule, self._shares, [each.to(own.device) for each in self._sent])
+            return _join(rule, [each.to(own.device) for each in self._sent])
         shape = list(own.shape)
         if isinstance(rule, int):
             shape[rule] = sum(each.shape[rule] for each in self._sent)
-        join = functools.partial(_join, rule, self._shares)
-        return remote_outputs.lazy_output(channel, Placeholder(shape, own.dtype), lambda: join(channel.all_gather(own)))
+        like = Placeholder(shape, own.dtype)
+        return remote_outputs.lazy_output(channel, like, lambda: _join(rule, channel.all_gather(own)))
 
-    def take_root(self) -> Tensor | None:
-        root, self._own = self._own, None
-        return root if root is not None and root.requires_grad else None
-
-    def own_gradient(self, gradient: Tensor | None) -> Tensor | None:
-        rule, rank = self._rule, self._channel.rank
-        if gradient is None or rule == "sum":
-            return gradient
-        if rule == "same":
-            return None if rank else gradient
+    def take_roots(self, gradient: Tensor | None) -> list[tuple[Tensor, Tensor]]:
+        """Return this machine's tensors with their gradients, and let go of their graphs."""
+        rule, rank, own, terms = self._rule, self._channel.rank, self._own, self._terms
+        self._own, self._terms = own.new_empty(0), []
+        if gradient is None or not own.requires_grad or (rule == "same" and rank):
+            return []
         if rule == "mean":
-            return gradient * self._shares[rank] if self._shares[rank] else None
-        return gradient.split([each.shape[rule] for each in self._sent], rule)[rank]
+            shares = [mean_shares(counts)[rank] for counts in zip(*self._counts, strict=True)]
+            pairs = [(term, share) for term, share in zip(terms, shares, strict=True) if term.mean.requires_grad]
+            return [(term.mean, gradient.to(term.mean) * (term.factor * share)) for term, share in pairs if share]
+        if isinstance(rule, int):
+            gradient = gradient.split([each.shape[rule] for each in self._sent], rule)[rank]
+        return [(own, gradient)]
 
 
-def _join(rule: Rule, shares: Sequence[float], parts: Sequence[Tensor]) -> Tensor:
-    if rule == "mean":
-        return weighted_mean(parts, shares)
+def _join(rule: Rule, parts: Sequence[Tensor]) -> Tensor:
     others = {tuple(size for dim, size in enumerate(part.shape) if dim != rule) for part in parts}
     if len(others) > 1 or (rule == "same" and not all(torch.allclose(parts[0], each, 1e-3) for each in parts)):
         raise _changed_output_error()
-    if rule == "same":
-        return parts[0].clone()
-    return torch.stack(tuple(parts)).sum(0, dtype=parts[0].dtype) if rule == "sum" else torch.cat(tuple(parts), rule)
+    if isinstance(rule, int):
+        return torch.cat(tuple(parts), rule)
+    return parts[0].clone() if rule == "same" else torch.stack(tuple(parts)).sum(0, dtype=parts[0].dtype)
 
 
 def _changed_output_error() -> ModelError:
     return ModelError(
-        "the model's outputs for the parts of this batch do not combine as they did for the first batch",
-        f"return one row for each example, or one mean or sum; or set `pipeline`, or {UNDIVIDED}",
+        "the model's outputs for the parts of this batch do not combine as they did in the trial passes",
+        "return one row for each example, or sums and means; or set `pipeline` to the number of machines",
     )
 
 
 def run_loss(
+    model: nn.Module,
     work: Workload,
-    batched: Sequence[int],
+    division: Division,
+    guard: PathGuard,
     channel: LinkChannel,
     count: int,
     summed: plain_loop.GradientScope,
@@ -165,22 +170,30 @@ def run_loss(
 ) -> Tensor:
     """Accumulate the gradient of a batch's mean loss in `count` passes on each machine, and return that loss.
 
-    `work.parts` has each machine's rows.
+    `work.parts` has each machine's rows. Raises PathChanged before any gradient exists.
     """
     ranges = [
         [slice(own.start + part.start, own.start + part.stop) for part in micro_batches.divide(rows, min(count, rows))]
         for own in work.parts
         for rows in [own.stop - own.start]
     ]
-    weights = [[work.weigh(batched, rows) for rows in own] for own in ranges]
-    total, losses = sum(map(sum, weights)), []
-    with summed(trees.differentiable(work.batch)), _own_stream(work.seed + channel.rank, channel.device):
-        for rows, weight in zip(ranges[channel.rank], weights[channel.rank], strict=True):
-            if weight or not total:  # A mean of no tokens is NaN.
-                losses.append(work.function(take_rows(work.batch, batched, rows)) * (weight / (total or 1)))
-                with torch.autocast(channel.device.type, enabled=False):
-                    torch.autograd.backward(scale(losses[-1]))
-        channel.broadcast([loss.detach() for loss in losses], channel.rank, LOSSES)
-    own = [loss.detach() for loss in losses]
+    weights = [[work.weigh(division.batched, rows) for rows in own] for own in ranges]
+    total, before = sum(map(sum, weights)), BlockState(model)
+    shares = [weight / (total or 1) for weight in weights[channel.rank]]
+    batches = (take_rows(work.batch, division.batched, rows) for rows in ranges[channel.rank])
+    with _own_stream(work.seed + channel.rank, channel.device):
+        with PassObserver() as observer:
+            first = [work.function(next(batches))]
+        if any(channel.all_gather(guard.is_new(observer))):
+            guard.check(work, before)
+        own = []
+        with summed(trees.differentiable(work.batch)):
+            for share in shares:
+                loss = first.pop() if first else work.function(next(batches))
+                if share or not total:  # A mean of no tokens is NaN.
+                    own.append(loss.detach() * share)
+                    with torch.autocast(channel.device.type, enabled=False):
+                        torch.autograd.backward(scale(loss * share))
+            channel.broadcast(own, channel.rank, LOSSES)
     by_rank = [own if rank == channel.rank else channel.receive(rank, LOSSES) for rank in range(channel.mesh.size)]
     return torch.stack([loss for each in by_rank for loss in each]).sum(0)
