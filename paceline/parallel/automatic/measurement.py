@@ -98,7 +98,12 @@ class Profiler:
         ranks: list[Profile] = self._mesh.all_gather("the machines' speeds", own, Profile)
         # The fastest machine has timed the largest pass, in which fixed costs distort the layers' shares the least.
         fastest = min(ranks, key=lambda each: each.machines[0].pass_s(rows))
-        return with_links(replace(fastest, machines=[each.machines[0] for each in ranks]), links)
+        kinds = self._mesh.all_gather("the machines' devices", self._mesh.device.type)
+        machines = [
+            each.machines[0].extended(fastest.machines[0]) if kind == kinds[ranks.index(fastest)] else each.machines[0]
+            for each, kind in zip(ranks, kinds, strict=True)
+        ]
+        return with_links(replace(fastest, machines=machines), links)
 
     def _measure_here(self, work: Workload, rows: int) -> Profile:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()

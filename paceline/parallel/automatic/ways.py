@@ -108,6 +108,16 @@ class Machine(Struct):
         found_s = low_s + (high_s - low_s) * (rows - low) / (high - low)
         return found_s if rows >= low else min(max(found_s, low_s * rows / low), low_s)
 
+    def extended(self, other: Machine) -> Machine:
+        """Add the larger passes that only a faster machine of this kind had the time for, at this one's speed.
+
+        >>> Machine([(2, 4.0)]).extended(Machine([(2, 1.0), (8, 2.5)])).passes_s
+        [(2, 4.0), (8, 10.0)]
+        """
+        rows, seconds = self.passes_s[-1]
+        larger = [(size, s * seconds / other.pass_s(rows)) for size, s in other.passes_s if size > rows]
+        return replace(self, passes_s=self.passes_s + larger)
+
 
 class Profile(Struct):
     """A model's training pass on a worker's machines.

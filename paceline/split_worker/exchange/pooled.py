@@ -35,7 +35,7 @@ MAX_UNANSWERED = 256
 
 
 class PooledExchange(AllReduceExchange):
-    """Adds stage files to the protocol of a single worker, and spares a distant leader the wait for each release.
+    """Adds stage files to the protocol of a single worker, and spares a joined leader the wait for each release.
 
     The coordinator has no other worker to consider, so its answer to a step is known. The leader waits only where it
     may carry news at a fixed step: a checkpoint, or the stop that the script has asked for.
@@ -46,12 +46,15 @@ class PooledExchange(AllReduceExchange):
         super().__init__(client, meter, self._stages)
         self._job, self._unanswered, self._updates = job, 0, 0
         self._has_captured = self._is_stopped = False
+        assert isinstance(commands.mesh, LinkMesh)
+        # A leader that can time out must wait, because the coordinator would assign its unanswered batches again.
+        self._runs_ahead = client.protocol.is_remote = commands.mesh.has_tunnel
 
     def _wait_for_release(self, optimizer_index: int, update: Update, step: int) -> Any:
         client, (every_updates, _, is_replicated) = self._client, self._job.saves
         self._unanswered, self._updates = self._unanswered + 1, self._updates + (update.weight > 0)
         is_saved = self._has_captured or is_replicated or (every_updates and self._updates % every_updates == 0)
-        must_wait = is_saved or client.protocol.has_asked_to_stop or not update.weight or not client.protocol.is_remote
+        must_wait = is_saved or client.protocol.has_asked_to_stop or not update.weight or not self._runs_ahead
         self._has_captured = False
         while not self._is_stopped:
             waits = must_wait or self._unanswered > MAX_UNANSWERED

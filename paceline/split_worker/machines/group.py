@@ -139,6 +139,7 @@ class MachineGroup(GroupLifetime):
             self._tunnel = Tunnel(self.links.loop, functools.partial(self.links.post, m.SERVER, m.TUNNEL))
 
         self.links.loop.call(create)
+        self.mesh.has_tunnel = True
         self.links.loop.call_soon(lambda: None)  # The loop must start watching the new socket.
         assert self._tunnel is not None
         return self._tunnel.socket
