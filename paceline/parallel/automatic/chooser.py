@@ -185,7 +185,7 @@ class Chooser:
         alone_s = min(prediction.predict(profile.of_ranks([rank]), Way("alone")).step_s for rank in way.ranks)
         self._event(way, predicted_s=predicted_s, measured_s=step_s)
         alone = f". The fastest machine alone would take about {Seconds(alone_s)}" if len(way.ranks) > 1 else ""
-        if len(way.ranks) == 1 and prediction.ALONE_S > prediction.MIN_GAIN * step_s:
+        if len(way.ranks) == 1 and prediction.MIN_GAIN * step_s < prediction.ALONE_S:
             alone = f". A plain process would be faster, because paceline adds about {Seconds(prediction.ALONE_S)}"
         names = report.listed([self._mesh.machines[rank] for rank in way.ranks])
         place = f" on machine{'s' * (len(way.ranks) > 1)} {names}" if len(way.ranks) < self._count else ""
