@@ -23,7 +23,6 @@ from paceline.artifacts.trackers import forwarder, process
 from paceline.artifacts.trackers.points import PointReader
 from paceline.errors import JobError, TrainError
 from paceline.runtime.launch.threads import launch_threads
-from tests.support.deployment import WAIT_S, in_background, wait_for
 
 Series = dict[str, list[tuple[int, float]]]
 
@@ -107,6 +106,8 @@ def test_a_launched_run_and_its_resume_are_one_tracked_run(name: str, read: Any)
 
 
 def test_tensorboard_drops_what_a_restart_undoes_and_keeps_other_series(tmp_path: Path, monkeypatch: Any) -> None:
+    from tests.support.deployment import WAIT_S, in_background, wait_for  # Workers load this file without `tests`.
+
     def write(name: str, *steps: int, value: float = 0.0) -> None:
         lines = [{"t": 1 + step, "kind": "log", "step": step, "epoch": 0, "values": {"x": value}} for step in steps]
         (tmp_path / f"events/{name}.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))

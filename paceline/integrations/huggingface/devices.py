@@ -29,7 +29,7 @@ def keep_arguments_on_device(local_rank: int) -> None:
     def setup_devices(args: Any) -> torch.device:
         device: torch.device = original(args)
         state = args.distributed_state
-        if device.index is not None and state.distributed_type == DistributedType.NO:
+        if device.type != "cpu" and device.index is not None and state.distributed_type == DistributedType.NO:
             state.device = device = select_device(local_rank)
             state.local_process_index = device.index  # Scripts build the `device_map` of quantized models from it.
         return device

@@ -52,7 +52,7 @@ def configure_process(lockstep: Lockstep, cpu: bool) -> Any:
     with launcher_hidden():
         state = PartialState(cpu=cpu)
     device = state.device if state.device.type == "cpu" else lockstep.worker.device
-    if device.index is not None:  # The libraries may have selected GPU 0 since.
+    if device.type != "cpu" and device.index is not None:  # The libraries may have selected GPU 0 since.
         torch.accelerator.set_device_index(device.index)
     _update(
         ONE_PROCESS | {"process_index": lockstep.rank, "local_process_index": lockstep.local_rank, "device": device}
