@@ -26,8 +26,7 @@ PLAIN_WORKERS = "servers allreduce resume"
 WORKERS = f"{PLAIN_WORKERS} accelerate trainer lightning trainer_resume"
 FSDP = "fsdp split_resume"
 PIPELINES = "pipeline machines machines_resume trainer_machines"
-CHANGING = "automatic trainer_automatic"
-CHOSEN = f"{CHANGING} automatic_resume"
+CHOSEN = "automatic automatic_resume trainer_automatic"
 SPLITS = f"{FSDP} {PIPELINES} {CHOSEN} divided tensor"
 
 AVERAGE_FIRST = "Call `worker.average_gradients()` after `backward()`."
@@ -76,7 +75,7 @@ REFUSALS = [
     Refusal("PruneDuringTraining", SPLITS, ModelError, "after the model was split", "Multiply by a mask instead."),
     Refusal(
         "GradientsFromAutograd",
-        "fsdp split_resume pipeline machines machines_resume divided automatic",
+        "fsdp split_resume pipeline machines machines_resume divided automatic automatic_resume",
         ModelError,
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",
@@ -98,7 +97,7 @@ REFUSALS = [
     ),
     Refusal(
         "TwoBackwardPasses",
-        f"{PIPELINES} {CHANGING} divided",
+        f"{PIPELINES} {CHOSEN} divided",
         ScriptError,
         "backward twice",
         "Add the losses, and call `backward` once.",

@@ -30,6 +30,10 @@ def touring(train, folder, args, **job):
     return launch(train, folder, args | {"tour": True}, **job)
 
 
+def touring_and_resume(train, folder, args, **job):
+    return kill_and_resume(train, folder, args | {"tour": True}, **job)
+
+
 def federate(train, folder, args):
     run = federated.simulate(train, clients=1, rounds=1, evaluate_every=0, runs=str(folder / "runs"), args=args)
     return run.model().state_dict()
@@ -86,9 +90,9 @@ SETTINGS = {
         kill_and_resume,
     ),
     "automatic_resume": Setting(
-        "two `machines` that choose their way, are killed, and resume within an epoch",
+        "two `machines` that change their way, are killed, and resume within an epoch",
         MACHINES | {"save_every": 5},
-        kill_and_resume,
+        touring_and_resume,
     ),
     "federation": Setting("one round of a federation with one client", {}, federate),
     "accelerate": Setting("two workers in an accelerate loop", TWO, loop="with_accelerate"),
