@@ -21,7 +21,7 @@ from paceline.parallel.divided.division import state_problem
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import probe
 from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
-from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, count_rows, take_rows
+from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.pipeline.placement import Placement, Unit
 from paceline.parallel.pipeline.stage_assignment import read_clock
 from paceline.parallel.pipeline.tracing import Interceptor, Invocation
@@ -135,9 +135,9 @@ class Profiler:
 
     def _first_pass(self, work: Workload, size: int, rows: int) -> _Pass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
-        batched = batched_leaves(work.batch)
-        parts = [batched, *([index for index in batched if index != whole] for whole in batched[1:])]
-        attempts = [(size, each, has_backward) for has_backward in (True, False) for each in parts]
+        attempts = [
+            (size, each, has_backward) for has_backward in (True, False) for each in batched_choices(work.batch)
+        ]
         for attempt in [*attempts, (rows, [], True)]:
             try:
                 return self._pass(work, *attempt, counts_bytes=True)

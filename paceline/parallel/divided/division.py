@@ -17,7 +17,7 @@ from paceline.model import trees
 from paceline.parallel.divided.observer import PassObserver, Term
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import huggingface, probe, remote_outputs
-from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, count_rows, take_rows
+from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.pipeline.tracing import Dataflow
 from paceline.parallel.recompute import BlockState
 
@@ -55,9 +55,9 @@ def find_division(model: nn.Module, work: Workload, mesh: RankMesh, parts: Seque
     The default parts are small and unequal, so that a mean differs from a sum and from an unweighted mean. An input
     that has the batch's length by chance, such as a mask, is left whole.
     """
-    batched, problems = batched_leaves(work.batch), list[tuple[str, str]]()
+    problems: list[tuple[str, str]] = []
     parts, found = parts or [slice(0, 1), slice(1, min(3, count_rows(work.batch)))], None
-    for each in [batched, *([index for index in batched if index != whole] for whole in batched[1:])]:
+    for each in batched_choices(work.batch):
         try:
             with _without_zero_weights(model):
                 found = _verify(model, work, each, parts, mesh.device)

@@ -50,6 +50,12 @@ def batched_leaves(batch: Any) -> list[int]:
     return [index for index, leaf in enumerate(leaves) if isinstance(leaf, Tensor) and leaf.shape[:1] == (rows,)]
 
 
+def batched_choices(batch: Any) -> list[list[int]]:
+    """Return `batched_leaves`, and then that list without each input that may have the batch's length by chance."""
+    batched = batched_leaves(batch)
+    return [batched, *([index for index in batched if index != whole] for whole in batched[1:])]
+
+
 def divide(rows: int, count: int) -> list[slice]:
     """Return `count` consecutive ranges of nearly equal size.
 

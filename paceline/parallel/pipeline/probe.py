@@ -19,7 +19,7 @@ from paceline.model import trees
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import huggingface, randomness
 from paceline.parallel.pipeline.messages import Channel, encode
-from paceline.parallel.pipeline.micro_batches import Workload, batched_leaves, take_rows
+from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, take_rows
 from paceline.parallel.pipeline.placement import Placement, Unit
 from paceline.parallel.pipeline.tracing import (
     END,
@@ -66,8 +66,7 @@ class Probe:
 
     def plan(self, work: Workload) -> Plan:
         """Return a verified plan. An input that has the batch's length by chance, such as a mask, is left whole."""
-        batched = batched_leaves(work.batch)
-        candidates = [batched, *([index for index in batched if index != whole] for whole in batched[1:])]
+        candidates = batched_choices(work.batch)
         attempts = max(self._channel.mesh.all_gather("pipeline probe", len(candidates)))
         errors = []
         for attempt in range(attempts if len(work.parts) > 1 else 1):
