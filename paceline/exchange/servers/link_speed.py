@@ -42,6 +42,8 @@ def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
         transfer_s = max(echo_s(nbytes) - round_trip_s, 1e-6)
         if transfer_s > ENOUGH_S + 8 * round_trip_s:  # slow start alone costs several round trips
             break
+    else:  # The first message of a size waits for the window to open, and later ones do not.
+        transfer_s = min(transfer_s, max(echo_s(nbytes) - round_trip_s, 1e-6))
     return m.LinkSpeed(2 * nbytes / transfer_s, round_trip_s)
 
 
