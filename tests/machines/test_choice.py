@@ -74,7 +74,7 @@ def test_batch_norm_rules_out_parts_of_a_batch_and_is_explained():
     blocked = profile(0.6, [2, 2], obstacles=dict.fromkeys(["divided", "micro-batches"], "of batch norm"))
     assert {each.way.micro_batches for each in prediction.candidates(blocked)} == {1}
     lines = report.candidate_lines(blocked, Way("alone"), [0, 1])
-    assert lines[1].split() == ["*", "2.003", "s", "1.25", "GB", "machine", "0", "alone"]
+    assert lines[1].split() == ["*", "2.005", "s", "1.25", "GB", "machine", "0", "alone"]
     assert lines[-1] == "not considered: a divided batch or micro-batches, because of batch norm"
 
 

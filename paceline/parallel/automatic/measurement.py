@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -34,6 +35,9 @@ REPEAT_S = 0.3
 """Passes are repeated until they have taken this long, because a short one is easily disturbed."""
 
 MAX_REPEATS = 5
+
+MAX_GROWTH = 1 / 3
+"""A CPU's first pass of a size waits for new pages, which the steps will reuse. At most this share is discounted."""
 
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
@@ -112,7 +116,7 @@ class Profiler:
         norms, latest, smallest = probe.weight_norms(model), first, first.rows
         profile = self._profile(work, rows, first, first)
         held_bytes, row_bytes = profile.total("held_bytes"), profile.total("kept_bytes")
-        if 2 * (held_bytes + rows * row_bytes) < limit:
+        if keeps_memory := 2 * (held_bytes + rows * row_bytes) < limit:
             self._mesh.on_ample_memory()
         points: list[tuple[int, float]] = []
         for size in sorted({smallest, max(smallest, rows // 2), rows}):
@@ -123,12 +127,13 @@ class Profiler:
             if time.monotonic() - began_s + expected_s > BUDGET_S * (1 if points else 2) or (points and not has_room):
                 break
             passes = [self._pass(work, size, first.batched, first.has_backward)]
+            growth_s = passes[0].kernel_s if keeps_memory and passes[0].total_s >= REPEAT_S else 0.0
             while len(passes) < MAX_REPEATS and sum(each.total_s for each in passes) < REPEAT_S:
                 passes.append(self._pass(work, size, first.batched, first.has_backward))
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
                 probe.check_weights(model, norms)
-            points.append((size, latest.total_s))
+            points.append((size, latest.total_s - min(growth_s, MAX_GROWTH * latest.total_s)))
         profile = self._profile(work, rows, first, latest)
         profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
         return profile
@@ -228,7 +233,7 @@ class _Pass:
         self.units: list[Unit] = []
         self.changed_buffers: list[str] = []
         self.changed_floats: list[str] = []
-        self.total_s = 0.0
+        self.total_s = self.kernel_s = 0.0
         self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
         self._layers: list[Layer] = []
         self._outputs: list[Tensor] = []
@@ -239,8 +244,10 @@ class _Pass:
         return self._layers
 
     def run(self, work: Workload, batch: Any) -> None:
-        outer = self._placement.outer_parameters()
+        outer, kernel_s = self._placement.outer_parameters(), os.times().system
         self._timed(lambda: work.function(batch), outer, lambda: self._outputs)
+        if self._device.type == "cpu":
+            self.kernel_s = (os.times().system - kernel_s) / torch.get_num_threads()
         self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
         self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
         self.total_s = sum(each.forward + each.backward for each in self._layers)

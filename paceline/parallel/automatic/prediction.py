@@ -20,7 +20,7 @@ from paceline.parallel.pipeline.stage_assignment import best_cuts
 MIN_GAIN = 0.05
 """More machines must save this share of a step, because they add ways to fail, and predictions have errors."""
 
-ALONE_S, TOGETHER_S, TASK_S = 0.003, 0.008, 0.001
+ALONE_S, TOGETHER_S, TASK_S = 0.005, 0.01, 0.001
 """paceline's own work in a step on one machine and on several, and in one pass of a micro-batch through a stage."""
 
 SEND_S_PER_BYTE = 1.5e-9
