@@ -57,6 +57,8 @@ BACKENDS = {
     "pipeline with servers": Backend({"pipeline": 2}, workers=(2,)),
     "one tensor worker": Backend({"tensor": 2}, _PLAIN, "fit", (1,)),
     "machines": Backend({"machines": 2, "pipeline": 2}, _PLAIN, "fit", (1,)),
+    "machines with a divided batch": Backend({"machines": 2, "shares": "2,1"}, _PLAIN, "fit", (1,)),
+    "machines that choose": Backend({"machines": 2}, _PLAIN, "fit", (1,)),
     "Trainer": Backend({}, _TRAINER, "fit_with_trainer"),
     "Trainer with int4": Backend({"codec": "int4", "codec_down": "int8"}, None, "fit_with_trainer", (2,)),
     "Trainer with fsdp": Backend({"fsdp": 2}, _TRAINER, "fit_with_trainer", (1,)),

@@ -64,6 +64,27 @@ def test_an_idle_machine_returns_when_the_leader_is_replaced(tmp_path, alone):
         assert [process.wait(60) for process in processes.values()] == [0, 0]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_preempted_idle_machine_joins_again_without_disturbing_the_run(tmp_path, alone, restarts):
+    with Pool(tmp_path, holds=[7]) as pool:
+        pool.serve({"tour": "ALONE"}, automatic=True, save_every=3)
+        processes = {disk: pool.join(disk) for disk in "ab"}
+        (leader,) = pool.wait_at(7, machines=1)
+        leading, idle = sorted(processes, key=lambda disk: processes[disk].pid != leader)
+        wait_for(lambda: "machine 1 is idle" in pool.output(idle) and pool.saved_steps(is_complete=False) == 6)
+        processes[idle].terminate()
+        assert processes[idle].wait(60) == 75
+        processes[idle] = pool.join(idle)
+        wait_for(lambda: "this machine is idle" in pool.output(idle))
+        if restarts:
+            os.kill(leader, signal.SIGKILL)
+            processes[leading] = pool.join(leading)
+        pool.release(7)
+        assert_weights(pool.serving.wait().weights(), alone, 1e-10)
+        assert [process.wait(60) for process in processes.values()] == [0, 0]
+        assert pool.output(leading).count("as machine 0") == 1 or restarts
+
+
 class Sleeping(nn.Linear):
     row_s = 0.0
 

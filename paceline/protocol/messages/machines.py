@@ -45,6 +45,10 @@ class Roster(Message, frozen=True, tag="Roster"):
     """The machine's index among the run's machines on its host. Older servers omit it."""
 
 
+class StandBy(Message, frozen=True, tag="StandBy"):
+    """Tells a new machine that it has the place of an idle one, and is needed only when the run restarts."""
+
+
 class Segment(Message, frozen=True, tag="Segment"):
     """Piece `number` of the stream from `source` to `target` (payload: its bytes). `more` continues in the next piece.
 

@@ -44,7 +44,7 @@ class Machine:
     tunnel: Tunnel | None = None
     has_left: bool = False
     is_idle: bool = False
-    """Whether its worker trains without it. It is needed again only if the run restarts."""
+    """Whether its worker trains without it, or without the machine that it replaces. Only a restart needs it."""
 
     @property
     def rank(self) -> int:
@@ -142,7 +142,7 @@ class MachineHub:
         if error is not None:
             self._farewell = m.Abort(type(error).__name__, error.what, error.fix)
         for machine in self._machines.values():
-            machine.send(m.Shutdown() if error is None and machine.group else self._farewell)
+            machine.send(m.Shutdown() if error is None and (machine.group or machine.is_idle) else self._farewell)
         self._copies.stop(has_finished=error is None)
 
     def _notice(self, text: str) -> None:
@@ -181,11 +181,15 @@ class MachineHub:
         waiting = [each for each in waiting if each.hello.rank < 0]
         groups = [each.group for each in machines if each.group[:1] == [each]]
         absent = [each for group in groups for each in group if each.link is None and each.hello.rank < 0]
-        absent = [each for each in absent if not each.is_idle]
+        lost, arrivals = ([each for each in found if not each.is_idle] for found in (absent, waiting))
         if len(waiting) >= size and len(groups) < self._job.max_workers:
             self._form_joined(waiting[:size])
-        elif waiting and absent:
-            self._dissolve(absent[0].group, f"machine {absent[0].rank} was lost, and another has joined")
+        elif arrivals and lost:
+            self._dissolve(lost[0].group, f"machine {lost[0].rank} was lost, and another has joined")
+        elif arrivals and len(waiting) - len(arrivals) < len(absent):
+            arrivals[0].is_idle = True
+            arrivals[0].send(m.StandBy())
+            self._notice("a machine has joined in place of an idle one")
         elif is_new and waiting and len(groups) < self._job.max_workers:
             self._notice(f"{len(waiting)} of {size} machines have joined")
 
@@ -206,7 +210,7 @@ class MachineHub:
         key = secrets.token_hex(8)
         hosts, addresses = tuple(each.hello.host for each in group), tuple(each.hello.address for each in group)
         for rank, machine in enumerate(group):
-            machine.group, machine.stream = group, MachineStream(m.SERVER, rank)
+            machine.group, machine.stream, machine.is_idle = group, MachineStream(m.SERVER, rank), False
             neighbours = (each.roster for each in self._machines.values() if each.hello.host == machine.hello.host)
             taken = {roster.local_rank for roster in neighbours if roster is not None}
             machine.roster = m.Roster(key, rank, hosts, addresses, min(set(range(len(taken) + 1)) - taken))
@@ -263,6 +267,7 @@ class MachineHub:
         """Send heartbeats and check the machines'. After a suspend of this process, they get one more period."""
         job, now_s = self._job, time.monotonic()
         was_awake, self._ticked_s = now_s - self._ticked_s < job.lease_s / 2, now_s
+        is_full = sum(bool(each.group) for each in self._machines.values()) >= job.max_workers * job.machines
         for machine in list(self._machines.values()):
             if self._farewell is not None or machine.hello.machine not in self._machines:
                 continue
@@ -276,9 +281,6 @@ class MachineHub:
                 self._dissolve(machine.group, f"machine {machine.rank} did not return within {job.reconnect_s:g} s")
             elif machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:
                 machine.link.close()
-            elif not machine.group and now_s - machine.since_s > 2 * job.lease_s and self._is_full():
+            elif not (machine.group or machine.is_idle) and now_s - machine.since_s > 2 * job.lease_s and is_full:
                 what = f"the run is full: it has all its {job.max_workers * job.machines} machines"
                 machine.send(m.Abort("NoPlace", what, "to replace a machine, end its process first"))
-
-    def _is_full(self) -> bool:
-        return sum(bool(each.group) for each in self._machines.values()) >= self._job.max_workers * self._job.machines

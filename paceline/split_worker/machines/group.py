@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -12,14 +13,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import NoReturn
 
 import msgspec
 import torch
 
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
-from paceline.errors import DataError, PacelineError, ServerLost, TimedOut, by_name
+from paceline.errors import DataError, PacelineError, ServerLost, Suspended, TimedOut, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired
 from paceline.job import Job
 from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
@@ -34,6 +34,7 @@ from paceline.train.device import select_device
 logger = logging.getLogger(__name__)
 
 IDLE_POLL_S = 0.1
+IDLE_HINT = "Training continues if you stop it, but a restart after a failure waits until it joins again"
 
 FAILED, PREEMPTED, INTERRUPTED, LEAVING = "failed", "preempted", "interrupted", "leaving"
 """The topics that the group handles itself, while the script may be busy."""
@@ -103,6 +104,11 @@ class MachineGroup(GroupLifetime):
         """
         began_s = time.monotonic()
         while (roster := self.links.roster) is None:
+            if self._is_idle:
+                self._idle_until(
+                    lambda: self.links.roster is not None or self.failure.error is not None, "this machine"
+                )
+                self._is_idle = False
             if (error := self.failure.wait(POLL_S)) is not None:
                 raise error
             if timeout_s is not None and time.monotonic() - began_s > timeout_s:
@@ -163,7 +169,7 @@ class MachineGroup(GroupLifetime):
         if self.mesh.is_leader:
             self.links.post(m.SERVER, m.IDLE, bytes(machines))
 
-    def _wait_idly(self, own: int) -> NoReturn:
+    def _wait_idly(self, own: int) -> None:
         """Stay until the run ends or restarts, and then end the process.
 
         Unwinding the script would run its `finally` blocks, which might save the untrained model over the trained one.
@@ -171,17 +177,24 @@ class MachineGroup(GroupLifetime):
         self._is_idle = True
         if self.mesh.device.type != "cpu":
             torch.accelerator.empty_cache()
-        if not self._is_launched:
-            logger.info("machine %d is idle, because the run is faster without it. Stopping it does no harm", own)
-            for number in (
-                (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
-            ):
-                signal.signal(number, lambda *_: setattr(self, "has_finished", True))
-        while not self.has_finished or self.failure.error is not None:  # After a failure, another thread exits.
-            time.sleep(IDLE_POLL_S)
-        sys.stdout.flush()
-        self.cleanup.close()
-        os._exit(0)
+        self._idle_until(lambda: False, f"machine {own}")  # After a failure, another thread exits.
+
+    def _idle_until(self, is_needed: Callable[[], bool], name: str) -> None:
+        """Exit with 0 when the run ends or at Ctrl-C. SIGTERM exits with 75, so that a scheduler starts it again."""
+        signals: list[int] = []
+        with contextlib.ExitStack() as handlers:
+            if not self._is_launched:
+                logger.info("%s is idle, because the run is faster without it. %s", name, IDLE_HINT)
+            if not self._is_launched and threading.current_thread() is threading.main_thread():
+                for each in signal.SIGINT, signal.SIGTERM:
+                    handlers.callback(signal.signal, each, signal.signal(each, lambda got, _: signals.append(got)))
+            while not (self.has_finished or signals) or self.failure.error is not None:
+                if is_needed():
+                    return
+                time.sleep(IDLE_POLL_S)
+            sys.stdout.flush()
+            self.cleanup.close()
+            os._exit(Suspended.exit_code if signal.SIGTERM in signals else 0)
 
     def _tell_peers(self, topic: str, payload: bytes = b"") -> None:
         for peer in () if self._is_idle else self.links.streams.keys() - {m.SERVER}:
@@ -232,6 +245,7 @@ class MachineGroup(GroupLifetime):
             self._left.update(self.links.streams.keys() - {m.SERVER})  # They are told the same.
             self._fail(message.error, message.what, message.fix)
         self.has_finished |= isinstance(message, m.Shutdown)
+        self._is_idle |= isinstance(message, m.StandBy)
 
     def _on_tick(self) -> None:
         if self._tunnel is not None:  # The links decide when server 0 is lost, so the worker's client must not.

@@ -43,7 +43,7 @@ class MachineLinks:
 
     Attributes:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
-        on_server: Receives server 0's `Roster`, `Abort` and `Shutdown`.
+        on_server: Receives server 0's `Roster`, `StandBy`, `Abort` and `Shutdown`.
         on_lost: Receives the error if server 0 stays unreachable.
         on_tick: Is called at every heartbeat.
     """
@@ -130,6 +130,8 @@ class MachineLinks:
                 self._receive(message, data)
         elif isinstance(message, m.Roster):
             self._on_roster(message)
+        elif isinstance(message, m.StandBy):
+            self.on_server(message)
         elif not isinstance(message, m.Heartbeat):
             self._is_ending.set()
             self.on_server(message)
