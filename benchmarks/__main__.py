@@ -13,7 +13,13 @@ from benchmarks import report
 from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
-    "scaling": "scaling",
+    "automatic_steps": "automatic",
+    "automatic_link": "automatic",
+    "automatic_lora": "automatic",
+    "scaling_lora": "scaling",
+    "scaling_minilm": "scaling",
+    "scaling_gpt": "scaling",
+    "tcp_idle": "tcp_idle",
     "startup": "startup",
     "start": "start",
     "join": "joining",
@@ -43,6 +49,7 @@ BENCHMARKS = {
     "far_apart": "far_apart",
     "delays": "delays",
     "local_steps": "local_steps",
+    "sparse_codec": "sparse_codec",
     "goodput": "goodput",
     "devices": "devices",
     "device_counts": "devices",
@@ -74,6 +81,8 @@ BENCHMARKS = {
     "watch": "watch",
 }
 GROUPS = {
+    "automatic": [name for name in BENCHMARKS if name.startswith("automatic_")],
+    "scaling": [name for name in BENCHMARKS if name.startswith("scaling_")],
     "integrations": ["spark", "keras", "watch"],
     "federated": [name for name in BENCHMARKS if name.startswith("federated_")],
     "model_parallel": ["split_memory", "fsdp", "pipeline"],

@@ -16,7 +16,6 @@ Rows = Iterator[dict[str, Any]]
 
 # One machine's recipe, then the first one that two machines try.
 LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
-LORA_LARGER = Recipe("lora", 320, 8, 8e-3), Recipe("lora", 320, 4, 8e-3)
 GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
 MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 4_800, 8, 4e-4)
 GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
@@ -42,6 +41,8 @@ def _reach(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> 
 
 
 def _pairs(recipes: tuple[Recipe, Recipe], seeds: int) -> tuple[list[Result], list[Result]]:
+    if lacking := namespaces.why_unavailable():
+        raise Unavailable(lacking)
     task_of(recipes[0])  # downloads the model before anything is timed
     alone, together = [], []
     for seed in range(seeds):
@@ -60,7 +61,7 @@ def _speedup(
     job: str, other: str, theirs: Sequence[Result], ours: Sequence[Result], target: float | None
 ) -> dict[str, Any]:
     return row(
-        f"scaling: {job}, {other} / ours",
+        f"{job}, {other} / ours",
         ([result.seconds for result in theirs], [result.seconds for result in ours]),
         target,
         cases=(other, "ours"),
@@ -69,11 +70,12 @@ def _speedup(
     )
 
 
-def lora(long: bool) -> Rows:
+def scaling_lora(long: bool = False) -> Rows:
+    """LoRA on two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process, with traffic and memory."""
     alone, together = _pairs(LORA, 3 if long else 1)
-    yield _speedup("LoRA on distilgpt2", "one process", alone, together, 1.7)
+    yield _speedup("scaling_lora: LoRA on distilgpt2", "one process", alone, together, 1.7)
     yield row(
-        "scaling: LoRA, traffic at the start / 5 MB",
+        "scaling_lora: traffic at the start / 5 MB",
         ([result.start_bytes / 1e6 for result in together], [5.0] * len(together)),
         1.0,
         unit="MB",
@@ -81,46 +83,27 @@ def lora(long: bool) -> Rows:
         how="the remote worker's bytes in both directions, including the bandwidth probe and the whole first step",
         higher_is_better=False,
     )
-
-
-def lora_larger_batch(long: bool) -> Rows:
-    alone, together = _pairs(LORA_LARGER, 3 if long else 1)
-    yield _speedup("LoRA with a global batch of 8", "one process", alone, together, None)
-    short = LORA_LARGER[1]._replace(examples=8 * LORA_LARGER[1].batch)
-    one, pair = plain(short), plain(short, copies=2)
+    pair = plain(LORA[1]._replace(examples=8 * LORA[1].batch), copies=2)
     yield row(
-        "scaling: this host's limit, two plain processes in turn / side by side",
-        ([2 * one.seconds], [pair.seconds]),
-        None,
-        cases=("in turn", "side by side"),
-        how="8 LoRA steps of batch 4 each, without communication; in turn is twice the time of one",
-        higher_is_better=True,
-    )
-    yield row(
-        "scaling: LoRA, peak memory, ours / two plain processes",
+        "scaling_lora: peak memory, ours / two plain processes",
         ([result.peak_bytes / 1e6 for result in together], [pair.peak_bytes / 1e6] * len(together)),
         1.15,
         unit="MB",
         cases=("ours", "two plain processes"),
-        how="batch 4 in each process; summed peak resident sizes, and only the private memory of the forked server",
+        how="batch 2 in each process; summed peak resident sizes, and only the private memory of the forked server",
         higher_is_better=False,
     )
 
 
-def minilm(long: bool) -> Rows:
-    yield _speedup("full fine-tuning of MiniLM", "one process", *_pairs(MINILM, 3 if long else 1), 1.4)
+def scaling_minilm(long: bool = False) -> Rows:
+    """Full fine-tuning of MiniLM on the same machines, against one plain process."""
+    yield _speedup("scaling_minilm: full fine-tuning of MiniLM", "one process", *_pairs(MINILM, 3 if long else 1), 1.4)
 
 
-def gpt(long: bool) -> Rows:
+def scaling_gpt(long: bool = False) -> Rows:
+    """A small GPT from scratch on the same machines, against one plain process and DDP with PowerSGD."""
     alone, together = _pairs(GPT, 3)
-    yield _speedup("GPT from scratch", "one process", alone, together, 1.6)
+    yield _speedup("scaling_gpt: GPT from scratch", "one process", alone, together, 1.6)
     peers = [_reach(ddp, GPT_DDP, goal) for goal in alone[: 3 if long else 1]]
-    yield _speedup("GPT from scratch", f"DDP with PowerSGD of rank {POWERSGD_RANK}", peers, together[: len(peers)], 1.3)
-
-
-def scaling(long: bool = False) -> Rows:
-    """Two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process and DDP. Takes about an hour."""
-    if lacking := namespaces.why_unavailable():
-        raise Unavailable(lacking)
-    for rows in (lora, lora_larger_batch, minilm, gpt):
-        yield from rows(long)
+    name = f"DDP with PowerSGD of rank {POWERSGD_RANK}"
+    yield _speedup("scaling_gpt: GPT from scratch", name, peers, together[: len(peers)], 1.3)

@@ -85,7 +85,7 @@ def fit(recipe: Recipe, worker: Any = None, ddp_rank: int | None = None) -> nn.M
     task = task_of(recipe)
     model, tensors = task.model, task.train
     if ddp_rank is not None:
-        model, tensors = _with_powersgd(model, ddp_rank), tuple(tensor[ddp_rank::2] for tensor in tensors)
+        model, tensors = _with_ddp(model, ddp_rank), tuple(tensor[ddp_rank::2] for tensor in tensors)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=recipe.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
     loader: Any = DataLoader(TensorDataset(*tensors), batch_size=recipe.batch)
@@ -102,10 +102,13 @@ def fit(recipe: Recipe, worker: Any = None, ddp_rank: int | None = None) -> nn.M
     return task.model
 
 
-def _with_powersgd(model: nn.Module, rank: int) -> nn.Module:
+def _with_ddp(model: nn.Module, rank: int) -> nn.Module:
+    """PowerSGD compresses the gradients if DDP_COMPRESSES is set."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
 
     torch.distributed.init_process_group("gloo", init_method=os.environ["DDP_STORE"], rank=rank, world_size=2)
+    if not os.environ.get("DDP_COMPRESSES"):
+        return nn.parallel.DistributedDataParallel(model, broadcast_buffers=False, init_sync=False)
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1000)  # Gloo may reorder several buckets
     state = power.PowerSGDState(None, matrix_approximation_rank=POWERSGD_RANK, start_powerSGD_iter=10)
     wrapped.register_comm_hook(state, power.powerSGD_hook)

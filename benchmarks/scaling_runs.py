@@ -100,26 +100,44 @@ def plain(recipe: Recipe, copies: int = 1) -> Result:
         return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
 
 
-def ddp(recipe: Recipe) -> Result:
-    """DDP with PowerSGD on two hosts."""
+def ddp(recipe: Recipe, compresses: bool = True) -> Result:
+    """DDP on two hosts: with PowerSGD, or else exact and without sending the initial weights."""
     with _two_hosts() as hosts, _commands() as commands:
         weights = commands.folder / "weights"
         gloo = {"DDP_STORE": f"file://{commands.folder}/store", "GLOO_SOCKET_IFNAME": "eth0"}
+        gloo["DDP_COMPRESSES"] = "1" * compresses
         for rank, host in enumerate(hosts):
             commands.start(JOBS, json.dumps(recipe), str(weights), host=host, RANK=str(rank), **gloo)
         return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
 
 
-def served(recipe: Recipe) -> Result:
-    """The README's recipe: `paceline serve --preset auto` on the first of two hosts, and `paceline join` on each."""
+def on_machines(recipe: Recipe) -> Result:
+    """`paceline serve --machines 2` on the first of two hosts, and `paceline join` on each."""
     with _two_hosts() as hosts, _commands() as commands:
-        run = paceline.Run(commands.folder / "run")
-        settings = {"preset": "auto", "listen": f"{namespaces.address(0)}:7000", "runs": commands.folder, "name": "run"}
-        settings |= {f"args.{key}": value for key, value in recipe._asdict().items()}
-        flags = [f"--{key}={value}" for key, value in settings.items()]
-        commands.start("paceline", "serve", f"{JOBS}:train", *flags, host=hosts[0])
+        run = _serve(recipe, commands, hosts[0], machines=2)
+        for host in hosts:
+            commands.start("paceline", "join", host=host, PACELINE_INVITATION=str(run.folder / "invitation"))
+        seconds, choices = commands.wait(), stream(run.folder / "events" / "worker-0.jsonl", "arrangement")
+        choice = ", then ".join(event["flags"] for event in choices if "choosing_s" in event)
+        return Result(recipe, seconds, held_out_loss(recipe, run.weights()), commands.peak_bytes, choice=choice)
+
+
+def _serve(recipe: Recipe, commands: Commands, host: str, **settings: object) -> paceline.Run:
+    run = paceline.Run(commands.folder / "run")
+    settings |= {"listen": f"{namespaces.address(0)}:7000", "runs": commands.folder, "name": "run"}
+    settings |= {f"args.{key}": value for key, value in recipe._asdict().items()}
+    commands.start(
+        "paceline", "serve", f"{JOBS}:train", *(f"--{key}={value}" for key, value in settings.items()), host=host
+    )
+    commands.wait((run.folder / "invitation").exists)
+    return run
+
+
+def served(recipe: Recipe) -> Result:
+    """`paceline serve --preset auto` on the first of two hosts, and `paceline join` on each."""
+    with _two_hosts() as hosts, _commands() as commands:
+        run = _serve(recipe, commands, hosts[0], preset="auto")
         invitation = run.folder / "invitation"
-        commands.wait(invitation.exists)
         for rank, host in enumerate(hosts):
             commands.start("paceline", "join", f"--rank={rank}", host=host, PACELINE_INVITATION=str(invitation))
         seconds = commands.wait()

@@ -22,11 +22,12 @@ from benchmarks.pooled.workload import MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 from paceline.comm.emulation import namespaces
 from paceline.runtime.process import allocator
+from tests.support.raw_events import stream
 
 ROOT = Path(__file__).parents[2]
 WORKLOAD = "benchmarks.pooled.workload"
 LIMIT_S = 1800.0
-DUTY_PERIOD_S = 0.01
+DUTY_PERIOD_S, UPLOAD_S = 0.01, 1.5
 
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
@@ -69,23 +70,31 @@ class Run(contextlib.ExitStack):
         self._processes: list[subprocess.Popen[bytes]] = []
         self._hosts: list[str] = []
         self._machines = 1
+        self._split: dict[str, Any] = {}
         self._allow(0)
 
     def start_plain(self) -> None:
         """Start one PyTorch process without paceline."""
         self._start("plain", WORKLOAD, json.dumps(self._recipe._asdict()), capped=True)
 
-    def start_local(self, *flags: str) -> None:
-        """Start `paceline train` with two machines on this host's loopback interface."""
-        self._machines = 2
+    def start_local(self, *flags: str, machines: int = 2) -> None:
+        """Start `paceline train` on this host's loopback interface."""
+        self._machines, self._split = machines, {"pipeline": machines}
         self._start("train", "paceline", "train", *self._job(), *flags, capped=True)
 
-    def start_served(self, *flags: str, machines: int = 2, bits_per_s: float = BITS_PER_S) -> None:
-        """Start `paceline serve` on the first emulated host, and `paceline join` on each."""
+    def start_served(
+        self,
+        *flags: str,
+        machines: int = 2,
+        bits_per_s: float = BITS_PER_S,
+        latency_s: float = LATENCY_S,
+        split: dict[str, Any] | None = None,
+    ) -> None:
+        """Start `paceline serve` on the first emulated host, and `paceline join` on each. The default is a pipeline."""
         if lacking := namespaces.why_unavailable():
             raise Unavailable(lacking)
-        self._machines = machines
-        self._hosts = self.enter_context(namespaces.star(machines, bits_per_s, [LATENCY_S] * machines))
+        self._machines, self._split = machines, {"pipeline": machines} if split is None else split
+        self._hosts = self.enter_context(namespaces.star(machines, bits_per_s, [latency_s] * machines))
         with namespaces.inside(self._hosts[1]):
             self._counter = namespaces.TrafficCounter()
         self._start("serve", "paceline", "serve", *self._job(), "--listen=0.0.0.0:7000", *flags, host=self._hosts[0])
@@ -102,7 +111,7 @@ class Run(contextlib.ExitStack):
 
     def advance(self, steps: int) -> float:
         """Take `steps` more steps. Return their mean time, from the first machine's start to the last machine's end."""
-        machines, done = range(self._machines), len(self.losses())
+        machines, done = range(self._machines if self._split else 1), len(self.losses())  # Others may become idle.
         self._allow(done + steps)
         self._wait(lambda: all(len(self.reports("step", machine)) == done + steps for machine in machines))
         taken = [step for machine in machines for step in self.reports("step", machine)[done:]]
@@ -126,13 +135,26 @@ class Run(contextlib.ExitStack):
     def losses(self) -> list[float]:
         return [step["loss"] for step in self.reports("step")]
 
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        """Return the leader's events of this kind, after the time that a distant leader needs to upload them."""
+        time.sleep(UPLOAD_S)
+        return list(stream(self.folder / "run" / "events" / "worker-0.jsonl", kind))
+
+    def pid_on(self, host: int) -> int:
+        """Return the id of the process that has joined from this host."""
+        return self._processes[1 + host].pid
+
+    def set_rate(self, bits_per_s: float) -> None:
+        for host in self._hosts:
+            namespaces.set_rate(host, bits_per_s)
+
     def remote_bytes(self) -> int:
         """Return the bytes that the second host's interface has received and sent since before `serve` started."""
         with namespaces.inside(self._hosts[1]):
             return sum(self._counter.traffic())
 
     def _job(self) -> list[str]:
-        settings = {"machines": self._machines, "pipeline": self._machines, "threads": 1, "start-s": 600}
+        settings = {"machines": self._machines, "threads": 1, "start-s": 600} | self._split
         settings |= {"runs": self.folder, "name": "run"}
         for key, value in self._recipe._asdict().items():
             if value != Recipe._field_defaults.get(key):
@@ -171,17 +193,17 @@ class Run(contextlib.ExitStack):
 
 
 @contextlib.contextmanager
-def half_speed(pid: int) -> Iterator[None]:
-    """Suspend a process for half of the time, in periods of about `DUTY_PERIOD_S`."""
+def slowed(pid: int, factor: float) -> Iterator[None]:
+    """Let a process run for only one part in `factor` of the time, in periods of about `DUTY_PERIOD_S`."""
     done = threading.Event()
 
     def cycle() -> None:
         with contextlib.suppress(ProcessLookupError):
             began_s, stopped_s = time.monotonic(), 0.0
-            while not done.wait(DUTY_PERIOD_S / 2):
+            while not done.wait(DUTY_PERIOD_S / factor):
                 # This thread wakes late on a busy host, so each pause makes up for the error of the earlier ones.
                 now_s = time.monotonic()
-                if (owed_s := now_s - began_s - 2 * stopped_s) > 0:
+                if (owed_s := (factor - 1) * (now_s - began_s - stopped_s) - stopped_s) > 0:
                     os.kill(pid, signal.SIGSTOP)
                     time.sleep(owed_s)
                     stopped_s += time.monotonic() - now_s

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from benchmarks.harness import interleave, row
-from benchmarks.pooled.runs import Run, half_speed
+from benchmarks.pooled.runs import Run, slowed
 from benchmarks.pooled.workload import SLEEP_S, SLEEPING_BLOCKS, TOKENS, WIDTH, Recipe
 
 Rows = Iterator[dict[str, Any]]
@@ -90,7 +90,7 @@ def pooled_half_speed(long: bool = False) -> Rows:
     with _sides(_recipe("distilbert", long)) as (plain, pooled):
 
         def advance_slowed(steps: int) -> float:
-            with half_speed(pooled.reports("ready", machine=1)[0]["pid"]):
+            with slowed(pooled.pid_on(1), 2):
                 return pooled.advance(steps)
 
         seen = _take_turns({PLAIN: plain.advance, POOLED: advance_slowed}, long)
@@ -139,9 +139,11 @@ def pooled_whole_command(long: bool = False) -> Rows:
     yield _speedup(name, {PLAIN: [plain_s], POOLED: [pooled_s]}, 1.35, how)
 
 
-def loss_agreement(benchmark: str, plain: Run, *pooled: Run, exact: bool = True) -> dict[str, Any]:
+def loss_agreement(
+    benchmark: str, plain: Run, *pooled: Run, exact: bool = True, steps: int | None = None
+) -> dict[str, Any]:
     """Return a row with the largest relative difference between a pooled run's loss and the plain process's."""
-    pairs = [pair for run in pooled for pair in zip(run.losses(), plain.losses(), strict=True)]
+    pairs = [pair for run in pooled for pair in zip(run.losses()[:steps], plain.losses()[:steps], strict=True)]
     percent = max(100 * abs(ours / theirs - 1) if math.isfinite(ours) else math.inf for ours, theirs in pairs)
     return row(
         f"{benchmark}: largest difference from one process's training loss / {LOSS_TOLERANCE_PERCENT:g}%",

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset, StackDataset
 MODELS = {
     "distilbert": "distilbert/distilbert-base-uncased",
     "smollm": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "lora": "distilbert/distilgpt2",
     "minilm": "sentence-transformers/all-MiniLM-L6-v2",
 }
 TOKENS = 64
@@ -38,7 +39,7 @@ class Recipe(NamedTuple):
     """The script's arguments.
 
     Attributes:
-        model: A key of `MODELS`, or "sleeping".
+        model: A key of `MODELS`, "sleeping" or "mlp".
         steps: The number of optimizer steps.
         batch: The number of examples in a step.
         seed: Seeds the layers that are not pretrained.
@@ -46,6 +47,7 @@ class Recipe(NamedTuple):
         recompute: Turn on the model's own activation checkpointing.
         stop_after_s: End early after this many seconds of training, unless it is 0.
         sft_trainer: Train with TRL's SFTTrainer in place of the loop.
+        rank: The rank of the adapter that "lora" trains.
         folder: Where the script writes its reports, and reads how many steps it may take.
     """
 
@@ -57,6 +59,7 @@ class Recipe(NamedTuple):
     recompute: bool = False
     stop_after_s: float = 0.0
     sft_trainer: bool = False
+    rank: int = 8
     folder: str = ""
 
 
@@ -93,7 +96,7 @@ class Passages(Dataset[dict[str, Tensor]]):
 
         ids = AutoTokenizer.from_pretrained(MODELS[model])(inspect.getsource(argparse), verbose=False).input_ids
         self._ids = torch.tensor(ids[: len(ids) // TOKENS * TOKENS]).view(-1, TOKENS)
-        self._labels = self._ids if model == "smollm" else self._ids.sum(1) % 4
+        self._labels = self._ids if model in ("smollm", "lora") else self._ids.sum(1) % 4
         self._count = count
 
     def __len__(self) -> int:
@@ -138,6 +141,15 @@ class SleepingModel(nn.Module):
         return Output(nn.functional.cross_entropy(logits, labels))
 
 
+class Perceptron(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
+
+    def forward(self, inputs: Tensor, labels: Tensor) -> Output:
+        return Output(nn.functional.cross_entropy(self.layers(inputs), labels))
+
+
 def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]:
     """Return the model, its training data, and the held-out data if the task has any."""
     torch.manual_seed(recipe.seed)
@@ -145,6 +157,9 @@ def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]
     if recipe.model == "sleeping":
         ids = torch.randint(256, (count, TOKENS))
         return SleepingModel(), StackDataset(input_ids=ids, labels=ids.sum(1) % 4), None
+    if recipe.model == "mlp":
+        inputs = torch.randn(count, 64)
+        return Perceptron(), StackDataset(inputs=inputs, labels=inputs[:, :10].argmax(1)), None
     if recipe.model == "minilm":
         from benchmarks.scaling_jobs import minilm
 
@@ -159,20 +174,25 @@ def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]
 
     if recipe.model == "smollm":
         model = AutoModelForCausalLM.from_pretrained(MODELS["smollm"], dtype=torch.float32)
+    elif recipe.model == "lora":
+        from peft import LoraConfig, get_peft_model
+
+        adapter = LoraConfig(task_type="CAUSAL_LM", r=recipe.rank, lora_alpha=16, fan_in_fan_out=True)
+        model = get_peft_model(AutoModelForCausalLM.from_pretrained(MODELS["lora"]), adapter)
     else:
         model = AutoModelForSequenceClassification.from_pretrained(MODELS[recipe.model], num_labels=4)
     return model, Passages(recipe.model, count), None
 
 
 def fit(recipe: Recipe, worker: Any = None) -> nn.Module:
-    """Train all weights with fused AdamW and clipping. Dropout is off, so that two runs' losses can be compared."""
+    """Train with fused AdamW and clipping. Dropout is off, so that two runs' losses can be compared."""
     model, examples, held_out = build(recipe)
     if recipe.sft_trainer:
         return fit_with_trainer(recipe, model, examples, worker)
     model.eval()
     if recipe.recompute:
         model.train().gradient_checkpointing_enable()  # Transformers recomputes only in training mode.
-    optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, fused=True)
+    optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=5e-5, fused=True)
     loader = DataLoader(examples, batch_size=recipe.batch)
     if worker is not None:
         model, optimizer, loader = worker.prepare(model, optimizer, loader)

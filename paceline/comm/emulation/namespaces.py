@@ -103,7 +103,12 @@ def _shape(name: str, device: str, bits_per_s: float) -> None:
     burst_bytes = max(2 * MIN_SEGMENT_BYTES, min(BURST_BYTES, BURST_S * bits_per_s / 8))
     shape = f"tbf rate {bits_per_s:.0f}bit burst {burst_bytes:.0f}b latency {QUEUE}"
     _run(f"ip -n {name} link set {device} gso_max_size {burst_bytes / 2:.0f}")
-    _run(f"tc -n {name} qdisc add dev {device} root {shape}")
+    _run(f"tc -n {name} qdisc replace dev {device} root {shape}")
+
+
+def set_rate(host: str, bits_per_s: float) -> None:
+    """Change the bandwidth at which a host sends."""
+    _shape(host, "eth0", bits_per_s)
 
 
 def address(host: int) -> str:
