@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import functools
 import os
 import shutil
 from collections.abc import Callable
@@ -131,13 +132,13 @@ def test_open_logs_continue_and_other_writers_warn(
 def test_in_a_resumed_run(tmp_path: Path) -> None:
     data = torch.tensor([[1.0], [2.0]])
 
-    def train(worker: Any) -> None:
+    def train(worker: Any, suspends: bool = False) -> None:
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
         model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=1), DataLoader(data))
-        for epoch in range(4):
+        for epoch in range(10_000 if suspends else 4):  # Training continues until the checkpoint is on disk.
             for x in loader:
-                if worker.version == 4:
+                if suspends and worker.version == 4:
                     worker._context.client.suspend()
                 model(x).sum().backward()
                 optimizer.step()
@@ -147,7 +148,7 @@ def test_in_a_resumed_run(tmp_path: Path) -> None:
 
     settings = {"workers": 1, "save_every": 100, "runs": str(tmp_path), "name": "run"}
     with pytest.raises(Suspended):
-        launch_threads(train, **settings)
+        launch_threads(functools.partial(train, suspends=True), **settings)
     data += 1
     with pytest.raises(DataError, match="has changed"):
         launch_threads(train, resume=tmp_path / "run", **settings)
