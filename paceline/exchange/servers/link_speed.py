@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import time
-
+from paceline.comm.link_probe import probe_link
 from paceline.costs import codecs as costs
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.exchange.client.connection import Client
@@ -12,9 +10,7 @@ from paceline.job import Job
 from paceline.protocol import messages as m
 
 PROBE_BYTES = (8_000, 128_000, 512_000)
-"""Growing sizes open TCP's congestion window, and keep the probe short on a very slow link."""
-
-ENOUGH_S = 0.5
+"""The largest is small, because every worker probes, and some pay for their traffic."""
 
 CODING_S_PER_BYTE = 1.2e-9
 """The approximate CPU time for 8-bit quantization plus decoding."""
@@ -30,21 +26,11 @@ def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
     if server is None:
         return None
 
-    def echo_s(nbytes: int) -> float:
-        probe = m.Probe(os.urandom(nbytes))  # random, because a tunnel may compress
-        began_s = time.perf_counter()
-        client.send_to_server(server, probe)
+    def echo(payload: bytes) -> None:
+        client.send_to_server(server, m.Probe(payload))
         client.wait(lambda: client.poll(m.Probe), job.start_s, "the answer to its bandwidth probe")
-        return time.perf_counter() - began_s
 
-    round_trip_s = min(echo_s(0), echo_s(0))
-    for nbytes in PROBE_BYTES:
-        transfer_s = max(echo_s(nbytes) - round_trip_s, 1e-6)
-        if transfer_s > ENOUGH_S + 8 * round_trip_s:  # slow start alone costs several round trips
-            break
-    else:  # The first message of a size waits for the window to open, and later ones do not.
-        transfer_s = min(transfer_s, max(echo_s(nbytes) - round_trip_s, 1e-6))
-    return m.LinkSpeed(2 * nbytes / transfer_s, round_trip_s)
+    return m.LinkSpeed(*probe_link(echo, PROBE_BYTES))
 
 
 def should_compress(nbytes: int, seconds: float) -> tuple[bool, str]:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from paceline.comm.link_probe import probe_link
 from paceline.errors import PacelineError
 from paceline.model import trees
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
@@ -42,8 +43,7 @@ MAX_GROWTH = 1 / 3
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
 
-PINGS, FIRST_BYTES, MOST_BYTES, ENOUGH_S = 3, 64 << 10, 16 << 20, 0.3
-"""A message grows fourfold until its echo takes `ENOUGH_S` longer than an empty one's."""
+PROBE_BYTES = (64 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)
 
 LINK = "link"
 
@@ -61,19 +61,13 @@ def measure_links(mesh: LinkMesh) -> list[tuple[float, float]]:
 
 
 def _measure_link(mesh: LinkMesh, peer: int) -> tuple[float, float]:
-    def echo_s(nbytes: int) -> float:
-        payload, began_s = bytes(nbytes), time.perf_counter()
+    def echo(payload: bytes) -> None:
         mesh.post(peer, LINK, payload)
         mesh.take(peer, LINK)
-        return time.perf_counter() - began_s
 
-    round_trip_s, nbytes = min(echo_s(1) for _ in range(PINGS)), FIRST_BYTES
-    while (extra_s := echo_s(nbytes) - round_trip_s) < ENOUGH_S / 2 and nbytes < MOST_BYTES:
-        nbytes *= 4
-    if extra_s < 2 * ENOUGH_S + 10 * round_trip_s:  # The first message of a size may have waited for TCP's window.
-        extra_s = min(extra_s, echo_s(nbytes) - round_trip_s)
+    bytes_per_s, round_trip_s = probe_link(echo, PROBE_BYTES)
     mesh.post(peer, LINK, b"")
-    return round_trip_s / 2, 2 * 8 * nbytes / max(extra_s, 1e-6)
+    return round_trip_s / 2, 8 * bytes_per_s
 
 
 def with_links(profile: Profile, links: Sequence[tuple[float, float]]) -> Profile:
