@@ -86,14 +86,18 @@ class Scenario(NamedTuple):
         return abs(self.predicted_s / statistics.median(self.seen[CHOSEN]) - 1)
 
 
-def _served(stack: contextlib.ExitStack, recipe: Recipe, link: Link, flags: str = "", **options: Any) -> Run:
+def _slowed(run: Run, slowdown: int, host: int = 1) -> contextlib.AbstractContextManager[None]:
+    return slowed(run.pid_on(host), slowdown) if slowdown > 1 else contextlib.nullcontext()
+
+
+def _served(stack: contextlib.ExitStack, recipe: Recipe, link: Link, flags: str = "") -> Run:
     run = stack.enter_context(Run("served", recipe))
-    run.start_served(*flags.split(), bits_per_s=link.bits_per_s, latency_s=link.latency_s, split={}, **options)
+    run.start_served(*flags.split(), bits_per_s=link.bits_per_s, latency_s=link.latency_s, split={})
     return run
 
 
 def _advance(run: Run, steps: int, slowdown: int = 1, host: int = 1) -> float:
-    with slowed(run.pid_on(host), slowdown) if slowdown > 1 else contextlib.nullcontext():
+    with _slowed(run, slowdown, host):
         return run.advance(steps)
 
 
@@ -101,6 +105,11 @@ def _scenario(model: Model, slowdown: int, link: Link, alone: dict[str, Run], tu
     name = f"{model.name}, {'equal' if slowdown == 1 else f'{slowdown} : 1'}, {link.name}"
     with contextlib.ExitStack() as stack:
         runs = {flags or CHOSEN: _served(stack, model.recipe, link, flags) for flags in ["", *model.splits[slowdown]]}
+        with contextlib.ExitStack() as joining:
+            for run in runs.values():
+                joining.enter_context(_slowed(run, slowdown))
+            for run in runs.values():
+                run.wait_until_joined()
         for run in runs.values():
             run.wait_until_ready()
         for side, run in runs.items():

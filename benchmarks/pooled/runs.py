@@ -105,6 +105,10 @@ class Run(contextlib.ExitStack):
         for index, host in enumerate(self._hosts):
             self._start(f"join-{index}", "paceline", "join", host=host, capped=True, PACELINE_INVITATION=invitation)
 
+    def wait_until_joined(self) -> None:
+        """Wait until the server has compared the machines' speeds, and has chosen the leader."""
+        self._wait(lambda: f"all {self._machines} machines have joined" in (self.folder / "serve.log").read_text())
+
     def wait_until_ready(self) -> None:
         """Wait until every machine is about to take its first step."""
         self._wait(lambda: all(self.reports("ready", machine) for machine in range(self._machines)))
