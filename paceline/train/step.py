@@ -37,6 +37,12 @@ MISSED_STEP = (
     "if training depends on those, count steps with worker.version, or give all workers equally many batches, as "
     "drop_last=True does for a dataset with a length",
 )
+UNEVEN_WINDOW = (
+    "the script adds up the gradients of batches with {:g} and {:g} examples in one step. If the other workers' "
+    "batches are in another proportion, that step weighs its examples differently from one process",
+    "set `accumulate` in the job and use `with worker.accumulate():`, which weighs all examples alike, or use "
+    "drop_last=True",
+)
 
 
 class Stepper:
@@ -65,7 +71,7 @@ class Stepper:
         self._examples: dict[int, float] = {}
         """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
         self._micro_batches = self._overflows = self._attempts = 0
-        self.is_accumulating = False
+        self.is_accumulating = self._has_warned_of_sizes = False
         self._version: int | None = None
         """The run's version after this worker's last step."""
         self._final_steps: set[int] = set()
@@ -125,6 +131,7 @@ class Stepper:
         self._final_steps.discard(optimizer_index)
         context.meter.computed(self._job.slow.get(context.rank, 1.0))
         weight = self._in_flight.take_weight(optimizer_index)
+        self._warn_if_window_is_uneven()
         weight = 0.0 if skipped else weight
         earlier = self._examples.get(optimizer_index, 0.0) if self.is_accumulating and window.weight else 0.0
         self._examples[optimizer_index] = earlier + (self._in_flight.examples if weight else 0.0)
@@ -155,6 +162,16 @@ class Stepper:
         if result.stop and not was_stopped:
             self._final_steps = set(range(len(self.windows))) - {optimizer_index}
         self._record(optimizer_index, contribution.weight, read_version, result)
+
+    def _warn_if_window_is_uneven(self) -> None:
+        """A sum of means has one weight in the average, so all workers' batches must be in the same proportion."""
+        sizes, loader, workers = self._in_flight.sizes, self._context.loader, self._job.max_workers
+        if len(sizes) < 2 or loader is None or self._has_warned_of_sizes or not self.shares_steps:
+            return
+        spec = loader.source.spec
+        if sizes != {spec.batch, spec.examples % (spec.batch * workers) / workers}:  # an evenly divided remainder
+            self._has_warned_of_sizes = True
+            self.report(UNEVEN_WINDOW[0].format(max(sizes), min(sizes)), UNEVEN_WINDOW[1])
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
         """Return None if the gradients only go into the accumulation window."""
@@ -279,6 +296,7 @@ class Stepper:
     def warn_if_steps_missed(self) -> None:
         """Call this at the end of an epoch, when the model has all the updates of the other workers."""
         if self.shares_steps and self._version is not None and self._context.exchange.version > self._version:
+            self.gradient_check.forget_weights()
             self.report(MISSED_STEP[0].format(self._context.rank), MISSED_STEP[1])
 
     def flush(self) -> None:

@@ -1,5 +1,7 @@
 """What a script does with its own share of the gradient is warned about, and `average_gradients` makes it exact."""
 
+import functools
+
 import pytest
 import torch
 from torch import nn
@@ -7,11 +9,13 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
+from paceline.runtime.launch.threads import launch_threads
 from paceline.train.checks import loss_reduction
 from paceline.train.checks.averaged_buffers import AveragedBufferCheck
 from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks
 from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.optim import gradient_averaging
+from tests.support.models import difference
 
 
 class Said(list):
@@ -55,6 +59,32 @@ def test_changes_of_the_averaged_gradient_equal_one_process(job, tmp_path, capfd
     weights = paceline.launch(train, workers=2, threads=1, runs=str(tmp_path), **job).weights()
     torch.testing.assert_close(dict(weights), dict(fit()))
     assert "average_gradients" not in capfd.readouterr().err
+
+
+def accumulate_by_hand(worker, examples, window):
+    model, x = nn.Linear(4, 1, bias=False), torch.randn(examples, 4, generator=torch.Generator().manual_seed(0))
+    nn.init.zeros_(model.weight)
+    loader = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), 4 if worker else 8)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    if worker:
+        model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    for _ in range(2):
+        for i, (inputs, targets) in enumerate(loader):
+            (F.mse_loss(model(inputs), targets) / window).backward()
+            if (i + 1) % window == 0 or i + 1 == len(loader):
+                optimizer.step()
+                optimizer.zero_grad()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize(("examples", "window"), [(12, 2), (13, 2), (14, 2), (15, 2), (21, 2), (43, 4)])
+def test_manual_accumulation_equals_one_process_or_warns(examples, window, tmp_path, monkeypatch):
+    said = []
+    monkeypatch.setattr("paceline.train.step.notice", said.append)
+    script = functools.partial(accumulate_by_hand, examples=examples, window=window)
+    weights = launch_threads(script, workers=2, runs=str(tmp_path)).weights()
+    assert bool(said) == (difference(weights, script(None)) > 1e-6) == (examples in (13, 15, 43))
+    assert not any("between two backward passes" in each for each in said)
 
 
 def clip_by_hand(worker):

@@ -71,6 +71,10 @@ class LocalGradientCheck:
         """Disregard the gradients so far, because paceline has changed them."""
         self._has_passed = False
 
+    def forget_weights(self) -> None:
+        """Disregard the weights of the last backward pass, because an update has changed them."""
+        self._weight_norms = {}
+
     @property
     def _compares_values(self) -> bool:
         return (step := self._step()) < FIRST_STEPS or step % THEN_EVERY == 0
@@ -85,7 +89,7 @@ class LocalGradientCheck:
                 self._warn(MOVED, name)
 
     def before_step(self, optimizer_index: int, optimizer: object) -> None:
-        self._weight_norms = {}
+        self.forget_weights()
         is_scaled = hasattr(optimizer, "found_inf")
         if self.is_active and self._has_passed and (name := self.edited_gradient(optimizer_index, is_scaled)):
             self._warn(CLIPPED if self._is_clipped else EDITED, name)

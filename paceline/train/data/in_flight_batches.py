@@ -180,6 +180,8 @@ class InFlightBatches:
         """The number of optimizer steps that used a batch."""
         self.examples = 0.0
         """The rows of the dataset behind the last result of `take_weight`."""
+        self.sizes: set[float] = set()
+        """The batch sizes behind that result. It is empty if the script stated the weight."""
         self._has_contributed = False
         self._pass_index = 0
         self._usual_size = usual_size
@@ -328,6 +330,7 @@ class InFlightBatches:
         self._has_contributed = self._has_contributed or any(batch.pass_index == self._pass_index for batch in used)
         self.steps += bool(used)
         weight, is_stated = _weight(used), any(batch.stated_weight is not None for batch in used)
+        self.sizes = set() if is_stated else {batch.size / batch.count for batch in used if batch.count}
         for batch in used:
             if is_stated:
                 batch.size, batch.stated_weight = batch.stated_weight or 0.0, None
