@@ -47,6 +47,7 @@ def own_loss(worker: Any) -> dict[str, Any]:
     return model.state_dict() | {
         "scale": scale.detach(),
         "tokens": torch.tensor(1.0 * trainer.state.num_input_tokens_seen),
+        "flos": torch.tensor(trainer.state.total_flos),
     }
 
 

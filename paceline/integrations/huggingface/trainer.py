@@ -189,6 +189,10 @@ class DistributedTrainer(TrainerFiles):
         with self._deferred.of_batch("train", inputs, self._lockstep.batch.examples):
             return super().training_step(model, inputs, *args, **kwargs)
 
+    def floating_point_ops(self, inputs: Any) -> int:
+        """Leave out a filler, which repeats another worker's batch."""
+        return super().floating_point_ops(inputs) if self._lockstep.batch.examples else 0
+
     def _weigh(self, loss: Tensor) -> float:
         tokens = self._window_tokens if ObservedCount.was_used else None
         factor, weight = self._lockstep.weigh(loss, self.current_gradient_accumulation_steps, tokens)
@@ -298,7 +302,8 @@ class LockstepCallback(transformers.TrainerCallback):
 
 
 def _numbers(metrics: dict[str, Any]) -> dict[str, float]:
-    return {name: float(value) for name, value in metrics.items() if isinstance(value, numbers.Real)}
+    real = {name: value for name, value in metrics.items() if isinstance(value, numbers.Real)}
+    return {name: int(value) if isinstance(value, numbers.Integral) else float(value) for name, value in real.items()}
 
 
 def _check(args: Any) -> None:
