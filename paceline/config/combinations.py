@@ -163,7 +163,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     "prediction": {"independent updates": (_NOT_MODELLED, f"{_USE_SERVERS}, or measure a short run")},
     # Settings
     "auto": {
-        "machines": ("it does not tune the links between stages", "remove the preset, and set codec yourself"),
+        "machines": ("they measure and choose by themselves", "remove the preset"),
         "policies other than bsp": _chosen_by_auto("when"),
         "policies other than plain bsp and asp": _chosen_by_auto("when"),
         "backends other than servers": _chosen_by_auto("via"),

@@ -35,6 +35,14 @@ SYNONYMS = {
     "link": {"shared-memory": "shm"},
 }  # fmt: skip
 BOOLEANS = {"yes": "true", "on": "true", "no": "false", "off": "false"}
+FIXES: dict[Any, str] = {
+    int: "give a whole number",
+    float: "give a number",
+    bool: "give true or false",
+    str: "give text",
+    tuple[int, ...]: "give whole numbers with commas between them, such as 2,4",
+    tuple[float, ...]: "give numbers with commas between them, such as 3,1",
+}
 UNITS = {"_bits_per_s": BitsPerSecond, "_bytes": Bytes, "_s": Seconds}
 """The quantity that a setting accepts as text, by the end of its name."""
 
@@ -71,8 +79,7 @@ def convert(name: str, kind: Any, value: Any, strict: bool = False) -> Any:
     except UnitError as error:
         raise JobError(f"{name}: {error.what}", error.fix) from None
     except msgspec.ValidationError as error:
-        fixes = {int: "give a whole number", float: "give a number", bool: "give true or false", str: "give text"}
-        fix = nearest(str(value), choices) if choices else fixes.get(kind, str(error))
+        fix = nearest(str(value), choices) if choices else FIXES.get(kind, str(error))
         raise JobError(f"{name} = {value!r}", fix) from None
 
 

@@ -62,6 +62,7 @@ def command(*argv: str) -> tuple[int, str]:
         (["train", f"{SCRIPT}:fit", "--when", "quorum:0"], "k must be 1 or more"),
         (["train", f"{SCRIPT}:fit", "--when", "ssp:-1"], "slack must be 0"),
         (["train", f"{SCRIPT}:fit", "--workers", "two"], "give a whole number"),
+        (["train", f"{SCRIPT}:fit", "--machines", "2", "--shares", "3:1"], "give numbers with commas"),
         (["train", f"{SCRIPT}:fit", "--workers", "0"], "workers must be 1 or more"),
         (["train", f"{SCRIPT}:fit", "--workers"], "--workers has no value"),
         (["train", f"{SCRIPT}:fit", "--on-loss", "contine"], "did you mean 'continue'"),
