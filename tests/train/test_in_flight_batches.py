@@ -15,7 +15,8 @@ from torch import nn
 from paceline.errors import DataError
 from paceline.log import notice
 from paceline.model.trees import count_examples
-from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches
+from paceline.train.data.gradient_tracker import GradientTracker
+from paceline.train.data.in_flight_batches import InFlightBatches
 
 
 class Loop:

@@ -21,7 +21,8 @@ from paceline.split_worker.loop import same_inputs
 from paceline.split_worker.loop.batch_weight import BatchWeight
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.metrics import LogCall, write_means
-from paceline.train.data.in_flight_batches import GradientTracker, InFlightBatches, SparseArrivals
+from paceline.train.data.gradient_tracker import GradientTracker, SparseArrivals
+from paceline.train.data.in_flight_batches import InFlightBatches
 
 
 class GradientStatus(Struct, array_like=True):

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.log import notice
-from paceline.train.data.in_flight_batches import GradientTracker
+from paceline.train.data.gradient_tracker import GradientTracker
 from paceline.train.optim.joint_clipping import JointClip
 from paceline.train.optim.sparse_gradients import SparseGradients
 
