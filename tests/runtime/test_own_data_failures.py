@@ -120,7 +120,7 @@ def train_shuffled(worker: Any) -> None:
     model, optimizer, loader = worker.prepare(model, optimizer, loader, shard=kind == "stream")
     if kind == "stream":
         next(iter(loader))
-    steps, will_suspend = 0, worker.args["signal"] == "suspend" and not (folder / "signalled").exists()
+    steps = 0
     for epoch in worker.epochs(EPOCHS):
         for x in loader:
             steps += 1
@@ -132,8 +132,6 @@ def train_shuffled(worker: Any) -> None:
             optimizer.zero_grad()
             (model["seen"][epoch, x].sum() * (1 + torch.rand(()))).backward()
             optimizer.step()
-    if will_suspend:  # Training continues while the checkpoint is written, and must not finish first.
-        worker._context.client.wait(lambda: False, 60, "the suspension")
 
 
 def interrupt_shuffled(folder: Path, kind: str, how: str, step: int = 6) -> Any:

@@ -6,11 +6,14 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from torch.utils.data import DataLoader
 
 import paceline
 from paceline import job as jobs
@@ -18,6 +21,7 @@ from paceline.artifacts import checkpoint_folder
 from paceline.errors import JobError, Suspended
 from paceline.runtime.cluster import requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo
+from paceline.runtime.launch.threads import launch_threads
 from tests.scripts import preempted
 from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all
@@ -56,6 +60,36 @@ def test_sigterm_to_one_process_saves_the_run(tmp_path: Path, target: str, setti
 def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path) -> None:
     preempt(tmp_path / "runs" / "run", "loader", workers=1, args={"context": "spawn"})
     assert checkpoint_folder.committed(tmp_path / "runs" / "run") == [0]
+
+
+@pytest.mark.parametrize(
+    "settings", [{"via": "servers"}, {"via": "allreduce"}, {"when": "ssp:1"}, {"every": 2}], ids=str
+)
+def test_training_waits_for_a_slow_final_checkpoint(monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]) -> None:
+    """The remaining steps take less time than the commit, so the script would otherwise finish first."""
+    commit = checkpoint_folder.commit
+
+    def slow_commit(*args: Any) -> bool:
+        time.sleep(1)
+        return commit(*args)
+
+    def train(worker: Any) -> None:
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.arange(40.0)[:, None]))
+        for index, x in enumerate(loader):
+            if index == 2:
+                worker._context.client.suspend()
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    monkeypatch.setattr(checkpoint_folder, "commit", slow_commit)
+    with pytest.raises(Suspended, match="saved at update") as suspended:
+        launch_threads(train, workers=2, save_every=1000, name="run", **settings)
+    saved = checkpoint_folder.newest(Path("runs", "run"))
+    assert saved is not None
+    assert f"at update {sum(saved.manifest.versions)}," in str(suspended.value)
 
 
 def test_a_joined_worker_saves_and_leaves_the_run_running(tmp_path: Path) -> None:

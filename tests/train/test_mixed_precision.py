@@ -171,7 +171,7 @@ def test_the_scale_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
     def script(worker: Any, suspends: bool = False) -> None:
         model, optimizer, loader = prepare(worker, 1e-3)
-        for _ in worker.epochs(10_000 if suspends else 4):  # Training continues until the checkpoint is on disk.
+        for _ in worker.epochs(4):
             for x in loader:
                 (loss_of(model, x) * 20).backward()
                 scales.append(worker._stepper.scaler.scale)

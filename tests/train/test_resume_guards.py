@@ -136,7 +136,7 @@ def test_in_a_resumed_run(tmp_path: Path) -> None:
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
         model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=1), DataLoader(data))
-        for epoch in range(10_000 if suspends else 4):  # Training continues until the checkpoint is on disk.
+        for epoch in range(4):
             for x in loader:
                 if suspends and worker.version == 4:
                     worker._context.client.suspend()

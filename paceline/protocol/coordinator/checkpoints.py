@@ -46,6 +46,8 @@ class CheckpointTracker:
     is_committing: bool = False
     """Whether the driver is writing the manifest."""
     last: int | None = None
+    saved_updates: int = 0
+    """The updates in the newest checkpoint. Contributions that were already announced can add more meanwhile."""
     archived: dict[str, str] = field(default_factory=dict)
     retries: int = 0
     training_stage: int = 0
@@ -109,7 +111,7 @@ class CheckpointTracker:
         self.saving = msgspec.structs.replace(self.saving, training_stage=self.training_stage)
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.captured}
-        self.is_due, self.number = False, self.number + 1
+        self.is_due, self.number, self.saved_updates = False, self.number + 1, sum(versions)
         self.captured.clear()
         return m.SaveCheckpoint(self.saving.number, newest)
 
@@ -164,5 +166,10 @@ class CheckpointTracker:
 
     @property
     def blocks_updates(self) -> bool:
-        """Whether the next update must wait, so that a server failure loses at most one update."""
-        return self.every_update and (self.saving is not None or self.is_committing)
+        """Whether the next update must wait for the checkpoint that is being written.
+
+        With `every_update`, a server failure then loses at most one update. Updates after the final checkpoint would be
+        discarded, and would compete with it for the time that a preempted machine has left.
+        """
+        is_final = self.last is not None and self.last < self.number
+        return (self.every_update or is_final) and (self.saving is not None or self.is_committing)

@@ -273,7 +273,7 @@ class Training:
         if number == self.checkpoints.last:
             if problem:
                 raise SaveError(what, "free some disk space; an earlier checkpoint may still be usable")
-            what = f"the run was saved at update {sum(self.updates.versions)}, and ended"
+            what = f"the run was saved at update {self.checkpoints.saved_updates}, and ended"
             raise Suspended(what, "continue it with --resume and its folder, or repeat the launcher's command")
         self.checkpoints.is_committing = False
         return [*([DiscardCheckpoint(number, what)] if problem else []), *self._unblock_updates()]
