@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import selectors
 import socket
 import struct
 import threading
@@ -290,6 +291,25 @@ def test_calls_from_threads_and_timers_run_on_the_loop() -> None:
     assert not thread.is_alive()
     assert [item for item in seen if isinstance(item, int)] == list(range(100))
     assert seen.count("once") == 1
+
+
+def test_sockets_are_read_between_two_calls_of_a_timer() -> None:
+    """A lease check that was held up must see the heartbeats that have arrived before it checks again."""
+    loop, seen = transport.EventLoop(), []
+    peer, own = socket.socketpair()
+
+    def overlong_tick() -> None:
+        seen.append("tick")
+        peer.send(b"\0")
+        time.sleep(0.02)
+        if seen.count("tick") == 3:
+            raise TimeoutError
+
+    loop.register(own, selectors.EVENT_READ, lambda _: seen.append(own.recv(1)))
+    loop.call_every(0.01, overlong_tick)
+    with peer, pytest.raises(TimeoutError):
+        loop.run()
+    assert seen == ["tick", b"\0", "tick", b"\0", "tick"]
 
 
 def test_stopping_sends_what_is_queued(tmp_path: Path) -> None:

@@ -259,7 +259,8 @@ class EventLoop:
         for _ in range(len(self._calls)):
             call, args = self._calls.popleft()
             self._invoke(call, *args)
-        while self._timers and self._timers[0][0] <= time.monotonic():
+        now_s = time.monotonic()  # Read once, so that sockets are polled before a timer fires again.
+        while self._timers and self._timers[0][0] <= now_s:
             _, _, call, period_s = heapq.heappop(self._timers)
             if period_s is not None:
                 self._set_timer(period_s, call, period_s)
