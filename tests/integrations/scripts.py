@@ -395,6 +395,7 @@ def with_trainer(worker: Any, out: Path) -> tuple[Any, Any]:
         callbacks=[EarlyStoppingCallback(4), Steps(worker)],
     )
     loss = trainer.train().training_loss
+    assert {type(entry["eval_score"]) for entry in trainer.state.log_history if "eval_score" in entry} == {int}
     names = ("loss", "eval_loss", "learning_rate", "epoch", "step")
     history = [[entry.get(name) for name in names] for entry in trainer.state.log_history]
     return trainer.model, [loss, history, trainer.pop_callback(Steps).seen]
