@@ -322,8 +322,9 @@ class GlobalBatchReference(Reference):
             return "each worker updates this buffer from its own batch, and paceline only averages the results"
         return self._setting_cause(settings) or (
             "the loss is not a mean over independent examples. Divide a summed loss by the batch's own length. For a "
-            "mean over tokens or weighted classes, call worker.weight(count). Batch statistics, in-batch negatives and "
-            "state outside the prepared model see only one worker's batches"
+            "mean over tokens or weighted classes, call worker.weight(count). To add up batches of different sizes in "
+            "one step, use worker.accumulate(). Batch statistics, in-batch negatives and state outside the prepared "
+            "model see only one worker's batches"
         )
 
 
