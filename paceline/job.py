@@ -290,6 +290,11 @@ class Job:
         return bool(self.listen) or self.max_workers > self.workers
 
     @property
+    def sends_reports(self) -> bool:
+        """Whether workers report their position and state to the coordinator, for workers that enter the run later."""
+        return self.when_lost == "restart" or self.is_open
+
+    @property
     def saves(self) -> tuple[int, float, bool]:
         """The checkpoint interval in updates and in seconds (0 for never), and whether every update is replicated."""
         every = self.save_every

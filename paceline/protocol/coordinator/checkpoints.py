@@ -34,6 +34,9 @@ class CheckpointTracker:
     every_s: float = 0.0
     every_update: bool = False
     in_step: bool = True
+    may_save_alone: bool = False
+    """Whether the shards write the final checkpoint if no worker is left. It then lacks the workers' schedulers and
+    counters, unless they have sent progress reports."""
     spec: ModelSpec | None = None
     shards: int = 0
     number: int = 0
@@ -87,10 +90,10 @@ class CheckpointTracker:
             self.captured[worker] = message.edits
 
     def is_ready(self, workers: Collection[int]) -> bool:
-        """Return whether all `workers` have captured, with equal edits. Shards can write a final checkpoint alone."""
+        """Return whether all `workers` have captured, with equal edits."""
         if self.is_paused:
             return False
-        if not workers and self.last is not None and self.shards:
+        if not workers and self.last is not None and self.shards and self.may_save_alone:
             return self.is_due and self.saving is None
         edits = {self.captured.get(worker) for worker in workers} if self.is_due and self.saving is None else set()
         return len(edits) == 1 and None not in edits

@@ -246,6 +246,7 @@ class Training:
 
     def suspend(self) -> list[Action]:
         """Request a final checkpoint, after which the run exits."""
+        self.checkpoints.may_save_alone |= not self.updates.workers  # The weights exist nowhere else.
         due = m.CheckpointDue(self.checkpoints.number, last=True)
         return broadcast(self.updates.workers, due) if self.checkpoints.suspend() else []
 

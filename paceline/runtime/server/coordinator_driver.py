@@ -79,7 +79,7 @@ class CoordinatorDriver:
             autotune=job.assignment if job.autotune else None,
             logs=logs,
             admission=admission,
-            checkpoints=CheckpointTracker(*job.saves, in_step=job.when.in_step),
+            checkpoints=CheckpointTracker(*job.saves, in_step=job.when.in_step, may_save_alone=job.sends_reports),
             resumed=None if checkpoint is None else checkpoint.manifest,
         )
         self._coordinator = Coordinator(state)

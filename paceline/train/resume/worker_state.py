@@ -235,7 +235,7 @@ class WorkerState:
         }
         self.schedules = Schedules(optimizers, job.accumulate)
         self._settings |= {"steps": steps, "schedules": self.schedules, "frozen": FrozenLayers(model)}
-        self.sends_reports = job.when_lost == "restart" or job.is_open
+        self.sends_reports = job.sends_reports
         self.reports = ProgressReports(self._client, self._reported_components, job.start_s, self._on_leader)
         pace.forget()
         self._variables = ScriptVariables(model, loader)
