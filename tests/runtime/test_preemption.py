@@ -92,22 +92,26 @@ def test_training_waits_for_a_slow_final_checkpoint(monkeypatch: pytest.MonkeyPa
     assert f"at update {sum(saved.manifest.versions)}," in str(suspended.value)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_a_script_that_ends_before_the_final_checkpoint_keeps_the_earlier_one(workers: int) -> None:
+@pytest.mark.parametrize(("on_failure", "is_interrupted"), [("continue", False), ("restart", True)])
+def test_a_script_that_ends_before_the_final_checkpoint_keeps_the_earlier_one(
+    on_failure: str, is_interrupted: bool
+) -> None:
     """A checkpoint of the shards alone would lack the script's schedulers and counters."""
 
     def train(worker: Any) -> None:
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.arange(6.0 * workers)[:, None]))
+        model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.arange(12.0)[:, None]))
         for x in loader:
             model(x).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
         wait_for(lambda: checkpoint_folder.committed(Path("runs", "run")))
         worker._context.client.suspend()
+        if is_interrupted:
+            worker._context.client.report_interrupt()
 
-    run = launch_threads(train, workers=workers, via="servers", on_failure="continue", save_every=4, name="run")
+    run = launch_threads(train, workers=2, via="servers", on_failure=on_failure, save_every=4, name="run")
     assert [event["versions"] for event in stream(run.folder / "events" / "server-0.jsonl", "cut")] == [[4]]
 
 

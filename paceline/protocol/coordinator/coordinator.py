@@ -164,6 +164,7 @@ class Coordinator:
             case m.Interrupted():
                 run.interrupted, run.on_loss = True, "continue"
                 run.expected &= run.connected
+                run.checkpoints.may_save_alone = False  # The last worker saves the weights instead.
             case m.Finished(early):
                 out = run.review_missing() + self.departures.on_finished(rank, incarnation, early, now_s)
                 return out + self.stages.advance()
