@@ -84,7 +84,7 @@ class Stepper:
         """
         client, exchange = self._context.client, self._context.exchange
         self._context.check_position_known()
-        self._context.loops.on_step()
+        self._context.loops.on_step(is_complete=self.is_due)
         if self._version is None:
             self._version = exchange.version
         if self.scaler is not None:

@@ -97,7 +97,6 @@ class SplitInFlightBatches(InFlightBatches):
         self._stated: float | None = None
         self._stated_examples: float | None = None
         self._logged: list[LogCall] = []
-        self._steps_at_batch = 0
 
     def add_weight(self, amount: float) -> None:
         self._stated = (self._stated or 0.0) + self.rank_weight.add(amount)
@@ -203,7 +202,6 @@ class SplitInFlightBatches(InFlightBatches):
     def _add_pooled(self, batch: Any, sizes: Sequence[int], grant: int | None) -> Any:
         self.rank_weight.on_batch([sizes[rank] for rank in self._readers])
         self.add(sum(sizes[rank] for rank in self._readers), grant)
-        self._steps_at_batch = self.steps
         return batch
 
     def finish_pass(self) -> None:

@@ -84,6 +84,8 @@ class InFlightBatches:
         self.sizes: set[float] = set()
         """The batch sizes behind that result. It is empty if the script stated the weight."""
         self._has_contributed = False
+        self._steps_at_batch: int | None = None
+        """The value of `steps` when the loop received its last batch in this pass."""
         self._pass_index = 0
         self._usual_size = usual_size
         self._batches = [Batch(self._pass_index, self._usual_size, count=0)]
@@ -111,8 +113,13 @@ class InFlightBatches:
     # The loader's side ------------------------------------------------------------------------------------------------
 
     def begin_pass(self) -> None:
-        self._has_contributed = False
+        self._has_contributed, self._steps_at_batch = False, None
         self._pass_index += 1
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether the loop has received no batch since its last complete step, or since the start of the pass."""
+        return self.steps != self._steps_at_batch and not self.is_in_window
 
     def pop_skipped_grants(self) -> tuple[int, ...]:
         grants, self.unused = tuple(self.unused), []
@@ -156,7 +163,7 @@ class InFlightBatches:
             self._batches = [batch for batch in self._batches if batch.reached or batch in waiting]
         self._merge_old()
         self._batches.append(Batch(self._pass_index, size, grant, examples=size if self._has_rows else None))
-        self._is_open, self.is_evaluating = True, False
+        self._is_open, self.is_evaluating, self._steps_at_batch = True, False, self.steps
         self._usual_size = max(self._usual_size, size)
 
     def leave_pass(self) -> None:

@@ -14,7 +14,6 @@ from paceline.errors import DataError, PacelineError, Stopped
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.interrupts import runs_script
 from paceline.log import notice
-from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
 from paceline.train import rng_state
 from paceline.train.data.batch_sources import BatchSource
@@ -83,8 +82,6 @@ class EpochIterator:
         self._current_pass: object = None
         self._is_over = True
         self._peeks = 0
-        self._offered: tuple[tuple[int, int], EncodedState] | None = None
-        """The last snapshot for the due checkpoint, with its epoch and number of steps."""
         self._unstepped_tail = -1, 0
         """The step and batch counts of an epoch that ended with unused gradients."""
         self._carried_at = -1
@@ -309,18 +306,13 @@ class EpochIterator:
         """
         worker_state = self._state
         worker_state.flush_if_final()
-        if self._reported != (self.epoch, self._in_flight.steps):  # a failure would repeat unfinished micro-batches
-            self._report(self.epoch, self._read)
-        # Only the dispatcher hands out the batches of an unfinished step again. Other sources would skip them.
-        can_save = isinstance(self.source, DispatchedSource) or not self._in_flight.is_in_window
-        can_save &= self._carried_at != self._in_flight.steps
-        earlier, self._offered, state = self._offered, None, None
-        if can_save and worker_state.is_due:
-            moment = self.epoch, self._in_flight.steps
-            # A resumed run gets the batches since the last step again, so the script must not have counted them.
-            is_kept = earlier is not None and earlier[0] == moment and isinstance(self.source, DispatchedSource)
-            state = earlier[1] if earlier and is_kept else worker_state.snapshot(self._position(ahead))
-            self._offered = moment, state
+        state = None
+        # An unfinished step is repeated after a resume or a failure, so the state must not have counted its batches.
+        if self._in_flight.is_between_steps:
+            if self._reported != (self.epoch, self._in_flight.steps):
+                self._report(self.epoch, self._read)
+            if self._carried_at != self._in_flight.steps and worker_state.is_due:
+                state = worker_state.snapshot(self._position(ahead))
         self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
             batch = next(batches, NOTHING)

@@ -43,13 +43,16 @@ class StepLoops:
         self._ended: dict[str, int] = {}
         """The loader's epoch at the end of each finished loop."""
         self._has_stepped = self._was_used = False
+        self._is_between_steps = True
+        """Whether no iteration has begun since the last complete step. Gradients that accumulate are not saved."""
 
     def on_epoch(self) -> None:
         """Record an iteration of `worker.epochs`, so that a loop's key is the same if earlier epochs are skipped."""
         self._outer, self._calls, self._ended = self._outer + 1, 0, {}
 
-    def on_step(self) -> None:
-        self._has_stepped = True
+    def on_step(self, is_complete: bool) -> None:
+        """Record a call of `optimizer.step()`, which is not complete if `worker.accumulate` needs more batches."""
+        self._has_stepped, self._is_between_steps = True, is_complete
         if self.is_late:
             self.is_late = False
             notice(LATE)
@@ -99,11 +102,11 @@ class StepLoops:
         if self._state.is_replaying:
             self._state.restore()
             self._iterations = self._state.position["read"]
-        if self._state.is_due:
+        if self._is_between_steps and self._state.is_due:
             self._state.submit(self._state.snapshot(NO_LOADER | self.position()))
-        if self._state.can_report:
+        if self._is_between_steps and self._state.can_report:
             self._state.reports.send(NO_LOADER | self.position() | {"read": self._iterations})
-        self._iterations += 1
+        self._iterations, self._is_between_steps = self._iterations + 1, False
 
     def _saved_index(self, key: str) -> int | None:
         """Return a loop's index at the position where this worker enters the run, if that loop was running."""

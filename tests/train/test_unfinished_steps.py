@@ -1,0 +1,93 @@
+"""Checkpoints and progress reports never count the micro-batches of an unfinished step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import paceline
+from paceline.errors import Suspended
+from paceline.runtime.launch.threads import launch_threads
+from tests.support.models import wait_for
+from tests.train.test_entering import die_once
+
+ROWS, MICRO_BATCHES = 24, 3
+
+
+def train(worker: Any) -> None:
+    """Train on noisy rows. Unless `suspend_after` is 0, request the final checkpoint after that many batches."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.ones_(model.weight)
+    optimizer, rows = torch.optim.SGD(model.parameters(), 1e-3), torch.arange(float(ROWS)).view(-1, 1)
+    batches: Iterator[Tensor]
+    if worker.args["data"] == "steps":
+        model, optimizer = worker.prepare(model, optimizer)
+        batches = (rows[step] for step in worker.steps(ROWS))
+    else:
+        shard = worker.args["data"] == "dispatched"
+        model, optimizer, batches = worker.prepare(model, optimizer, DataLoader(rows), shard=shard)
+    seen = worker.keep("seen", {"batches": 0})
+    for x in batches:
+        loss = model(x + torch.rand(1)).square().mean()
+        seen["batches"] += 1
+        if worker.job.accumulate > 1:
+            with worker.accumulate():
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        else:
+            loss.backward()
+            if seen["batches"] % MICRO_BATCHES == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+        if seen["batches"] == worker.args["suspend_after"]:
+            worker._context.client.suspend()
+            wait_for(lambda: worker._context.state.is_due)
+    assert seen["batches"] == ROWS
+
+
+@pytest.mark.parametrize("accumulate", [1, MICRO_BATCHES], ids=["by hand", "worker.accumulate"])
+@pytest.mark.parametrize("data", ["dispatched", "own", "steps"])
+def test_a_run_suspended_within_a_step_resumes_to_the_same_weights(tmp_path: Path, data: str, accumulate: int) -> None:
+    settings = {"workers": 1, "accumulate": accumulate, "seed": 0}
+    saving, plain = {"runs": tmp_path, "save_every": 1000}, {"data": data, "suspend_after": 0}
+    expected = launch_threads(train, name="whole", args=plain, **saving, **settings).weights()["weight"]
+
+    with pytest.raises(Suspended):
+        launch_threads(train, name="run", args=plain | {"suspend_after": MICRO_BATCHES + 1}, **saving, **settings)
+    resumed = launch_threads(train, resume=tmp_path / "run", args=plain, **settings)
+    assert torch.equal(resumed.weights()["weight"], expected)
+
+
+def sum_rows(worker: Any) -> None:
+    """Subtract the mean of each step's rows from the weight."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer, rows = torch.optim.SGD(model.parameters(), 1.0), torch.arange(float(ROWS)).view(-1, 1)
+    batches: Iterator[Tensor]
+    if worker.args["data"] == "steps":
+        model, optimizer = worker.prepare(model, optimizer)
+        batches = (rows[step] for step in worker.steps(ROWS))
+    else:
+        model, optimizer, batches = worker.prepare(model, optimizer, list(rows))
+    for x in batches:
+        die_once(worker, f"row {x.item():.0f}")
+        with worker.accumulate():
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("data", ["own", "steps"])
+def test_a_worker_that_fails_within_a_step_repeats_its_micro_batches(tmp_path: Path, data: str) -> None:
+    args = {"data": data, "folder": str(tmp_path), "deaths": [f"row {MICRO_BATCHES + 2}"]}
+    settings = {"workers": 1, "accumulate": MICRO_BATCHES, "on_failure": "restart", "progress": False}
+    run = paceline.launch(sum_rows, args=args, runs=tmp_path, **settings)
+    assert (tmp_path / args["deaths"][0]).exists()
+    assert run.weights()["weight"].item() == pytest.approx(-sum(range(ROWS)) / MICRO_BATCHES)
