@@ -229,7 +229,9 @@ class Preparation:
             source, context.client, context.in_flight, context.meter, job.accumulate > 1, stepper.end_epoch, state
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
-        context.loader.observers += [stepper.loader_check.on_batch, stepper.padding_check.on_batch]
+        checks = stepper.loader_check, stepper.padding_check, stepper.fetch_check
+        context.loader.observers += [check.on_batch for check in checks]
+        stepper.fetch_check.is_active = state.is_tracked
         if self._shard:
             context.loader.on_epoch_end = stepper.warn_if_steps_missed
         stepper.loader_check.is_active = (
@@ -249,7 +251,7 @@ class Preparation:
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
-        if job.max_workers * job.accumulate * job.parallel.fsdp > 1:
+        if job.max_workers * job.accumulate * job.parallel.fsdp > 1 or stepper.fetch_check.is_active:
             cleanup.enter_context(backward_passes.observing(stepper.before_backward, stepper.after_backward))
         if job.max_workers > 1:
             self._watch_gradients(prepared)

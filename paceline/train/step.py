@@ -19,6 +19,7 @@ from paceline.protocol.agreement.mismatch import Difference
 from paceline.train.checks.averaged_buffers import AveragedBufferCheck
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.train.checks.fetch_order import FetchOrderCheck
 from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks
 from paceline.train.checks.loss_reduction import ReductionCheck
@@ -63,6 +64,7 @@ class Stepper:
         is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
         self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
+        self.fetch_check = FetchOrderCheck(self.report)
         self.buffer_check = AveragedBufferCheck(self.report, lambda: context.exchange.wait())
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
@@ -214,6 +216,7 @@ class Stepper:
             optimizer_index=optimizer_index,
         )
         self.padding_check.on_step()
+        self.fetch_check.on_step()
         self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
@@ -267,6 +270,7 @@ class Stepper:
         if not self.count and self._job.parallel.ranks == 1:  # The script may have added hooks since `prepare`.
             self.watch_hooks(self._context.prepared_model("backward"))
         self.reduction_check.before_backward(loss)
+        self.fetch_check.before_backward(loss)
         self.clipper.is_immediate = False
 
     def after_backward(self) -> None:
@@ -331,7 +335,7 @@ class Stepper:
         """Forget the optimizers and the loader of the training stage that has ended."""
         self.windows.clear()
         self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
-        self.loader_check = LoaderCheck()
+        self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
 
     def state_dict(self) -> dict[str, Any]:
         scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}

@@ -13,7 +13,9 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import Suspended
+from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
+from paceline.train.checks.fetch_order import LATE_FETCH
 from tests.support.models import wait_for
 from tests.train.test_entering import die_once
 
@@ -91,3 +93,38 @@ def test_a_worker_that_fails_within_a_step_repeats_its_micro_batches(tmp_path: P
     run = paceline.launch(sum_rows, args=args, runs=tmp_path, **settings)
     assert (tmp_path / args["deaths"][0]).exists()
     assert run.weights()["weight"].item() == pytest.approx(-sum(range(ROWS)) / MICRO_BATCHES)
+
+
+@pytest.mark.parametrize(
+    ("draw", "save_every", "warns"),
+    [
+        ("before forward", 1000, False),
+        ("before backward", 1000, True),
+        ("before step", 1000, True),
+        ("after step", 1000, False),
+        ("before backward", 0, False),
+    ],
+)
+def test_a_draw_within_a_step_warns_if_the_run_saves(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], draw: str, save_every: int, warns: bool
+) -> None:
+    def train(worker: Any) -> None:
+        model = nn.Linear(1, 1)
+        optimizer, rows = torch.optim.SGD(model.parameters(), 0.1), DataLoader(torch.ones(ROWS, 1))
+        model, optimizer, loader = worker.prepare(model, optimizer, rows)
+        batches, total = iter(loader), torch.zeros(())
+        x = next(batches)
+        for _ in worker.steps(4):
+            x = next(batches) if draw == "before forward" else x
+            loss = model(x).mean()
+            x = next(batches) if draw == "before backward" else x
+            (loss / 2).backward()
+            x = next(batches) if draw == "before step" else x
+            optimizer.step()
+            optimizer.zero_grad()
+            total = total + loss + model(x).mean()  # This graph belongs to no step.
+            x = next(batches) if draw == "after step" else x
+
+    notice.cache_clear()
+    launch_threads(train, workers=1, runs=tmp_path, save_every=save_every)
+    assert (LATE_FETCH[1] in capfd.readouterr().err) == warns
