@@ -119,7 +119,7 @@ def test_the_codec_follows_the_link_in_both_directions_and_survives_a_rejoin(tmp
 
     def train(worker):
         def reconnect_once(*_):
-            if worker.rank and worker.version == 62 and not worker._context.client.protocol.incarnation:
+            if worker.rank and worker.version >= 62 and not worker._context.client.protocol.incarnation:
                 worker._context.client.protocol.was_interrupted = True
 
         worker._stepper.observers.append(reconnect_once)
