@@ -71,7 +71,6 @@ class ServerLinks:
         self.error: PacelineError | None = None
         self.aborted = False
         self.released_s = 0.0
-        self.released_s = 0.0
         """The `time.perf_counter` time at which the last `Release` arrived."""
         self.sent_s = 0.0
         self.accepts_other_hosts = False
@@ -330,8 +329,6 @@ class ServerLinks:
                 self._fail(by_name(error)(what, fix))
             case _:
                 self._is_rejoining = False
-                if isinstance(message, m.Release):
-                    self.released_s = time.perf_counter()
                 if isinstance(message, m.Release):
                     self.released_s = time.perf_counter()
                 self.protocol.deliver(message)
