@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -82,6 +82,13 @@ class LoopNumbers:
         self.state_dict, self.load_state_dict = variables.numbers, variables.load_numbers
 
 
+class Capture(NamedTuple):
+    """A worker's share of a checkpoint: the files to write, and those that its machines have already written."""
+
+    files: dict[str, checkpoint_folder.Writer]
+    stages: m.CheckpointSaved
+
+
 class WorkerState:
     """Snapshots the worker state when a checkpoint is due, and writes it to the run folder.
 
@@ -115,8 +122,7 @@ class WorkerState:
         self._settings: dict[str, Stateful] = {}
         self.names: dict[str, str] = {}
         """The `spec_names` of the whole model."""
-        self._files: dict[str, checkpoint_folder.Writer] | None = None
-        self._stages: m.CheckpointSaved | None = None
+        self._capture: Capture | None = None
         self._checkpoint = checkpoint
         self._exchange: Exchange
         self._variables: ScriptVariables
@@ -190,7 +196,8 @@ class WorkerState:
 
     def flush_if_final(self) -> None:
         """Send pending local updates if the run ends with the due checkpoint: the next exchange may be far away."""
-        if self._due is not None and self._due.last and not (self.is_replaying or self._exchange.can_checkpoint):
+        due = self._due
+        if due is not None and due.last and not (self.is_replaying or self._exchange.can_checkpoint):
             self._client.try_or_rejoin(self._exchange.flush)
 
     def rng_states(self) -> rng_state.States:
@@ -244,7 +251,7 @@ class WorkerState:
 
     def begin_stage(self) -> None:
         """Forget the checkpoint and the position at which this worker entered an earlier training stage."""
-        self._checkpoint = self.position = self._files = None
+        self._checkpoint = self.position = self._capture = None
         self._folder.archived, self.data = {}, DictState({})
 
     def begin_pass(self) -> None:
@@ -301,15 +308,15 @@ class WorkerState:
 
     def submit(self, state: EncodedState) -> None:
         """Offer a snapshot for the due checkpoint. A later one may replace it."""
-        if self._due is not None:
-            checkpoint = self._due.cut
-            self._stages = self._exchange.save_stages(checkpoint)
-            model, edits = self._client.retry(self._exchange.snapshot) if self._stages is None else (None, 0.0)
-            self._files = {checkpoint_folder.worker_state_file(self._rank): state}
-            if model is not None:
-                self._files[f"replica-{self._rank}.safetensors"] = model
-            self._log.write("cut", cut=checkpoint)
-            self._client.send(m.StateCaptured(checkpoint, edits))
+        if (due := self._due) is None:
+            return
+        stages = self._exchange.save_stages(due.cut)
+        model, edits = self._client.retry(self._exchange.snapshot) if stages is None else (None, 0.0)
+        files: dict[str, checkpoint_folder.Writer] = {checkpoint_folder.worker_state_file(self._rank): state}
+        if model is not None:
+            files[f"replica-{self._rank}.safetensors"] = model
+        self._log.write("cut", cut=due.cut)
+        self._client.call(self._offer, Capture(files, stages or m.CheckpointSaved(due.cut)), edits)
 
     # Restoring --------------------------------------------------------------------------------------------------------
 
@@ -397,23 +404,30 @@ class WorkerState:
                 REPLAY_FIX,
             )
 
-    # The client's thread ----------------------------------------------------------------------------------------------
+    # Under the event loop's lock --------------------------------------------------------------------------------------
+
+    def _offer(self, capture: Capture, edits: float) -> None:
+        """Drop a capture if `SaveCheckpoint` has taken an earlier one while the main thread was making it."""
+        if self._due is not None and self._due.cut == capture.stages.cut:
+            self._capture = capture
+            self._client.send(m.StateCaptured(self._due.cut, edits))
 
     def _on_due(self, _: int, message: m.CheckpointDue, __: memoryview) -> None:
         self._due = message
 
     def _forget(self) -> None:
-        self._due = self._files = None
+        self._due = self._capture = None
 
-    def _on_save(self, _: int, message: m.SaveCheckpoint, __: memoryview) -> None:
-        files, self._files, self._due = self._files, None, None
-        if files is not None:
-            stages = self._stages or m.CheckpointSaved(message.cut)
-            writer = threading.Thread(target=self._write, args=(stages, files), name="paceline-checkpoint")
+    def _on_save(self, _: int, __: m.SaveCheckpoint, ___: memoryview) -> None:
+        capture, self._capture, self._due = self._capture, None, None
+        if capture is not None:
+            writer = threading.Thread(target=self._write, args=capture, name="paceline-checkpoint")
             writer.start()
             self._writer = writer  # only now, because a thread cannot be joined before it starts
 
-    def _write(self, stages: m.CheckpointSaved, files: dict[str, checkpoint_folder.Writer]) -> None:
+    # The writer's thread ----------------------------------------------------------------------------------------------
+
+    def _write(self, files: dict[str, checkpoint_folder.Writer], stages: m.CheckpointSaved) -> None:
         self._log.flush()
         saved = checkpoint_folder.save(self._folder, stages.cut, files)
         self._client.send(m.CheckpointSaved(saved.cut, saved.parts + stages.parts, saved.problem or stages.problem))
