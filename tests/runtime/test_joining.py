@@ -106,7 +106,14 @@ def test_workers_come_and_go_while_others_train(tmp_path: Path) -> None:
         before = count(0)
         wait_for(lambda: count(0) > before + 2)
         served.stop()
-        assert end(first) == (0, joined(served, 0, 1))
+        code, said = end(first)
+        assert code == 0
+        greeting, *warnings = said.splitlines(keepends=True)
+        assert greeting == joined(served, 0, 1)
+        if warnings:  # A newcomer can leave an epoch's last step with fewer batches than workers.
+            (warning,) = warnings
+            assert "worker 0 has no batch for an epoch's last step" in warning
+            assert count(0) < sum(event["kind"] == "update" for event in read(events))
     with pytest.raises(Interrupted):
         served.wait()
     run = paceline.Run(served.folder)
