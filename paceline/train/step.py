@@ -44,6 +44,11 @@ UNEVEN_WINDOW = (
     "set `accumulate` in the job and use `with worker.accumulate():`, which weighs all examples alike, or use "
     "drop_last=True",
 )
+UNSAVED_GRADIENTS = (
+    "optimizer {} keeps accumulating gradients after another one has stepped. A checkpoint can be taken at the next "
+    "batch and holds no gradients, so a resumed run may lose those",
+    "for an exact resume, step all optimizers on the same batches, or call its zero_grad() if it should not use them",
+)
 
 
 class Stepper:
@@ -134,6 +139,8 @@ class Stepper:
         context.meter.computed(self._job.slow.get(context.rank, 1.0))
         weight = self._in_flight.take_weight(optimizer_index)
         self._warn_if_window_is_uneven()
+        if self._in_flight.used_unsaved_gradients and context.state.saves:
+            self.report(UNSAVED_GRADIENTS[0].format(optimizer_index), UNSAVED_GRADIENTS[1])
         weight = 0.0 if skipped else weight
         earlier = self._examples.get(optimizer_index, 0.0) if self.is_accumulating and window.weight else 0.0
         self._examples[optimizer_index] = earlier + (self._in_flight.examples if weight else 0.0)

@@ -16,6 +16,7 @@ from paceline.errors import Suspended
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.checks.fetch_order import LATE_FETCH
+from paceline.train.step import UNSAVED_GRADIENTS
 from tests.support.models import wait_for
 from tests.train.test_entering import die_once
 
@@ -128,3 +129,48 @@ def test_a_draw_within_a_step_warns_if_the_run_saves(
     notice.cache_clear()
     launch_threads(train, workers=1, runs=tmp_path, save_every=save_every)
     assert (LATE_FETCH[1] in capfd.readouterr().err) == warns
+
+
+def train_two_optimizers(worker: Any) -> None:
+    """Step each layer at its own interval. If `discards`, drop the second layer's gradients before each batch."""
+    model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+    optimizers = [torch.optim.SGD(layer.parameters(), 0.01) for layer in model]
+    rows = torch.linspace(0, 1, ROWS - 2).view(-1, 1)  # Accumulation continues across the end of an epoch.
+    if worker.args["data"] == "steps":
+        model, *optimizers = worker.prepare(model, *optimizers)
+    else:
+        model, *optimizers, loader = worker.prepare(model, *optimizers, DataLoader(rows))
+    seen = worker.keep("seen", {"batches": 0})
+    for _ in worker.epochs(2):
+        for x in (rows[step] for step in worker.steps(len(rows))) if worker.args["data"] == "steps" else loader:
+            if worker.args["discards"]:
+                model[1].zero_grad()
+            model(x).square().mean().backward()
+            seen["batches"] += 1
+            for optimizer, interval in zip(optimizers, worker.args["intervals"], strict=True):
+                if seen["batches"] % interval == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("data", ["dispatched", "steps"])
+@pytest.mark.parametrize(
+    ("intervals", "discards", "save_every", "warned"),
+    [
+        ([1, 3], False, 1000, [1]),
+        ([3, 1], False, 1000, [0]),
+        ([2, 3], False, 1000, [0, 1]),
+        ([1, 1], False, 1000, []),
+        ([3, 3], False, 1000, []),
+        ([1, 3], True, 1000, []),
+        ([1, 3], False, 0, []),
+    ],
+)
+def test_an_optimizer_that_accumulates_past_a_checkpoint_warns(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], data, intervals, discards, save_every, warned
+) -> None:
+    notice.cache_clear()
+    args = {"data": data, "intervals": intervals, "discards": discards}
+    launch_threads(train_two_optimizers, args=args, workers=1, runs=tmp_path, save_every=save_every)
+    errors = capfd.readouterr().err
+    assert [index for index in range(2) if UNSAVED_GRADIENTS[0].format(index) in errors] == warned

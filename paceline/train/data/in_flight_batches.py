@@ -83,6 +83,10 @@ class InFlightBatches:
         """The rows of the dataset behind the last result of `take_weight`."""
         self.sizes: set[float] = set()
         """The batch sizes behind that result. It is empty if the script stated the weight."""
+        self.used_unsaved_gradients = False
+        """Whether that step used gradients from before a point at which a checkpoint could have been taken."""
+        self._unsaved: set[int] = set()
+        """The optimizers that still hold the gradients which they had at the last such point."""
         self._has_contributed = False
         self._steps_at_batch: int | None = None
         """The value of `steps` when the loop received its last batch in this pass."""
@@ -121,6 +125,12 @@ class InFlightBatches:
         """Whether the loop has received no batch since its last complete step, or since the start of the pass."""
         return self.steps != self._steps_at_batch and not self.is_in_window
 
+    def mark_save_point(self) -> None:
+        """Record that a checkpoint could be taken now, because an optimizer has stepped. Others may not have."""
+        if len(self._trackers) > 1:
+            self._poll_gradients()
+            self._unsaved = {optimizer_index for batch in self._batches for optimizer_index in batch.reached}
+
     def pop_skipped_grants(self) -> tuple[int, ...]:
         grants, self.unused = tuple(self.unused), []
         return grants
@@ -158,6 +168,8 @@ class InFlightBatches:
     def add(self, size: float, grant: int | None) -> None:
         """Record a batch that the loop is about to receive."""
         self._poll_gradients()
+        if self._steps_at_batch is not None and self.is_between_steps:
+            self.mark_save_point()
         if not self._is_open:
             waiting = self._waiting() if self._draws_first else []
             self._batches = [batch for batch in self._batches if batch.reached or batch in waiting]
@@ -220,6 +232,10 @@ class InFlightBatches:
     def forget(self, optimizer_index: int = 0) -> None:
         """Disregard an optimizer's gradients so far."""
         self._trackers[optimizer_index].forget()
+        self._discard_gradients(optimizer_index)
+
+    def _discard_gradients(self, optimizer_index: int) -> None:
+        self._unsaved.discard(optimizer_index)
         for batch in self._batches:
             batch.reached.discard(optimizer_index)
 
@@ -237,6 +253,8 @@ class InFlightBatches:
             used = [batch for batch in self._batches if optimizer_index not in batch.stepped] or self._batches[-1:]
         self._has_contributed = self._has_contributed or any(batch.pass_index == self._pass_index for batch in used)
         self.steps += bool(used)
+        self.used_unsaved_gradients = optimizer_index in self._unsaved
+        self._unsaved.discard(optimizer_index)
         weight, is_stated = _weight(used), any(batch.stated_weight is not None for batch in used)
         self.sizes = set() if is_stated else {batch.size / batch.count for batch in used if batch.count}
         for batch in used:
@@ -334,8 +352,7 @@ class InFlightBatches:
         waiting = self._waiting()
         for optimizer_index, gradients in enumerate(self._trackers):
             if gradients.were_reset():
-                for batch in self._batches:
-                    batch.reached.discard(optimizer_index)
+                self._discard_gradients(optimizer_index)
             if passes := gradients.new_passes():
                 self._attribute(optimizer_index, passes, waiting)
             if any(optimizer_index in batch.reached for batch in self._batches):

@@ -32,11 +32,11 @@ class Epochs(Protocol):
 class StepLoops:
     """Tracks the script's loops. Without a `loader`, snapshots are taken between the iterations of `worker.steps`."""
 
-    def __init__(self, state: WorkerState) -> None:
+    def __init__(self, state: WorkerState, on_save_point: Callable[[], None]) -> None:
         self.loader: Epochs | None = None
         self.is_late = False
         """Whether a worker without a loader has yet to fetch the position of a run in progress."""
-        self._state = state
+        self._state, self._on_save_point = state, on_save_point
         self._outer = self._calls = self._iterations = 0
         self._current: tuple[str, int] | None = None
         """The running loop's key and its index."""
@@ -102,6 +102,8 @@ class StepLoops:
         if self._state.is_replaying:
             self._state.restore()
             self._iterations = self._state.position["read"]
+        if self._is_between_steps:
+            self._on_save_point()
         if self._is_between_steps and self._state.is_due:
             self._state.submit(self._state.snapshot(NO_LOADER | self.position()))
         if self._is_between_steps and self._state.can_report:
