@@ -45,8 +45,8 @@ UNEVEN_WINDOW = (
     "drop_last=True",
 )
 UNSAVED_GRADIENTS = (
-    "optimizer {} keeps accumulating gradients after another one has stepped. A checkpoint can be taken at the next "
-    "batch and holds no gradients, so a resumed run may lose those",
+    "optimizer {} of prepare(), counting from 0, keeps accumulating gradients after another one has stepped. A "
+    "checkpoint can be taken at the next batch and holds no gradients, so a resumed run may lose those",
     "for an exact resume, step all optimizers on the same batches, or call its zero_grad() if it should not use them",
 )
 
