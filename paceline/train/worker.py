@@ -316,7 +316,8 @@ class Worker(BaseWorker):
                 context.state.check_resumed()
                 self._stepper.loader_check.on_finish()
         if failed is None and context.model is not None:
-            self._stepper.flush()
+            if not context.client.must_rejoin:  # Rejoining after Ctrl-C would wait for workers that may hang.
+                self._stepper.flush()
             self._stepper.finish_recording()
         context.meter.set_activity("finished", self._stepper.count)
         context.state.wait_for_write()

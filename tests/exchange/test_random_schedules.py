@@ -47,11 +47,12 @@ def random_setting(rng: random.Random, via: str, policy: Policy | None = None, *
 
 
 def run(setting: Setting, seed: int, folder: Path, faults: float) -> Run | None:
-    """A whole run; None where all workers that had the model were lost, and no server has it."""
+    """A whole run; None where faults took all workers that had the model, and no server has it."""
     try:
         return play(setting, seed, folder, moves=2000, faults=faults)
     except Exception as error:
-        if isinstance(error, WorkerLost) and "no server keeps a copy" in error.what and setting.via == "allreduce":
+        is_model_lost = isinstance(error, WorkerLost) and "no server keeps a copy" in error.what
+        if is_model_lost and faults and setting.via == "allreduce":
             return None
         raise AssertionError(f"seed {seed}, {setting}") from error
 

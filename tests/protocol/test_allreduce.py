@@ -15,6 +15,7 @@ from paceline.protocol.actions import EndRun, SendTo
 from paceline.protocol.backends.allreduce_group import GroupState
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.coordinator.state import RunState
+from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from tests.support.allreduce_world import World
 from tests.support.protocol_world import SPEC
 
@@ -92,6 +93,21 @@ def test_a_model_edit_reaches_all_workers() -> None:
         if isinstance(out, SendTo) and isinstance(out.message, m.Goodbye)
     }
     assert byes == {0: True, 1: False, 2: False}
+
+
+@pytest.mark.parametrize(("incarnation", "keeps_model"), [(1, True), (INCARNATIONS_PER_PROCESS, False)])
+def test_a_sole_worker_that_rejoins_after_ctrl_c_keeps_the_model(incarnation, keeps_model):
+    run = Coordinator(RunState(1, 1, BSP(), "fixed", 10.0, 60.0, "stop", 4, complete="summed"))
+    worker, register = ("worker", 0), m.Register(SPEC, m.DataSpec())
+    run.connect(("server", 0), 0, 0.0)
+    run.connect(worker, 0, 0.0)
+    run.receive(worker, 0, register, 0.0)
+    assert announce(run, 0, 0)
+    run.receive(worker, 0, m.Interrupted(), 0.0)
+    outs = run.connect(worker, incarnation, 0.0) + run.tick(1.0) + run.receive(worker, incarnation, register, 1.0)
+    outs += run.receive(worker, incarnation, m.Finished(), 1.0)
+    assert (SendTo(worker, m.Goodbye(True, (1,))) in outs) == keeps_model
+    assert any(isinstance(out, EndRun) and "held the model" in out.what for out in outs) != keeps_model
 
 
 def member(rank: int) -> m.GroupMember:

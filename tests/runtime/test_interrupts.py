@@ -14,8 +14,10 @@ from typing import Any
 
 import pytest
 
+import paceline
 from paceline import cli
 from paceline.artifacts.run import Run
+from tests.scripts import interrupted_wait
 from tests.support.models import HANGS_S, wait_for
 from tests.support.raw_events import read
 
@@ -166,3 +168,29 @@ def test_ctrl_c_ends_a_comparison_and_shows_what_was_compared(
     assert "asp was interrupted" in capsys.readouterr().err
     assert (tmp_path / "run" / "compare.json").exists()
     assert not (tmp_path / "run" / "ssp-1").exists()
+
+
+WAITS = [
+    ("step", {"workers": 2, "via": "servers"}),
+    ("step", {"workers": 2, "via": "servers", "every": 2}),
+    ("epoch", {"workers": 1, "via": "allreduce"}),
+    ("epoch", {"workers": 2, "via": "allreduce"}),
+    ("gather", {"workers": 2, "via": "allreduce"}),
+    ("epoch", {"workers": 2, "via": "gossip"}),
+    ("epoch", {"workers": 1, "fsdp": 2}),
+]
+
+
+@pytest.mark.parametrize("then", ["raise", "go on"])
+@pytest.mark.parametrize(("at", "settings"), WAITS, ids=str)
+def test_ctrl_c_while_all_workers_wait_loses_no_update(tmp_path, at, settings, then):
+    args = {"marks": str(tmp_path), "launcher": os.getpid(), "at": at, "then": then}
+    with pytest.raises(KeyboardInterrupt, match="the weights so far"):
+        paceline.launch(interrupted_wait.train, runs=str(tmp_path), name="run", progress=False, args=args, **settings)
+    kinds = [event["kind"] for event in read(tmp_path / "run" / "events" / "server-0.jsonl")]
+    assert "error" not in kinds
+    steps = -Run(tmp_path / "run").weights()["weight"].mean().item()
+    assert steps >= (2 if at == "step" else 4)
+    if "every" not in settings and settings.get("via") != "gossip":  # Otherwise an update is not one step.
+        assert steps == kinds.count("update")
+    assert len(list(tmp_path.glob("*.continued"))) == (settings["workers"] if then == "go on" else 0)

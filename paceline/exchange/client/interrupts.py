@@ -52,8 +52,9 @@ class Interrupts:
     def interrupt_main_thread(self) -> None:
         """Signal the main thread. Repeat the call while `is_pending`, because paceline's own code defers it."""
         if not self.was_received:
-            self.was_received = self.is_pending = True
-            self.on_first()
+            self.was_received = True
+            self.on_first()  # The coordinator must know before the main thread abandons a request.
+            self.is_pending = True
         handler = signal.getsignal(signal.SIGINT)
         if callable(handler) and handler != self._on_signal:
             self.is_pending = False  # the script has a handler of its own

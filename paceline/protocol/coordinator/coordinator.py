@@ -57,7 +57,7 @@ class Coordinator:
         for action in leases.step(self.run.membership, leases.Arrive(member, incarnation, now_s)):
             match action:
                 case leases.Departed():
-                    out += self.departures.on_lost(action, now_s)
+                    out += self.departures.on_replaced(action, incarnation, now_s)
                 case leases.Refused(_, _, reason):
                     out.append(SendTo(member, m.Abort("WorkerLost", reason, "a newer process has replaced it")))
         if (

@@ -85,6 +85,14 @@ class Departures:
                 out += self.on_lost(lost, now_s)
         return out
 
+    def on_replaced(self, old: leases.Departed, incarnation: int, now_s: float) -> list[Action]:
+        """Handle a new connection for a live rank. A process that only rejoins, as after Ctrl-C, keeps its replica."""
+        run, (role, index) = self.run, old.member
+        is_same_process = role == "worker" and incarnation % leases.INCARNATIONS_PER_PROCESS > 0
+        if is_same_process and run.training is not None and run.phase == "running":
+            run.training.backend.expect_back(index, now_s + run.start_s)
+        return self.on_lost(old, now_s)
+
     def expire_leases(self, now_s: float) -> list[Action]:
         """Remove silent processes. A sole training worker gets more time, because no other could take over."""
         run, out = self.run, list[Action]()
@@ -133,8 +141,9 @@ class Departures:
         return run.training.backend.absent if run.training is not None and run.phase == "running" else {}
 
     def expire_absent(self, now_s: float) -> list[Action]:
-        """Stop waiting for workers that have not reconnected in time."""
-        overdue = [rank for rank, until_s in self.absent.items() if now_s > until_s or self.run.interrupted]
+        """Stop waiting for workers that have not reconnected in time, or by the time of an interrupt."""
+        unwanted = self.absent.keys() - self.run.connected if self.run.interrupted else set()
+        overdue = [rank for rank, until_s in self.absent.items() if now_s > until_s or rank in unwanted]
         return [action for rank in overdue for action in self.give_up_on(rank)]
 
     def give_up_on(self, rank: int) -> list[Action]:
