@@ -68,6 +68,14 @@ def test_a_plain_script_and_a_function_train_as_launched_workers_do(tmp_path: Pa
     assert run.metrics["updates"] == launched.metrics["updates"]
 
 
+def test_the_summary_waits_for_a_joined_worker_that_is_slow_to_leave(tmp_path):
+    with paceline.serve(workers=1, **settings(tmp_path)) as served:
+        script = python("tests.scripts.joins", "lingers", PACELINE_INVITATION=served.invitation)
+        run = served.wait()
+    assert end(script) == (0, joined(served, 0, 1))
+    assert [row["status"] for row in run.metrics["workers"]] == ["finished"]
+
+
 def test_workers_that_join_on_one_host_share_its_cores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in THREADS:
         monkeypatch.delenv(name, raising=False)

@@ -45,7 +45,7 @@ from paceline.runtime.server.uploaded_files import UploadWriter
 logger = logging.getLogger(__name__)
 
 UPLOAD_GRACE_S = 4.0
-"""How long to wait for the last log uploads of remote workers."""
+"""How long to wait for the last events of workers that joined, which the launcher's summary needs."""
 
 FOR_SERVER = m.Relay | m.WriteFile | m.ReadFile | m.OfferSegment | FromWorker
 """Messages of workers that are not for the coordinator."""
@@ -81,7 +81,7 @@ class Server:
         self._folder = folder
         self._addresses = tuple(addresses)
         self._checkpoint = checkpoint
-        own = admission.launched if admission.slots else job.workers
+        self._launched = own = admission.launched if admission.slots else job.workers
         self._logs = LogLocations(str(folder / "log"), job.servers.placement == "colocated", own)
         self._local_ranks = LocalRanks(transport.host(), own * job.parallel.ranks)
         self._loop = transport.EventLoop()
@@ -480,10 +480,14 @@ class Server:
                 self._stop(by_name(failed.error)(failed.what, failed.fix))
 
     def _stop(self, error: PacelineError | None) -> None:
-        """Shut down once remote workers have uploaded their logs. Links that close from now on are not failures."""
+        """Shut down once joined workers have completed their logs. Links that close from now on are not failures."""
         if not self._is_over:
             self._is_over, self.error = True, error
             self._announce_close()
+            if error is None and self.index == 0:  # A worker that shares the run folder has uploaded nothing.
+                self._writers.update(
+                    link for (role, rank), link in self._links.items() if role == "worker" and rank >= self._launched
+                )
             if self._hub is not None:
                 self._hub.stop(error)
             if self._has_guests:
@@ -493,7 +497,7 @@ class Server:
 
     @property
     def _has_guests(self) -> bool:
-        """Whether a remote process may still upload its log, or wait for a relayed message."""
+        """Whether a joined process may still write its log, or wait for a relayed message."""
         return bool(self._writers) or (self._hub is not None and self._hub.has_links)
 
     def _announce_close(self) -> None:
