@@ -6,6 +6,7 @@ Its `ProcessSpec` arrives over the control socket. It exits when that socket clo
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import select
 import signal
@@ -52,7 +53,8 @@ def main(control: socket.socket) -> int:
     if spec.host:
         namespaces.enter(spec.host)  # before there are other threads
     interrupts = Interrupts()
-    threading.Thread(target=_watch_launcher, args=(control, interrupts), daemon=True, name="lifeline").start()
+    watch = functools.partial(_watch_launcher, control, interrupts, has_script=spec.role == "worker")
+    threading.Thread(target=watch, daemon=True, name="lifeline").start()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
     os.chdir(spec.cwd)
@@ -101,13 +103,13 @@ def main(control: socket.socket) -> int:
     return 0
 
 
-def _watch_launcher(control: socket.socket, interrupts: Interrupts) -> None:
+def _watch_launcher(control: socket.socket, interrupts: Interrupts, has_script: bool) -> None:
     """Forward the launcher's commands, and exit when it is gone."""
     with contextlib.suppress(OSError):
         poller = select.poll()
         poller.register(control, select.POLLIN)
         while True:
-            is_readable = poller.poll(INTERRUPT_RETRY_MS if interrupts.is_pending else None)
+            is_readable = poller.poll(INTERRUPT_RETRY_MS if has_script and interrupts.is_pending else None)
             message = control.recv(1) if is_readable else control_socket.INTERRUPT
             if message == control_socket.INTERRUPT:
                 interrupts.interrupt_main_thread()

@@ -35,12 +35,7 @@ def run_server(spec: ProcessSpec, listener: socket.socket, log: EventLog, interr
     if spec.host:
         server.interface = namespaces.TrafficCounter()
     if interrupts is not None:
-
-        def interrupt() -> None:
-            interrupts.is_pending = False  # A server has no script to raise KeyboardInterrupt in.
-            server.interrupt()
-
-        interrupts.on_first, interrupts.on_suspend = interrupt, server.suspend
+        interrupts.on_first, interrupts.on_suspend = server.interrupt, server.suspend
         if interrupts.was_received:
             interrupts.on_first()
     try:
