@@ -60,9 +60,7 @@ class Coordinator:
                     out += self.departures.on_replaced(action, incarnation, now_s)
                 case leases.Refused(_, _, reason):
                     out.append(SendTo(member, m.Abort("WorkerLost", reason, "a newer process has replaced it")))
-        if (
-            member[0] == "worker" and incarnation % leases.INCARNATIONS_PER_PROCESS == 0
-        ):  # A new process has no replica.
+        if member[0] == "worker" and not leases.is_rejoin(incarnation):  # A new process has no replica.
             out += self.departures.give_up_on(member[1])
         return out + (self.startup.set_up_if_ready() if member[0] == "server" else [])
 

@@ -88,8 +88,7 @@ class Departures:
     def on_replaced(self, old: leases.Departed, incarnation: int, now_s: float) -> list[Action]:
         """Handle a new connection for a live rank. A process that only rejoins, as after Ctrl-C, keeps its replica."""
         run, (role, index) = self.run, old.member
-        is_same_process = role == "worker" and incarnation % leases.INCARNATIONS_PER_PROCESS > 0
-        if is_same_process and run.training is not None and run.phase == "running":
+        if role == "worker" and leases.is_rejoin(incarnation) and run.training is not None and run.phase == "running":
             run.training.backend.expect_back(index, now_s + run.start_s)
         return self.on_lost(old, now_s)
 

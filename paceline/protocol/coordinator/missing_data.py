@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from paceline.protocol.actions import Action, LogEvent, notice
 from paceline.protocol.coordinator.training import Training
 from paceline.protocol.dispatch import batch_dispatcher as batches
-from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
+from paceline.protocol.membership.leases import is_rejoin
 
 
 @dataclass(slots=True)
@@ -40,7 +40,7 @@ class MissingData:
     def on_register(self, rank: int, incarnation: int) -> list[Action]:
         """End the wait. A process that only reconnects cannot rewind its loop."""
         self.since_s.pop(rank, None)
-        if self.reasons.pop(rank, None) is None or not incarnation % INCARNATIONS_PER_PROCESS:
+        if self.reasons.pop(rank, None) is None or not is_rejoin(incarnation):
             return []
         return [notice(f"worker {rank} has reconnected, and does not repeat steps that it had not yet exchanged")]
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo
-from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
+from paceline.protocol.membership.leases import is_rejoin
 
 FROM_CHECKPOINT = -1
 """Stands in for the rank of the report in a resumed checkpoint."""
@@ -101,7 +101,7 @@ class ProgressBoard:
     def request_large_state(self, rank: int, incarnation: int) -> list[Action]:
         """Ask a training worker for the components that reports omit. A process that only reconnects has its own."""
         senders = [each for each in sorted(self.training & self.reports.keys()) if self.reports[each].progress.omitted]
-        if not senders or incarnation % INCARNATIONS_PER_PROCESS:
+        if not senders or is_rejoin(incarnation):
             return []
         self.transfers[rank, incarnation] = senders[0]
         return [SendTo(("worker", senders[0]), m.SendLargeState((rank, incarnation)))]

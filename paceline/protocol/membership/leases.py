@@ -20,6 +20,11 @@ def name(member: Member) -> str:
     return f"{member[0]} {member[1]}"
 
 
+def is_rejoin(incarnation: int) -> bool:
+    """Return whether an incarnation is a later connection of a process, and not the first of a new one."""
+    return incarnation % INCARNATIONS_PER_PROCESS > 0
+
+
 # Events ---------------------------------------------------------------------------------------------------------------
 
 
