@@ -78,7 +78,7 @@ lint: $(READY)
 	$(BIN)/lint-imports
 	$(BIN)/python -m docs.make --check
 
-## make bench: run all benchmarks, or ONLY="tls small", and refresh their rows in docs/speed.md
+## make bench: run all benchmarks, or ONLY="tls small", and refresh their tables in the manual
 bench: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench,huggingface]' trl
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1

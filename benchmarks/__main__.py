@@ -1,19 +1,25 @@
-"""List the benchmarks, run one (`--long` for more repetitions), or run `all`. Each prints a JSON line a claim; the exit
-code is 1 when a target is missed. `--write` also puts the rows of each finished benchmark into docs/speed.md."""
+"""List the benchmarks, or run some by name, a group such as `headline`, or `all`.
+
+Each prints one JSON line per result, and `--long` repeats more often. `--write` stores the results of each finished
+benchmark, and refreshes the manual's tables. The exit code is 1 if a target is missed or a benchmark fails.
+"""
 
 from __future__ import annotations
 
 import importlib
 import json
 import sys
+import time
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from benchmarks import report
+from benchmarks import pages, report
 from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
     "automatic_steps": "automatic",
+    "automatic_choice": "automatic",
     "automatic_link": "automatic",
     "automatic_lora": "automatic",
     "scaling_lora": "scaling",
@@ -70,7 +76,6 @@ BENCHMARKS = {
     "pooled_half_speed": "pooled.speed",
     "pooled_four_stages": "pooled.speed",
     "pooled_memory": "pooled.limits",
-    "federated_exact": "federated.exact",
     "federated_hospitals": "federated.hospitals",
     "federated_overhead": "federated.speed",
     "federated_flower": "federated.speed",
@@ -81,6 +86,7 @@ BENCHMARKS = {
     "watch": "watch",
 }
 GROUPS = {
+    "headline": pages.names_on(pages.SPEED),
     "automatic": [name for name in BENCHMARKS if name.startswith("automatic_")],
     "scaling": [name for name in BENCHMARKS if name.startswith("scaling_")],
     "integrations": ["spark", "keras", "watch"],
@@ -109,20 +115,27 @@ def main(argv: list[str]) -> int:
     if unknown := [name for name in names if name not in BENCHMARKS]:
         print(f"unknown benchmark {unknown[0]!r}; known: {', '.join(BENCHMARKS | GROUPS)}", file=sys.stderr)
         return 2
-    passed = True
+    passed, failed = True, []
     for name in names:
-        rows = []
+        rows, began_s = [], time.monotonic()
         try:
             for row in find(name)(long):
                 print(json.dumps(row), flush=True)
                 rows.append(row)
                 passed = passed and row["passed"] is not False
-            if rows and "--write" in argv:
-                report.write(name, rows, long)
         except (ImportError, Unavailable) as error:
             print(f"{name}: {error}", file=sys.stderr)
-            passed = False
-    return 0 if passed else 1
+            failed.append(name)
+        except Exception:  # One broken benchmark should not end a run of an hour.
+            traceback.print_exc()
+            failed.append(name)
+        else:
+            if rows and "--write" in argv:
+                report.store(name, rows, long, time.monotonic() - began_s)
+                pages.refresh()
+    if failed:
+        print(f"These benchmarks did not finish, and keep their stored results: {' '.join(failed)}", file=sys.stderr)
+    return 0 if passed and not failed else 1
 
 
 if __name__ == "__main__":

@@ -74,14 +74,14 @@ class Ranks:
 def member(
     pipe: Connection, _index: int, rank: int, addresses: Sequence[str], store: str, is_far: bool, racks: str
 ) -> None:
-    """One rank, in groups of ours and in one of Gloo's."""
+    """One rank, which is a member of paceline's groups and of a Gloo group."""
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0" if is_far else "lo"
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=len(addresses))
     door = PeerEndpoint(addresses[rank], TOKEN)
     members = [Member(address, address if is_far else transport.host()) for address in addresses]
     ways: dict[str, Callable[[torch.Tensor], object]] = {"gloo": dist.all_reduce}
     groups = []
-    for generation, (way, where) in enumerate({"ours": "", "racks": racks}.items()):
+    for generation, (way, where) in enumerate({"paceline": "", "racks": racks}.items()):
         groups.append(NativeGroup(door, generation, rank, members, where))
         ways[way] = partial(add, groups[-1])
         add(groups[-1], torch.zeros(1))  # all are there, before they turn to the next one
@@ -112,15 +112,15 @@ def allreduce(long: bool = False) -> Iterator[dict[str, Any]]:
             addresses = [f"unix:{folder}/{rank}" for rank in range(count)]
             with Ranks(addresses, f"tcp://127.0.0.1:{free_port()}") as ranks:
                 for what, numel, sums, target in (("100 MB", 25_000_000, 3, 2.5), ("400 B", 100, 300, 5.0)):
-                    cases = {way: ranks.case(way, numel, sums) for way in ("gloo", "ours")}
+                    cases = {way: ranks.case(way, numel, sums) for way in ("gloo", "paceline")}
                     interleave(cases, 1)
                     seen = interleave(cases, 21 if long else 7)
                     yield row(
-                        f"allreduce: sum of {what} over {count} ranks of one host, Gloo / ours",
-                        (seen["gloo"], seen["ours"]),
+                        f"allreduce: sum of {what} over {count} ranks of one host, Gloo / paceline",
+                        (seen["gloo"], seen["paceline"]),
                         target,
-                        cases=("gloo", "ours"),
-                        how=f"seconds, p50 of {sums} a repetition, the slowest rank's, interleaved",
+                        cases=("gloo", "paceline"),
+                        how=f"each run is the median time of {sums} sums on the slowest rank, and the sides take turns",
                         higher_is_better=True,
                     )
 
@@ -131,21 +131,21 @@ def allreduce_hosts(long: bool = False) -> Iterator[dict[str, Any]]:
         raise ImportError(lacking)
     addresses = [f"tcp:{namespaces.address(rank)}:{PORT}" for rank in range(4)]
     store = f"tcp://{namespaces.address(0)}:{STORE_PORT}"
-    how = "seconds of a sum, the slowest rank's, interleaved"
+    how = "the time of one sum on the slowest rank; the sides take turns"
     repetitions = 21 if long else 5
 
     rate, numel = 1e9, 25_000_000
     with namespaces.star(4, rate) as names, Ranks(addresses, store, names) as ranks:
-        cases = {way: ranks.case(way, numel) for way in ("gloo", "ours")}
+        cases = {way: ranks.case(way, numel) for way in ("gloo", "paceline")}
         interleave(cases, 1)
         seen = interleave(cases, repetitions)
     formula = float(ring_all_reduce(Bytes(4 * numel), Count(4), BitsPerSecond(rate)))
-    for other, taken, target in (("the closed form", [formula] * repetitions, 0.9), ("Gloo", seen["gloo"], None)):
+    for other, taken, target in (("the formula", [formula] * repetitions, 0.9), ("Gloo", seen["gloo"], None)):
         yield row(
-            f"allreduce_hosts: ring of 100 MB over 4 hosts at 1 Gbit/s, {other} / ours",
-            (taken, seen["ours"]),
+            f"allreduce_hosts: ring of 100 MB over 4 hosts at 1 Gbit/s, {other} / paceline",
+            (taken, seen["paceline"]),
             target,
-            cases=(other, "ours"),
+            cases=(other, "paceline"),
             how=how,
             higher_is_better=True,
         )
@@ -157,12 +157,12 @@ def allreduce_hosts(long: bool = False) -> Iterator[dict[str, Any]]:
         namespaces.racks([2, 2], rate, between) as names,
         Ranks(addresses, store, [names[host] for host in in_turn], "abab") as ranks,
     ):
-        cases = {way: ranks.case(way, numel) for way in ("gloo", "ours", "racks")}
+        cases = {way: ranks.case(way, numel) for way in ("gloo", "paceline", "racks")}
         interleave(cases, 1)
         seen = interleave(cases, repetitions)
-    for other, way, target in (("the flat ring in its worst order", "ours", 1.6), ("Gloo", "gloo", None)):
+    for other, way, target in (("the flat ring in its worst order", "paceline", 1.6), ("Gloo", "gloo", None)):
         yield row(
-            f"allreduce_hosts: 10 MB over two racks with a quarter of the rate between them, {other} / hierarchical",
+            f"10 MB over two racks with a quarter of the bandwidth between them, {other} / hierarchical",
             (seen[way], seen["racks"]),
             target,
             cases=(other, "hierarchical"),

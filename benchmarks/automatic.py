@@ -19,7 +19,8 @@ from paceline.comm.emulation import namespaces
 
 Rows = Iterator[dict[str, Any]]
 
-PLAIN, CHOSEN = "one process", "chosen"
+PLAIN, CHOSEN = "one process", "paceline"
+LIMIT = "no communication"
 SLOWDOWN = 4
 CHOOSING_STEPS, WARM_UP_STEPS = 10, 2
 ENDLESS = 20_000
@@ -55,13 +56,19 @@ FULL = Model(
     2,
     {1: ["--cuts=3", "--cuts=3 --micro-batches=4"], SLOWDOWN: ["--cuts=5", "--cuts=5 --micro-batches=4"]},
 )
+HEADLINE = [(MLP, 1, INTERNET)] + [
+    (model, slowdown, link)
+    for model in (LORA, FULL)
+    for slowdown, link in ((1, INTERNET), (1, LAN), (SLOWDOWN, INTERNET))
+]
+"""The scenarios of `automatic_steps`. `automatic_choice` reports the others."""
 HOW = (
     f"the MLP has 85,000 parameters and batches of 64; LoRA trains distilgpt2 on 8 x {TOKENS} tokens, and full "
-    f"fine-tuning DistilBERT on 16 x {TOKENS}; `serve` and `join` with TLS, 20 ms each way at 100 Mbit/s; "
-    "signals suspend the slow "
-    f"machine for three quarters of the time; one thread in each process; after {CHOOSING_STEPS} steps, the sides take "
-    "turns. By hand, `--workers 1` and up to two splits were tried"
+    f"fine-tuning DistilBERT on 16 x {TOKENS}; `serve` and `join` with TLS, 20 ms each way at 100 Mbit/s; of unequal "
+    "machines, one is suspended for three quarters of the time; one thread in each process; after "
+    f"{CHOOSING_STEPS} steps, the sides take turns"
 )
+HOW_BY_HAND = f"{HOW}. By hand, `--workers 1` and up to two splits were tried"
 
 
 class Scenario(NamedTuple):
@@ -101,8 +108,12 @@ def _advance(run: Run, steps: int, slowdown: int = 1, host: int = 1) -> float:
         return run.advance(steps)
 
 
+def _name(model: Model, slowdown: int, link: Link) -> str:
+    return f"{model.name}, {'equal' if slowdown == 1 else 'unequal'} machines, {link.name}"
+
+
 def _scenario(model: Model, slowdown: int, link: Link, alone: dict[str, Run], turns: int) -> Scenario:
-    name = f"{model.name}, {'equal' if slowdown == 1 else f'{slowdown} : 1'}, {link.name}"
+    name = _name(model, slowdown, link)
     with contextlib.ExitStack() as stack:
         runs = {flags or CHOSEN: _served(stack, model.recipe, link, flags) for flags in ["", *model.splits[slowdown]]}
         with contextlib.ExitStack() as joining:
@@ -129,6 +140,22 @@ def _scenario(model: Model, slowdown: int, link: Link, alone: dict[str, Run], tu
     return found
 
 
+def _speedup(scenario: Scenario, how: str) -> dict[str, Any]:
+    name, times = f"{scenario.name}: {PLAIN} / `{scenario.flags}`", (scenario.seen[PLAIN], scenario.seen[CHOSEN])
+    return row(name, times, 0.95, cases=(PLAIN, CHOSEN), how=how, higher_is_better=True)
+
+
+def automatic_steps(long: bool = False) -> Rows:
+    """The step time of `--machines 2` in seven scenarios, against one plain process."""
+    for model, slowdown, link in HEADLINE:
+        with Run("plain", model.recipe) as plain:
+            plain.start_plain()
+            plain.wait_until_ready()
+            plain.advance(CHOOSING_STEPS)
+            without_splits = model._replace(splits={slowdown: []})
+            yield _speedup(_scenario(without_splits, slowdown, link, {PLAIN: plain}, 7 if long else 3), HOW)
+
+
 def _scenarios(long: bool) -> Iterator[Scenario]:
     for model in MLP, LORA, FULL:
         with Run("plain", model.recipe) as plain, Run("one-worker", model.recipe) as worker:
@@ -142,19 +169,17 @@ def _scenarios(long: bool) -> Iterator[Scenario]:
                 yield _scenario(model, slowdown, link, {PLAIN: plain, "--workers=1": worker}, 7 if long else 3)
 
 
-def automatic_steps(long: bool = False) -> Rows:
-    """Steps of the chosen way in 12 scenarios, against one process, settings by hand and the prediction."""
+def automatic_choice(long: bool = False) -> Rows:
+    """What `--machines 2` chooses in 12 scenarios, against settings by hand and against its own prediction."""
     scenarios = []
     for each in _scenarios(long):
         scenarios.append(each)
-        name = f"automatic_steps: {each.name}, {PLAIN} / `{each.flags}`"
-        yield row(
-            name, (each.seen[PLAIN], each.seen[CHOSEN]), 0.95, cases=(PLAIN, CHOSEN), how=HOW, higher_is_better=True
-        )
+        if each.name not in itertools.starmap(_name, HEADLINE):
+            yield _speedup(each, HOW_BY_HAND)
     worst = min(scenarios, key=lambda each: statistics.median(each.ratios(each.best_by_hand)))
-    name = f"automatic_steps: best by hand / chosen, in the worst scenario ({worst.name})"
+    name = f"best setting by hand / the chosen one, in the worst scenario ({worst.name})"
     times = worst.seen[worst.best_by_hand], worst.seen[CHOSEN]
-    yield row(name, times, 0.9, cases=(f"`{worst.best_by_hand}`", CHOSEN), how=HOW, higher_is_better=True)
+    yield row(name, times, 0.9, cases=(f"`{worst.best_by_hand}`", CHOSEN), how=HOW_BY_HAND, higher_is_better=True)
     errors, missed = [100 * each.error for each in scenarios], max(scenarios, key=lambda each: each.error)
     limits = [
         ("error of the predicted step, median", errors, 10.0, "%"),
@@ -163,8 +188,8 @@ def automatic_steps(long: bool = False) -> Rows:
         ("steps before the last choice, worst", [max(each.chosen_at for each in scenarios)], 10.0, "steps"),
     ]
     for name, found, limit, unit in limits:
-        name, figures = f"automatic_steps: {name} / {limit:g} {unit}", (found, [limit] * len(found))
-        yield row(name, figures, 1.0, unit, cases=("found", "allowed"), how=HOW, higher_is_better=False)
+        name, figures = f"{name} / {limit:g} {unit}", (found, [limit] * len(found))
+        yield row(name, figures, 1.0, unit, cases=("found", "allowed"), how=HOW_BY_HAND, higher_is_better=False)
 
 
 def automatic_link(long: bool = False) -> Rows:
@@ -205,7 +230,8 @@ def automatic_link(long: bool = False) -> Rows:
         sides = {PLAIN: functools.partial(plain.advance, 8), CHOSEN: functools.partial(_advance, run, 8, SLOWDOWN, 0)}
         seen, flags = interleave(sides, turns), run.events("arrangement")[-1]["flags"]
     name = f"automatic_link: the server is on the slow machine, {PLAIN} on the fast one / `{flags}`"
-    how = f"full fine-tuning of DistilBERT on 2 x {TOKENS} tokens; machines of {SLOWDOWN} : 1 at 100 Mbit/s and 20 ms"
+    how = f"full fine-tuning of DistilBERT on 2 x {TOKENS} tokens; one machine is {SLOWDOWN} times slower; "
+    how += "100 Mbit/s, 20 ms"
     yield row(name, (seen[PLAIN], seen[CHOSEN]), 0.95, cases=(PLAIN, CHOSEN), how=how, higher_is_better=True)
 
 
@@ -229,16 +255,16 @@ def automatic_lora(long: bool = False) -> Rows:
 
     sides = {
         PLAIN: functools.partial(scaling_runs.plain, whole),
-        "limit": functools.partial(scaling_runs.plain, halved._replace(examples=whole.examples // 2), copies=2),
+        LIMIT: functools.partial(scaling_runs.plain, halved._replace(examples=whole.examples // 2), copies=2),
         CHOSEN: functools.partial(scaling_runs.on_machines, whole),
         "DDP": functools.partial(scaling_runs.ddp, halved, compresses=False),
     }
-    seen = interleave({side: timed(side, run) for side, run in sides.items()}, 5 if long else 3)
+    seen = interleave({side: timed(side, run) for side, run in sides.items()}, 5 if long else 2)
     how = (
         "whole commands that train distilgpt2 on 320 examples of 128 tokens at a global batch of 4, at 100 Mbit/s "
-        "and 20 ms each way. The limit is two plain processes side by side, each with half of every batch and no "
-        "communication. Held-out losses: " + ", ".join(f"{side} {losses[side]:.3f}" for side in (PLAIN, CHOSEN, "DDP"))
+        "and 20 ms each way; paceline has `--machines 2`. Without communication, two plain processes each take half of "
+        "every batch. Held-out losses: " + ", ".join(f"{side} {losses[side]:.3f}" for side in (PLAIN, CHOSEN, "DDP"))
     )
-    for top, bottom, target in ("limit", CHOSEN, 0.9), ("limit", "DDP", None), (PLAIN, CHOSEN, None):
-        name = f"automatic_lora: {top} / {'`--machines 2`' if bottom == CHOSEN else bottom}"
+    for top, bottom, target in (PLAIN, CHOSEN, None), ("DDP", CHOSEN, None), (LIMIT, CHOSEN, 0.9):
+        name = f"{top} / {bottom}"
         yield row(name, (seen[top], seen[bottom]), target, cases=(top, bottom), how=how, higher_is_better=True)

@@ -66,7 +66,7 @@ def measure(label: str, args: dict[str, Any], settings: dict[str, Any], repetiti
         (seen["checked"], seen["unchecked"]),
         None,
         cases=("checked", "unchecked"),
-        how=f'seconds of {INTERVAL} steps, interleaved; unchecked: on_mismatch = "ignore"',
+        how=f'seconds of {INTERVAL} steps; the sides take turns; unchecked: on_mismatch = "ignore"',
         higher_is_better=False,
     )
     steps = INTERVAL * repetitions

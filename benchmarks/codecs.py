@@ -72,12 +72,17 @@ def codec_bytes(long: bool = False) -> Iterator[dict[str, Any]]:
     """Bytes that a worker sends over TCP in ten steps with each codec, compared with the formulas."""
     for codec, nbytes in CLOSED.items():
         ratio = [moved_bytes("bytes_out", codec=codec)], [4 * MATRIX + STEPS * nbytes]
-        how = f"{STEPS} gradients of {ROWS} x {COLUMNS} numbers, and their first values whole"
-        cases = f"sent with {codec}", "closed form"
-        yield row(f"bytes: {codec}", ratio, 1.05, "B", cases=cases, how=how, higher_is_better=False)
+        how = f"{STEPS} gradients of {ROWS} x {COLUMNS} numbers, after the uncompressed initial weights"
+        cases = f"sent with {codec}", "formula"
+        yield row(
+            f"bytes sent with {codec} / the formula", ratio, 1.05, "B", cases=cases, how=how, higher_is_better=False
+        )
     down = [moved_bytes("bytes_in", codec_down="int8")], [2 * 4 * MATRIX + STEPS * CLOSED["int8"]]
-    how, cases = f"{STEPS} updates, and the first and last values whole", ("got with codec_down = int8", "closed form")
-    yield row("bytes: int8 down", down, 1.05, "B", cases=cases, how=how, higher_is_better=False)
+    how, cases = (
+        f"{STEPS} updates, plus the uncompressed initial and final weights",
+        ("received with codec_down = int8", "formula"),
+    )
+    yield row("bytes received with int8 / the formula", down, 1.05, "B", cases=cases, how=how, higher_is_better=False)
 
 
 def codecs(long: bool = False) -> Iterator[dict[str, Any]]:
@@ -123,5 +128,5 @@ def codecs(long: bool = False) -> Iterator[dict[str, Any]]:
         ("top-k 1% of 25 M floats", "topk", "torch.topk", 20),
         ("int8 of 25 M floats", "int8", "torch operations", 4),
     ):
-        how = "CPU seconds of one thread, with error feedback; errors are carried on from step to step"
+        how = "CPU seconds of one thread, with error feedback; the error carries over between steps"
         yield row(name, (seen[other], seen[kind]), target, cases=(other, kind), how=how, higher_is_better=True)

@@ -51,7 +51,7 @@ def delays(long: bool = False) -> Iterator[dict[str, Any]]:
     seen = interleave({network: lambda network=network: step_s(network) for network in networks}, 9 if long else 3)
     for network, delay in zip(networks[1:], DELAYS, strict=True):
         yield row(
-            f"delays: a step where messages take {delay} each way / where they take none",
+            f"delays: step time with a latency of {delay} each way / without latency",
             (seen[network], seen[RATE]),
             None,
             cases=(delay, "none"),

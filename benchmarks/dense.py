@@ -69,7 +69,7 @@ def dense_tcp(long: bool = False) -> Iterator[dict[str, Any]]:
         RayActors() as ray,
     ):
         cases = {
-            "ours": lambda: ours.seconds("p50", 3),
+            "paceline": lambda: ours.seconds("p50", 3),
             "bare": lambda: statistics.median(bare.exchange(NBYTES, NBYTES) for _ in range(3)),
             "rpc": rpc.awake(lambda: statistics.median(rpc.push_pull(NUMEL) for _ in range(3))),
             "ray": lambda: statistics.median(ray.push_pull(NUMEL) for _ in range(3)),
@@ -79,11 +79,11 @@ def dense_tcp(long: bool = False) -> Iterator[dict[str, Any]]:
     what = "push + update + pull of 100 MB over TCP"
     for peer, label, target in (("bare", "a bare socket", 0.85), ("rpc", "PyTorch RPC", 2.0), ("ray", "Ray", 1.5)):
         yield row(
-            f"dense_tcp: {what}, {label} / ours",
-            (seen[peer], seen["ours"]),
+            f"dense_tcp: {what}, {label} / paceline",
+            (seen[peer], seen["paceline"]),
             target,
-            cases=(peer, "ours"),
-            how="seconds, p50 of 3 a repetition, interleaved in one run, median of paired ratios",
+            cases=(peer, "paceline"),
+            how="each run is the median time of 3 exchanges, and the sides take turns",
             higher_is_better=True,
         )
 
@@ -102,7 +102,7 @@ def tls(long: bool = False) -> Iterator[dict[str, Any]]:
         (seen["plain"], seen["tls"]),
         0.4,
         cases=("plain", "tls"),
-        how="seconds, p50 of 3 a repetition, interleaved in one run, median of paired ratios",
+        how="each run is the median time of 3 exchanges, and the sides take turns",
         higher_is_better=True,
     )
 
@@ -112,7 +112,7 @@ def dense_shm(long: bool = False) -> Iterator[dict[str, Any]]:
     copies = BareCopy(NBYTES)
     with Ours(train, {"numel": NUMEL}, workers=1, link="shm") as ours, Rpc() as rpc:
         cases = {
-            "ours": lambda: ours.seconds("p50", 5),
+            "paceline": lambda: ours.seconds("p50", 5),
             "copies and update": lambda: statistics.median(copies.copies_and_update(NUMEL) for _ in range(5)),
             "rpc": rpc.awake(lambda: statistics.median(rpc.push_pull(NUMEL) for _ in range(3))),
         }
@@ -124,11 +124,11 @@ def dense_shm(long: bool = False) -> Iterator[dict[str, Any]]:
         ("copies and update", "the copies and the update alone in one thread", 0.6),
     ):
         yield row(
-            f"dense_shm: {what}, {label} / ours",
-            (seen[peer], seen["ours"]),
+            f"dense_shm: {what}, {label} / paceline",
+            (seen[peer], seen["paceline"]),
             target,
-            cases=(peer, "ours"),
-            how="seconds, p50 of 5 (RPC: 3) a repetition, interleaved in one run, median of paired ratios",
+            cases=(peer, "paceline"),
+            how="each run is the median time of 5 exchanges, or of 3 with RPC, and the sides take turns",
             higher_is_better=True,
         )
 
@@ -197,9 +197,9 @@ def small(long: bool = False) -> Iterator[dict[str, Any]]:
         }
         interleave(cases, 1)
         seen = interleave(cases, 7)
-    how = f"seconds, p50 of {rounds} (RPC: {rounds // 6}) a repetition, interleaved"
+    how = f"each run is the median time of {rounds} (RPC: {rounds // 6}) exchanges, and the sides take turns"
     for case, label, bare, rpc_ in (
-        ("links", "push and values of 400 B over our links", 3.0, 20.0),
+        ("links", "push and pull of 400 B, transport only", 3.0, 20.0),
         ("step", "whole step of 100 parameters", None, None),
     ):
         yield row(
@@ -235,7 +235,7 @@ def fusion(long: bool = False) -> Iterator[dict[str, Any]]:
         (seen["many"], seen["one"]),
         1.5,
         cases=("many", "one"),
-        how="seconds, p50 of 40 steps a repetition, interleaved",
+        how="each run is the median time of 40 steps, and the sides take turns",
         higher_is_better=False,
     )
 
@@ -258,10 +258,10 @@ def sync_step(long: bool = False) -> Iterator[dict[str, Any]]:
             seen = interleave(cases, 15 if long else 5)
         for placement, target in (("colocated", 2.0), ("dedicated", None)):
             yield row(
-                f"sync_step: 25 M parameters, {world} workers, DDP on Gloo / ours {placement}",
+                f"sync_step: 25 M parameters, {world} workers, DDP on Gloo / paceline {placement}",
                 (seen["gloo"], seen[placement]),
                 target,
                 cases=("gloo", placement),
-                how="seconds of 2 steps, interleaved; DDP computes a trivial backward besides",
+                how="the time of 2 steps; the sides take turns; DDP also computes a trivial backward pass",
                 higher_is_better=True,
             )

@@ -167,9 +167,8 @@ def device_counts(long: bool = False) -> Iterator[dict[str, Any]]:
 
     from tests.devices.fake_device import environment
 
-    how = (
-        "two workers on the test device, AdamW, clipping, 80 ms a step; the larger count of the two, in steps 11 to 13"
-    )
+    how = "two workers on the test device, AdamW, clipping, 80 ms per step; the larger count of the two, "
+    how += "in steps 11 to 13"
     for way, via, targets in ((DEFAULT, "auto", (0, None, 2)), (SERVERS, "servers", (None,) * 3)):
         with mock.patch.dict(os.environ, environment(devices=2)), Ours(count, workers=2, via=via, lease_s=120) as run:
             steps = [list(map(max, *run.ask("step"))) for _ in range(13)][10:]

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Subset
 
 import paceline
-from benchmarks.harness import Pair, answer, row
+from benchmarks.harness import Pair, answer, flags, row
 from benchmarks.models import SEQUENCE, build, gpt
 from benchmarks.ours import timed
 from examples.bytes_lm import data, loss_of
@@ -26,24 +26,23 @@ from paceline.comm.emulation import namespaces
 
 RATE, SLOWER = "100mbit", "25mbit"
 BATCH, WARMUP = 4, 50
-LOOKS = 25
+EVALUATIONS = 25
 MORE = 1.25
-"""Ours may make so many times the steps, as a step of workers that are apart may teach less."""
+"""paceline may take this multiple of the steps, because local steps learn less than synchronous ones."""
 STORE_PORT = 7001
 
 FAR: dict[str, Any] = {"servers": "colocated", "every": "auto", "codec": "int4", "codec_down": "int4"}
-"""What workers that are far apart do."""
+"""The settings at 100 Mbit/s."""
 
 FARTHER: dict[str, Any] = FAR | {"every": 32, "parts": 4, "delay": 7}
-"""And where the path is so slow that they had better go on computing meanwhile."""
+"""The settings at 25 Mbit/s, where an exchange must overlap with computing."""
 
 HOOKS = ("plain", "fp16", "PowerSGD")
 
 
 def learn(worker: Any) -> None:
-    """So many steps of the examples' GPT with 10 M parameters, on source as text. From half of them on, the loss of
-    held-out text is logged so many times."""
-    steps, looks = worker.args["steps"], worker.args["looks"]
+    """Train a GPT of 10 M parameters on source code, and log the held-out loss during the second half."""
+    steps, evaluations = worker.args["steps"], worker.args["evaluations"]
     examples, held_out = data(0.4 + steps * worker.world * BATCH * SEQUENCE * 1.2e-6, SEQUENCE)
     model = gpt()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, betas=(0.9, 0.95))
@@ -58,23 +57,24 @@ def learn(worker: Any) -> None:
             optimizer.step()
             optimizer.zero_grad()
             worker.log(loss=loss)
-            if looks and worker.rank == 0 and 2 * step > steps and step % (steps // looks) == 0:
-                look(worker, model, held_out)
-    if looks and worker.rank == 0:
-        look(worker, model, held_out)
+            if evaluations and worker.rank == 0 and 2 * step > steps and step % (steps // evaluations) == 0:
+                evaluate(worker, model, held_out)
+    if evaluations and worker.rank == 0:
+        evaluate(worker, model, held_out)
 
 
-def look(worker: Any, model: Any, held_out: Any) -> None:
+def evaluate(worker: Any, model: Any, held_out: Any) -> None:
     """Log the loss of the first held-out sequences."""
     with worker.evaluate():
         worker.log(held_out=loss_of(model, *held_out[:64]))
 
 
-def learnt(steps: int, seed: int, looks: int = LOOKS, **settings: Any) -> tuple[list[tuple[float, float]], float]:
-    """The loss of held-out text against the seconds since training began; and the part of their time that workers
-    computed."""
+def train_and_measure(
+    steps: int, seed: int, evaluations: int = EVALUATIONS, **settings: Any
+) -> tuple[list[tuple[float, float]], float]:
+    """Return the held-out loss by seconds of training, and the share of the time that the workers computed."""
     with tempfile.TemporaryDirectory() as runs:
-        args = {"steps": steps, "looks": looks}
+        args = {"steps": steps, "evaluations": evaluations}
         run = paceline.launch(learn, workers=2, threads=1, seed=seed, args=args, runs=runs, progress=False, **settings)
         computed = mean(row["shares"]["computing"] for row in run.metrics["workers"])
         return curve(Path(run.folder)).metrics.get("held_out", []), computed
@@ -88,7 +88,7 @@ def ddp(pipe: Connection, _index: int, rank: int) -> None:
     steps = {}
     for hook in HOOKS:
         plain, optimizer, loss = build(rank, 2)
-        one = {"bucket_cap_mb": 1000} if hook == "PowerSGD" else {}  # of several, ranks may mix up the order on Gloo
+        one = {"bucket_cap_mb": 1000} if hook == "PowerSGD" else {}  # Gloo may reorder several buckets
         model = DistributedDataParallel(plain, **one)
         _hook(model, hook)
         steps[hook] = model, optimizer, loss
@@ -114,7 +114,7 @@ def _hook(model: DistributedDataParallel, hook: str) -> None:
 
 
 def ddp_steps(count: int) -> dict[str, list[float]]:
-    """Seconds a step of DDP with each hook over the slow path."""
+    """Return DDP's step times on the slow link, for each communication hook."""
     pairs: list[Pair] = []
     with namespaces.star(2, 1e8) as names:
         try:
@@ -144,36 +144,36 @@ def far_apart(long: bool = False) -> Iterator[dict[str, Any]]:
     ddp_s = {hook: mean(seen) for hook, seen in ddp_steps(3).items()}
     near, far, goals = [], [], []
     for seed in range(seeds):
-        goals.append(learnt(steps, seed, via="allreduce")[0][-1][1])
-        far.append(_to(learnt(round(MORE * steps), seed, network=RATE, **FAR)[0], goals[-1]))
-        near.append(_to(learnt(round(MORE * steps), seed, **FAR)[0], goals[-1]))
+        goals.append(train_and_measure(steps, seed, via="allreduce")[0][-1][1])
+        far.append(_seconds_to(train_and_measure(round(MORE * steps), seed, network=RATE, **FAR)[0], goals[-1]))
+        near.append(_seconds_to(train_and_measure(round(MORE * steps), seed, **FAR)[0], goals[-1]))
     how = (
         f"seconds until the held-out loss is that of paceline's all-reduce after {steps} steps ({mean(goals):.3f}); "
-        f"a GPT of 10 M parameters, {BATCH} x {SEQUENCE} bytes a worker and step; ours: {FAR}; "
+        f"a GPT of 10 M parameters, {BATCH} x {SEQUENCE} bytes per worker and step; paceline has {flags(FAR)}; "
         f"DDP: {steps} × its step time"
     )
     for hook in HOOKS:
         yield _row(
-            f"DDP on Gloo, {hook} (extrapolated) / ours",
+            f"DDP on Gloo, {hook} (extrapolated) / paceline",
             [steps * ddp_s[hook]] * seeds,
             far,
             6.0 if hook == "plain" else 1.0,
             how,
         )
-    yield _row("ours / ours on an unlimited link", far, near, 1.15, how, higher_is_better=False)
+    yield _row("paceline / paceline on an unlimited link", far, near, 1.15, how, higher_is_better=False)
     yield row(
-        f"far_apart: the part of their time that workers compute at {SLOWER}",
-        ([learnt(steps, 0, 0, network=SLOWER, **FARTHER)[1]], [1.0]),
+        f"far_apart: share of the time that workers compute at {SLOWER}",
+        ([train_and_measure(steps, 0, 0, network=SLOWER, **FARTHER)[1]], [1.0]),
         0.9,
         unit="of the time",
         cases=("computing", "all"),
-        how=f"the same model; {FARTHER}",
+        how=f"the same model; {flags(FARTHER)}",
         higher_is_better=True,
     )
 
 
-def _to(found: Sequence[tuple[float, float]], goal: float) -> float:
-    """Infinite where it never comes there."""
+def _seconds_to(found: Sequence[tuple[float, float]], goal: float) -> float:
+    """Return the seconds until the loss reaches `goal`, or infinity."""
     return next((seconds for seconds, loss in found if loss <= goal), float("inf"))
 
 

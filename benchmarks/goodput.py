@@ -13,12 +13,12 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from benchmarks.harness import row
+from benchmarks.harness import flags, row
 from tests.support.raw_events import read
 
 COMPUTE_S, SLOWER, GRACE_S, EVERY = 0.05, 4, 0.3, 8
 SHARE = 1 + 1 + 1 / SLOWER
-"""What all three do alone, as a multiple of what one does that is not slow."""
+"""The three workers' throughputs alone, summed, as a multiple of one fast worker's."""
 
 
 def train(worker: Any) -> None:
@@ -39,7 +39,7 @@ def train(worker: Any) -> None:
 
 
 def rate(workers: int, examples: int, **settings: Any) -> tuple[float, float]:
-    """Examples that got into updates a second, and the longest that worker 0 waited at a step before the last ones."""
+    """Return the examples per second that entered updates, and worker 0's longest wait before the run's end."""
     with tempfile.TemporaryDirectory() as runs:
         args = {"examples": examples, "mark": f"{runs}/mark"}
         run = paceline.launch(train, workers=workers, runs=runs, args=args, threads=1, progress=False, **settings)
@@ -51,12 +51,15 @@ def rate(workers: int, examples: int, **settings: Any) -> tuple[float, float]:
 
 def goodput(long: bool = False) -> Iterator[dict[str, Any]]:
     """Throughput of three asynchronous workers: one is 4 times slower, and one is killed and restarted."""
-    settings = {"when": f"quorum:1,{GRACE_S},inverse", "every": EVERY, "on_loss": "restart"}
+    settings = {"when": f"quorum:1,{GRACE_S},inverse", "every": EVERY, "on_failure": "restart"}
     alone = [rate(1, 200, every=EVERY)[0] * SHARE for _ in range(3 if long else 1)]
     seen = [rate(3, 1800, **settings) for _ in alone]
-    how = f"{settings}; computing sleeps {COMPUTE_S} s a step, {SLOWER} times that on worker 2; worker 1 is killed once"
+    how = (
+        f"{flags(settings)}; computing sleeps {COMPUTE_S} s per step, and {SLOWER} times that on worker 2; "
+        "worker 1 is killed once"
+    )
     yield row(
-        "goodput: examples a second in updates / what the three would do alone",
+        "goodput: throughput of three workers / the sum of their throughputs alone",
         ([found for found, _ in seen], alone),
         0.85,
         unit="examples/s",
@@ -65,7 +68,7 @@ def goodput(long: bool = False) -> Iterator[dict[str, Any]]:
         higher_is_better=True,
     )
     yield row(
-        "goodput: the longest wait of a worker that is not slow / the grace",
+        "goodput: longest wait of a fast worker / the quorum's grace period",
         ([waited for _, waited in seen], [GRACE_S] * len(seen)),
         1.1,
         cases=("longest wait", "grace"),

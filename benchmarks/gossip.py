@@ -77,11 +77,11 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
     seen = interleave(ways, 5 if long else 3)
     for via, when in list(cases.items())[1:]:
         yield row(
-            f"gossip: a step where one in {ONE_IN} takes {SLOW_S / COMPUTE_S:g} × as long, allreduce / {via}, {when}",
+            f"step time if one step in {ONE_IN} takes {SLOW_S / COMPUTE_S:g} × as long, allreduce / {via}, {when}",
             (seen["allreduce"], seen[via]),
             1.3 if when == "asp" else None,
             cases=("allreduce", via),
-            how=f"seconds a step, mean of {WORKERS} workers and {steps} steps, interleaved",
+            how=f"the mean step time of {WORKERS} workers and {steps} steps; the sides take turns",
             higher_is_better=True,
         )
     if lacking := namespaces.why_unavailable():
@@ -90,11 +90,11 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         values = dense(Count(WIDTH * WIDTH), codec)
         formula = sent(values, Count(degree(parse(graph), WORKERS)))
         yield row(
-            f"gossip: bytes that a worker's interface sends in a step / the closed form, {graph} of {WORKERS}, {codec}",
+            f"gossip: bytes that a worker sends per step / the formula, {graph} of {WORKERS}, {codec}",
             ([sent_bytes(graph, codec)], [formula]),
             1.05,
             unit="B",
-            cases=("sent", "closed form"),
+            cases=("sent", "formula"),
             how=f"mean of {WORKERS} workers and {STEPS - 5} steps, each on a host of its own",
             higher_is_better=False,
         )

@@ -17,6 +17,8 @@ from typing import Any
 
 import torch
 
+from paceline.model.allocator import keep_freed_memory
+
 END_S = 10.0
 
 
@@ -62,6 +64,11 @@ def row(
         "repetitions": len(ratios),
         "how": how,
     }
+
+
+def flags(settings: dict[str, Any]) -> str:
+    """Return a job's settings as command-line flags in Markdown."""
+    return "`" + " ".join(f"--{key.replace('_', '-')} {value}" for key, value in settings.items()) + "`"
 
 
 def _short(value: float) -> float:
@@ -232,6 +239,7 @@ def _helper(
 ) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C goes to the whole group; the parent closes the pipe
     torch.set_num_threads(threads)
+    keep_freed_memory()  # paceline's processes do this too, and a baseline must not lose by page faults alone
     try:
         function(pipe, index, *arguments)
     except Exception:

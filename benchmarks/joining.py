@@ -106,7 +106,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
             higher_is_better=False,
         )
         yield row(
-            f"{when}: the others' longest step while it joins / their usual one",
+            f"{when}: the other workers' longest step during the join / their usual step",
             (pause, usual),
             2.0,
             cases=("longest", "usual"),

@@ -62,7 +62,7 @@ class Trial:
     def settings(self, place: Path) -> dict[str, Any]:
         """Of the run, which is in `place`."""
         saves = {"replicas": 1} if self.victim.endswith("1") else {"save_every": 7}
-        return SETTINGS | saves | way(self.when) | {"on_loss": "restart", "runs": str(place)}
+        return SETTINGS | saves | way(self.when) | {"on_failure": "restart", "runs": str(place)}
 
     def _is_time(self, run: Path) -> bool:
         """Whether so much has happened; what is to be resumed must have a cut."""
@@ -101,11 +101,11 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
     for victim, passes in results.items():
         how = f"{len(passes)} runs of 2 workers and 2 servers; {time.monotonic() - began_s:.0f} s for all trials"
         yield row(
-            f"runs that end as they should / all, killed: {victim}",
+            f"share of runs that recover, after SIGKILL to: {victim}",
             ([sum(passes)], [float(len(passes))]),
             1.0,
             "runs",
-            cases=("as they should", "all"),
+            cases=("recovered", "all"),
             how=how,
             higher_is_better=True,
         )

@@ -37,8 +37,8 @@ def local_steps(long: bool = False) -> Iterator[dict[str, Any]]:
                 f'local_steps: {what} of {workers} workers, every = "auto" / every = 1',
                 (values["auto"], values[1]),
                 target,
-                unit="bits a byte" if place == 0 else "exchanges",
+                unit="bits per byte" if place == 0 else "exchanges",
                 cases=("auto", "each step"),
-                how=f"the example GPT of bytes, {EXAMPLES} x 64 bytes a step in all, one pass; three seeds",
+                how=f"the example byte-level GPT, {EXAMPLES} x 64 bytes per global batch, one pass; three seeds",
                 higher_is_better=False,
             )

@@ -59,15 +59,15 @@ def fsdp(long: bool = False) -> Iterator[dict[str, Any]]:
         Pair(_by_hand, folder, count=RANKS) as theirs,
         Ours(_train, workers=1, parallel={"fsdp": RANKS}) as ours,
     ):
-        cases = {"FSDP2": lambda: theirs.ask_all("step")[0], "ours": lambda: ours.seconds("step")}
+        cases = {"FSDP2": lambda: theirs.ask_all("step")[0], "paceline": lambda: ours.seconds("step")}
         interleave(cases, 3)
         seen = interleave(cases, 41 if long else 15)
     yield row(
-        "fsdp: a step of FSDP2 assembled by hand / ours",
-        (seen["FSDP2"], seen["ours"]),
+        "fsdp: a step of FSDP2 assembled by hand / paceline",
+        (seen["FSDP2"], seen["paceline"]),
         0.95,
-        cases=("FSDP2", "ours"),
-        how=f"a GPT of 10 M parameters with AdamW and clipping, {RANKS} ranks of one thread on Gloo, "
+        cases=("FSDP2", "paceline"),
+        how=f"a GPT of 10 M parameters with fused AdamW and clipping, {RANKS} ranks of one thread on Gloo, "
         f"{BATCH} x {SHAPE['context']} tokens per rank, in turn",
         higher_is_better=True,
     )
@@ -93,7 +93,7 @@ def _step(model: GPT, optimizer: torch.optim.Optimizer, batches: Iterator[torch.
 
 def _train(worker: Any) -> None:
     model, loader = _build()
-    model, optimizer, loader = worker.prepare(model, torch.optim.AdamW(model.parameters()), loader)
+    model, optimizer, loader = worker.prepare(model, torch.optim.AdamW(model.parameters(), fused=True), loader)
     batches = iter(loader)
     answer(worker, step=lambda: timed(lambda: _step(model, optimizer, batches)))
 
@@ -105,6 +105,6 @@ def _by_hand(pipe: Connection, rank: int, folder: str) -> None:
     model, loader = _build()
     for module in (*model.blocks, model):
         fully_shard(module, mesh=mesh)
-    optimizer, batches = torch.optim.AdamW(model.parameters()), iter(loader)
+    optimizer, batches = torch.optim.AdamW(model.parameters(), fused=True), iter(loader)
     harness.answer(pipe, step=lambda: timed(lambda: _step(model, optimizer, batches)))
     dist.destroy_process_group()

@@ -16,6 +16,9 @@ from benchmarks.peers import GlooDDP
 from examples.bytes_lm import GPT, VOCABULARY
 
 SEQUENCE, BATCH = 64, 4
+DDP, ALONE = "DDP on Gloo", "no communication"
+DEFAULT, COLOCATED = "its defaults", "`--servers colocated --overlap full`"
+OVER_TORCH, OVER_LINKS = "`--via allreduce:torch`", "`--via allreduce:links`"
 
 
 def gpt() -> nn.Module:
@@ -37,9 +40,9 @@ def drawn(rank: int) -> Callable[[nn.Module], torch.Tensor]:
 
 
 def build(rank: int, world: int) -> tuple[nn.Module, torch.optim.Optimizer, Callable[[nn.Module], torch.Tensor]]:
-    """What the peers train."""
+    """Return the model, optimizer and loss function that both paceline and the baselines use."""
     model = gpt()
-    return model, torch.optim.AdamW(model.parameters(), lr=1e-3), drawn(rank)
+    return model, torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True), drawn(rank)
 
 
 def prepare_step(worker: Any) -> Callable[[], None]:
@@ -60,8 +63,7 @@ def train_gpt(worker: Any) -> None:
 
 
 def real_model(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Steps of the GPT of the examples at 10 million parameters, AdamW, 2 workers, against DDP on Gloo and against two
-    processes that do not communicate at all."""
+    """Steps of a GPT of 10 M parameters on two workers, against DDP and two processes that do not communicate."""
     steps = 6 if long else 3
     with (
         Ours(train_gpt, workers=2, servers="colocated", overlap="full") as full,
@@ -71,27 +73,29 @@ def real_model(long: bool = False) -> Iterator[dict[str, Any]]:
         GlooDDP(2, "benchmarks.models:build") as gloo,
     ):
         cases = {
-            "ours": lambda: full.seconds("steps", steps),
-            "ours by default": lambda: plain.seconds("steps", steps),
-            "ours, all-reduce over torch": lambda: over_torch.seconds("steps", steps),
-            "ours, all-reduce over links": lambda: over_links.seconds("steps", steps),
-            "gloo": lambda: gloo.steps(steps),
-            "alone": lambda: gloo.steps(steps, "alone"),
+            DEFAULT: lambda: plain.seconds("steps", steps),
+            COLOCATED: lambda: full.seconds("steps", steps),
+            OVER_TORCH: lambda: over_torch.seconds("steps", steps),
+            OVER_LINKS: lambda: over_links.seconds("steps", steps),
+            DDP: lambda: gloo.steps(steps),
+            ALONE: lambda: gloo.steps(steps, "alone"),
         }
         interleave(cases, 1)
         seen = interleave(cases, 15 if long else 5)
-    how = f"seconds of {steps} steps of {BATCH} x {SEQUENCE} bytes a worker, interleaved; ours: colocated, overlap full"
-    targets = {("ours", "gloo"): 1.15, ("ours", "alone"): 0.95, ("ours, all-reduce over torch", "gloo"): 0.98}
-    for kind in (kind for kind in cases if kind.startswith("ours")):
-        for peer, label in (("gloo", "DDP on Gloo"), ("alone", "two that do not communicate")):
-            yield row(
-                f"real_model: GPT of 10 M parameters, 2 workers, {label} / {kind}",
-                (seen[peer], seen[kind]),
-                targets.get((kind, peer)),
-                cases=(peer, kind),
-                how=how,
-                higher_is_better=True,
-            )
+    how = (
+        f"the time of {steps} steps of a GPT of 10 M parameters, with {BATCH} x {SEQUENCE} tokens on each of two "
+        "workers; the sides take turns; all have fused AdamW and the same allocator settings"
+    )
+    for baseline, setting, target in (
+        (DDP, DEFAULT, None),
+        (DDP, COLOCATED, 1.15),
+        (DDP, OVER_TORCH, 0.98),
+        (DDP, OVER_LINKS, None),
+        (ALONE, DEFAULT, None),
+        (ALONE, COLOCATED, 0.95),
+    ):
+        times, sides = (seen[baseline], seen[setting]), (baseline, "paceline")
+        yield row(f"{baseline} / paceline with {setting}", times, target, cases=sides, how=how, higher_is_better=True)
 
 
 class Tower(nn.Module):
@@ -178,7 +182,7 @@ def overlap(long: bool = False) -> Iterator[dict[str, Any]]:
             (seen[kind], longer),
             target,
             cases=(kind, "the longer"),
-            how=f"seconds a step; computing sleeps {compute_s} s; exchange alone "
+            how=f"times are per step; computing sleeps {compute_s} s; exchange alone "
             f"{statistics.median(seen['exchange alone']):.3f} s on a link shaped to {rate / 1e6:.0f} Mbit/s each way",
             higher_is_better=False,
         )

@@ -23,7 +23,6 @@ from benchmarks import harness
 from benchmarks.harness import Pair, interleave, row
 from benchmarks.ours import Ours, answer, timed
 from examples.bytes_lm import Block
-from paceline.model.allocator import keep_freed_memory
 
 LAYERS, WIDTH, TOKENS, BATCH, MICRO_BATCHES = 8, 256, 128, 16, 8
 BYTES, WORDS = 256, 8192
@@ -32,9 +31,6 @@ SLEEP_S = 0.04
 M_MMAP_THRESHOLD = -3
 
 SETUP = f"a GPT of {LAYERS} layers and width {WIDTH}, {BATCH} x {TOKENS} tokens in {MICRO_BATCHES} micro-batches"
-
-TUNED = "one process that keeps freed memory"
-"""Separates the gain of the second stage from that of the ranks' allocator settings."""
 
 Rows = Iterator[dict[str, Any]]
 
@@ -51,12 +47,10 @@ def _throughput(repetitions: int) -> Rows:
         with (
             tempfile.TemporaryDirectory() as folder,
             Pair(_baselines, folder, vocabulary, count=2) as theirs,
-            Pair(_tuned_process, vocabulary) as tuned,
             _launch(_train, {"vocabulary": vocabulary}) as ours,
         ):
             cases = {
                 "one process": lambda: theirs.ask(0, "step"),
-                TUNED: lambda: tuned.ask(0, "step"),
                 "GPipe": lambda: ours.seconds("step", "GPipe"),
                 "1F1B": lambda: ours.seconds("step", "1F1B"),
                 "PyTorch's 1F1B": lambda: max(theirs.ask_all("pipelined_step")),
@@ -66,15 +60,15 @@ def _throughput(repetitions: int) -> Rows:
         for baseline, case, target in (
             ("one process", "GPipe", 1.45),
             ("one process", "1F1B", 1.45),
-            (TUNED, "1F1B", None),
             ("PyTorch's 1F1B", "1F1B", 0.95),
         ):
             yield row(
-                f"pipeline: a step of {baseline} / our {case} on two stages, vocabulary {vocabulary}",
+                f"pipeline: a step of {baseline} / paceline's {case} on two stages, vocabulary {vocabulary}",
                 (seen[baseline], seen[case]),
                 target,
-                cases=(baseline, "ours"),
-                how=f"{SETUP}, AdamW, one thread per process, in turn; PyTorch's stages are cut by parameter count",
+                cases=(baseline, "paceline"),
+                how=f"{SETUP}; every process has one thread and fused AdamW, and keeps freed memory; the sides take "
+                "turns; PyTorch's stages are cut by parameter count",
                 higher_is_better=True,
             )
 
@@ -105,7 +99,7 @@ def _sleeping_stages(repetitions: int) -> Rows:
     ideal = [3 * SLEEP_S * (MICRO_BATCHES + 4 - 1)] * repetitions
     for schedule, seconds in seen.items():
         name = f"pipeline: share of the ideal efficiency m / (m + s - 1), {schedule} on four stages"
-        yield row(name, (ideal, seconds), 0.9, cases=("ideal", "ours"), how=how, higher_is_better=True)
+        yield row(name, (ideal, seconds), 0.9, cases=("ideal", "paceline"), how=how, higher_is_better=True)
 
     args = {"blocks": 6, "seconds": [SLEEP_S / 4, SLEEP_S / 2]}
     with _launch(_sleep, args, {"cuts": [3]}) as even, _launch(_sleep, args) as balanced:
@@ -158,7 +152,7 @@ def _peak_mb(backward: Callable[[], Any]) -> float:
 
 
 def _serve(worker: Any, model: nn.Module, loader: DataLoader, loss: Callable[[nn.Module, Tensor], Tensor]) -> None:
-    model, optimizer, loader = worker.prepare(model, torch.optim.AdamW(model.parameters()), loader)
+    model, optimizer, loader = worker.prepare(model, torch.optim.AdamW(model.parameters(), fused=True), loader)
     batches = iter(loader)
     passes = {
         "GPipe": lambda batch: loss(model, batch).backward(),
@@ -203,13 +197,6 @@ def _unsplit_memory(pipe: Connection, rank: int) -> None:
     harness.answer(pipe, memory=lambda: _peak_mb(lambda: _loss(model, batch).backward()))
 
 
-def _tuned_process(pipe: Connection, _: int, vocabulary: int) -> None:
-    keep_freed_memory()
-    model, loader = _build(vocabulary)
-    optimizer, ids = torch.optim.AdamW(model.parameters()), next(iter(loader))
-    harness.answer(pipe, step=lambda: _timed_step(lambda: _loss(model, ids).backward(), optimizer))
-
-
 def _baselines(pipe: Connection, rank: int, folder: str, vocabulary: int) -> None:
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
@@ -219,7 +206,7 @@ def _baselines(pipe: Connection, rank: int, folder: str, vocabulary: int) -> Non
     cut = round((LAYERS + head.weight.numel() / sum(each.numel() for each in blocks[0].parameters())) / 2)
     stage = nn.Sequential(blocks[cut:], norm, head) if rank else nn.Sequential(embedding, blocks[:cut])
     schedule = Schedule1F1B(PipelineStage(stage, rank, 2, torch.device("cpu")), MICRO_BATCHES, _cross_entropy)
-    whole_optimizer, stage_optimizer = (torch.optim.AdamW(each.parameters()) for each in (whole, stage))
+    whole_optimizer, stage_optimizer = (torch.optim.AdamW(each.parameters(), fused=True) for each in (whole, stage))
     ids = next(iter(loader))
 
     def pipelined() -> None:

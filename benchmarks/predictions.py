@@ -26,8 +26,8 @@ from paceline.simulate.prediction import prediction_log
 
 SECONDS = 2.0
 HOW = (
-    f"predicted / measured - 1; AdamW, batches of {BATCH}, one torch thread, {SECONDS:g} s a run and {STEPS} steps at "
-    "least; a run that others on the machine disturbed is made up to three times, and the least disturbed counts"
+    f"predicted / measured - 1; AdamW, batches of {BATCH}, one torch thread, {SECONDS:g} s per run and {STEPS} steps "
+    "at least; a run that other load disturbed is tried up to three times, and the least disturbed counts"
 )
 BUILDS = {"small": f"{perceptron.__file__}:small", "10 M": f"{perceptron.__file__}:large"}
 LINKS: tuple[dict[str, Any], ...] = (
@@ -100,12 +100,12 @@ def predictions(long: bool = False) -> Iterator[dict[str, Any]]:
             yield row
     calibrations, split = calibrations[: len(cases)], calibrations[len(cases) :]
     errors = [abs(calibration.errors["step_s"]) for calibration in calibrations]
-    yield _row("median error of a step's seconds", [statistics.median(errors)], 0.05)
-    yield _row("worst error of a step's seconds", [max(errors)], 0.15)
+    yield _row("median error of the step time", [statistics.median(errors)], 0.05)
+    yield _row("worst error of the step time", [max(errors)], 0.15)
     for process in ("worker", "server"):
         key = f"{process}_peak_bytes"
         memory = [calibration.errors[key] for calibration in calibrations if key in calibration.errors]
-        yield _row(f"worst error of a {process}'s peak memory, never under", memory, 0.05)
+        yield _row(f"worst error of a {process}'s peak memory, which must not be underestimated", memory, 0.05)
     yield _row("worst error of a split model's step", [max(abs(each.errors["step_s"]) for each in split)], 0.15)
 
 
@@ -132,7 +132,7 @@ def _compare(profile: hardware.Profile, model: str, **settings: Any) -> tuple[Ca
 def _label(model: str, workers: int, link: str, link_bits_per_s: float = 0.0, **settings: Any) -> str:
     words = [f"{model} model", f"{workers} worker{'s' * (workers > 1)}", link]
     words += [f"{link_bits_per_s / 1e6:g} Mbit/s per connection"] if link_bits_per_s else []
-    return ", ".join([*words, *(f"{key} {value}" for key, value in settings.items())])
+    return ", ".join([*words, *(f"`--{key} {value}`" for key, value in settings.items())])
 
 
 def _row(name: str, errors: Sequence[float], target: float | None, how: str = HOW) -> dict[str, Any]:

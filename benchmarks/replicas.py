@@ -46,9 +46,9 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
     for name, width in WIDTHS.items():
         cases = {f"replicas = {count}": functools.partial(step_s, width, count) for count in (1, 0)}
         seen = interleave(cases, 9 if long else 3)
-        how = f"{UPDATES} updates of {WORKERS} workers and 1 server, Adam; the run's folder is the temporary one"
+        how = f"{UPDATES} updates of {WORKERS} workers and 1 server, Adam; the run folder is in TMPDIR"
         yield row(
-            f"a step with replicas = 1 / without, {name} parameters",
+            f"step time with replicas = 1 / without, {name} parameters",
             (seen["replicas = 1"], seen["replicas = 0"]),
             None,
             cases=("replicas = 1", "replicas = 0"),

@@ -1,7 +1,8 @@
-"""Write the rows of one benchmark into docs/speed.md, between `<!-- NAME -->` and `<!-- /NAME -->`.
+"""Store the rows of a benchmark in `benchmarks/results/`, and format them as Markdown.
 
-`python -m benchmarks NAME --write` measures and writes. `python -m benchmarks.report NAME rows.jsonl [--long]` writes
-output that was saved earlier; run it on the machine that measured, because it records that machine's hardware.
+`python -m benchmarks NAME --write` measures and stores. `python -m benchmarks.report NAME rows.jsonl [--long]` stores
+output that was saved earlier; run it on the machine that measured, because it records that machine's hardware, and then
+run `make docs`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import torch
 
 from paceline.config.cpu_count import cores
 
-PAGE = Path(__file__).parent.parent / "docs" / "speed.md"
+RESULTS = Path(__file__).parent / "results"
 
 Row = dict[str, Any]
 
@@ -37,16 +38,28 @@ def read(path: Path) -> list[Row]:
     return list(rows.values())
 
 
-def write(name: str, rows: list[Row], long: bool = False, page: Path = PAGE) -> None:
-    """Replace the rows of benchmark `name`, and leave the rest of the page as it is."""
+def store(name: str, rows: list[Row], long: bool = False, took_s: float = 0.0, results: Path = RESULTS) -> None:
+    """Replace the stored result of benchmark `name`, including any caveat that described the earlier run."""
     if not rows:
-        raise SystemExit(f"{name} has no rows, so {page.name} is unchanged")
-    before, opening, rest = page.read_text("utf-8").partition(f"<!-- {name} -->")
-    _, closing, after = rest.partition(f"<!-- /{name} -->")
-    if not closing:
-        raise SystemExit(f"{page.name} has no section for {name}: add the lines <!-- {name} --> and <!-- /{name} -->")
-    body = section(name, rows, long, f"{machine()}, {datetime.date.today().isoformat()}")
-    page.write_text(f"{before}{opening}\n{body}\n{closing}{after}", "utf-8")
+        raise SystemExit(f"{name} has no rows, so its stored result is unchanged")
+    result = {"date": datetime.date.today().isoformat(), "machine": machine(), "long": long}
+    result |= {"took_s": round(took_s)} if took_s else {}
+    result["rows"] = [row | {"name": row["name"].removeprefix(f"{name}: ")} for row in rows]
+    (results / f"{name}.json").write_text(json.dumps(result, indent=1, ensure_ascii=False) + "\n", "utf-8")
+
+
+def load(name: str, results: Path = RESULTS) -> dict[str, Any]:
+    """Return a stored result, which is empty if the benchmark has never run."""
+    path = results / f"{name}.json"
+    return json.loads(path.read_text("utf-8")) if path.exists() else {}
+
+
+def stored_section(name: str, results: Path = RESULTS) -> str:
+    if not (result := load(name, results)):
+        return f"`python -m benchmarks {name}` has not been run."
+    return section(
+        name, result["rows"], result["long"], f"{result['date']}: {result['machine']}", result.get("caveat", "")
+    )
 
 
 def machine() -> str:
@@ -65,7 +78,7 @@ def machine() -> str:
     )
 
 
-def section(name: str, rows: list[Row], long: bool, measured_on: str) -> str:
+def section(name: str, rows: list[Row], long: bool, measured_on: str, caveat: str = "") -> str:
     """Return the Markdown for one benchmark: its table, each distinct method once, its command and its hardware."""
     methods = list(dict.fromkeys(filter(None, map(_method, rows))))
     lines = ["| Measurement | Result | Target | Runs (range) | Medians |", "|---|--:|---|---|---|"]
@@ -76,6 +89,7 @@ def section(name: str, rows: list[Row], long: bool, measured_on: str) -> str:
         cells = [row["name"].removeprefix(f"{name}: ") + note, f"{row['ratio']:g}", _target(row), _runs(row), medians]
         lines.append("| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |")
     notes = [f"Method{f' [{i}]' if len(methods) > 1 else ''}: {method}." for i, method in enumerate(methods, 1)]
+    notes += [caveat] if caveat else []
     notes.append(f"`python -m benchmarks {name}{' --long' if long else ''}` on {measured_on}.")
     wrapper = textwrap.TextWrapper(120, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
     return "\n".join([*lines, "", *map(wrapper.fill, notes)])
@@ -103,4 +117,4 @@ if __name__ == "__main__":
     parser.add_argument("rows", type=Path, help="the JSON lines that it printed")
     parser.add_argument("--long", action="store_true", help="it ran with --long")
     arguments = parser.parse_args()
-    write(arguments.name, read(arguments.rows), arguments.long)
+    store(arguments.name, read(arguments.rows), arguments.long)

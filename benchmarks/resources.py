@@ -34,16 +34,17 @@ def cpu_cost(long: bool = False) -> Iterator[dict[str, Any]]:
                 bare.exchange(NBYTES, NBYTES)
             return (bare.cpu_s() - before) / (2 * EXCHANGES * NBYTES / 1e9)
 
-        cases = {"ours": of_ours, "bare": of_bare}
+        cases = {"paceline": of_ours, "bare": of_bare}
         interleave(cases, 1)
         seen = interleave(cases, 15 if long else 7)
     yield row(
         "cpu_cost: CPU seconds per GB, push + update + pull over TCP / a bare socket",
-        (seen["ours"], seen["bare"]),
+        (seen["paceline"], seen["bare"]),
         1.3,
         unit="CPU s/GB",
-        cases=("ours", "bare"),
-        how=f"user and system time of all processes over {EXCHANGES} exchanges of 100 MB each way; ours also updates",
+        cases=("paceline", "bare"),
+        how=f"user and system time of all processes over {EXCHANGES} exchanges of 100 MB each way; "
+        "paceline also updates",
         higher_is_better=False,
     )
 

@@ -52,7 +52,7 @@ def saving(long: bool = False) -> Iterator[dict[str, Any]]:
         interleave(cases, 1)
         seen = interleave(cases, 11 if long else 5)
     yield row(
-        f"saving: a step in a run that is saved every {EVERY_S} s / in one that is not",
+        f"saving: step time with a checkpoint every {EVERY_S} s / without checkpoints",
         (seen["saved"], seen["not saved"]),
         1.03,
         cases=("saved", "not saved"),
@@ -84,7 +84,7 @@ def killed_saves(long: bool = False) -> Iterator[dict[str, Any]]:
         ([float(whole)], [float(trials)]),
         1.0,
         unit="kills",
-        cases=("whole", "kills"),
+        cases=("intact", "all"),
         how=f"SIGKILL within the time of 4 consecutive checkpoints of 4 MB; {last - 9} were completed",
         higher_is_better=True,
     )

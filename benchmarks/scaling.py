@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from statistics import median
@@ -9,7 +11,7 @@ from typing import Any
 
 from benchmarks.harness import Unavailable, row
 from benchmarks.scaling_jobs import POWERSGD_RANK, Recipe, task_of
-from benchmarks.scaling_runs import Result, ddp, plain, served
+from benchmarks.scaling_runs import Result, ddp, plain, post_local_sgd, served
 from paceline.comm.emulation import namespaces
 
 Rows = Iterator[dict[str, Any]]
@@ -19,12 +21,18 @@ LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
 GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
 MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 4_800, 8, 4e-4)
 GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
+PERIODS = (12, 36)
+"""The intervals with which post-local SGD is tried. The faster one counts."""
 
 TOLERANCE, GROWTH, ATTEMPTS = 1.005, 1.15, 6
 
 
+def _name(method: Callable[[Recipe], Result]) -> str:
+    return getattr(method, "func", method).__name__
+
+
 def _run(method: Callable[[Recipe], Result], recipe: Recipe) -> Result:
-    print(f"{method.__name__}: {recipe} ...", end=" ", file=sys.stderr, flush=True)
+    print(f"{_name(method)}: {recipe} ...", end=" ", file=sys.stderr, flush=True)
     result = method(recipe)
     print(f"{result.seconds:.1f} s, held-out loss {result.loss:.4f}. {result.choice}", file=sys.stderr, flush=True)
     return result
@@ -37,7 +45,7 @@ def _reach(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> 
         result = _run(method, recipe._replace(examples=2 * recipe.batch * steps, seed=goal.recipe.seed))
         if result.loss <= TOLERANCE * goal.loss:
             return result
-    raise Unavailable(f"{method.__name__} did not reach a loss of {goal.loss:.4f} with {result.recipe}")
+    raise Unavailable(f"{_name(method)} did not reach a loss of {goal.loss:.4f} with {result.recipe}")
 
 
 def _pairs(recipes: tuple[Recipe, Recipe], seeds: int) -> tuple[list[Result], list[Result]]:
@@ -54,18 +62,19 @@ def _pairs(recipes: tuple[Recipe, Recipe], seeds: int) -> tuple[list[Result], li
 def _described(results: Sequence[Result]) -> str:
     recipe, examples = results[0].recipe, median(result.recipe.examples for result in results)
     loss = median(result.loss for result in results)
-    return f"{examples:,.0f} examples, batch {recipe.batch}, learning rate {recipe.lr:g}, held-out loss {loss:.3f}"
+    text = f"{examples:,.0f} examples, batch {recipe.batch}, learning rate {recipe.lr:g}, held-out loss {loss:.3f}"
+    return "; ".join(filter(None, [text, results[0].choice]))
 
 
 def _speedup(
     job: str, other: str, theirs: Sequence[Result], ours: Sequence[Result], target: float | None
 ) -> dict[str, Any]:
     return row(
-        f"{job}, {other} / ours",
+        f"{job}, {other} / paceline",
         ([result.seconds for result in theirs], [result.seconds for result in ours]),
         target,
-        cases=(other, "ours"),
-        how=f"{other}: {_described(theirs)}. Ours: {_described(ours)}; {ours[0].choice}",
+        cases=(other, "paceline"),
+        how=f"{other}: {_described(theirs)}. paceline: {_described(ours)}",
         higher_is_better=True,
     )
 
@@ -79,17 +88,17 @@ def scaling_lora(long: bool = False) -> Rows:
         ([result.start_bytes / 1e6 for result in together], [5.0] * len(together)),
         1.0,
         unit="MB",
-        cases=("ours", "allowed"),
+        cases=("paceline", "allowed"),
         how="the remote worker's bytes in both directions, including the bandwidth probe and the whole first step",
         higher_is_better=False,
     )
     pair = plain(LORA[1]._replace(examples=8 * LORA[1].batch), copies=2)
     yield row(
-        "scaling_lora: peak memory, ours / two plain processes",
+        "scaling_lora: peak memory, paceline / two plain processes",
         ([result.peak_bytes / 1e6 for result in together], [pair.peak_bytes / 1e6] * len(together)),
         1.15,
         unit="MB",
-        cases=("ours", "two plain processes"),
+        cases=("paceline", "two plain processes"),
         how="batch 2 in each process; summed peak resident sizes, and only the private memory of the forked server",
         higher_is_better=False,
     )
@@ -101,9 +110,22 @@ def scaling_minilm(long: bool = False) -> Rows:
 
 
 def scaling_gpt(long: bool = False) -> Rows:
-    """A small GPT from scratch on the same machines, against one plain process and DDP with PowerSGD."""
+    """A small GPT from scratch on the same machines, against one process, DDP with PowerSGD, and post-local SGD."""
     alone, together = _pairs(GPT, 3)
     yield _speedup("scaling_gpt: GPT from scratch", "one process", alone, together, 1.6)
     peers = [_reach(ddp, GPT_DDP, goal) for goal in alone[: 3 if long else 1]]
     name = f"DDP with PowerSGD of rank {POWERSGD_RANK}"
     yield _speedup("scaling_gpt: GPT from scratch", name, peers, together[: len(peers)], 1.3)
+    peers = [_best_post_local_sgd(goal) for goal in alone[: len(peers)]]
+    yield _speedup("scaling_gpt: GPT from scratch", "post-local SGD", peers, together[: len(peers)], 1.3)
+
+
+def _best_post_local_sgd(goal: Result) -> Result:
+    """Start from paceline's recipe, and return the fastest run that reaches the loss of `goal`."""
+    results = []
+    for period in PERIODS:
+        with contextlib.suppress(Unavailable):
+            results.append(_reach(functools.partial(post_local_sgd, period=period), GPT[1], goal))
+    if not results:
+        raise Unavailable(f"post-local SGD did not reach a loss of {goal.loss:.4f} with any period of {PERIODS}")
+    return min(results, key=lambda result: result.seconds)

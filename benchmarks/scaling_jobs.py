@@ -1,6 +1,7 @@
 """The training jobs of the `scaling` benchmark. One loop serves a plain process, DDP and paceline.
 
-`python -m benchmarks.scaling_jobs RECIPE WEIGHTS` trains without paceline, under DDP if RANK is set.
+`python -m benchmarks.scaling_jobs RECIPE WEIGHTS` trains without paceline, on two ranks if RANK is set.
+SYNCHRONIZE then says how: "ddp", "powersgd", or the number of steps between two averages of post-local SGD.
 """
 
 from __future__ import annotations
@@ -80,14 +81,20 @@ def task_of(recipe: Recipe) -> Task:
     return task
 
 
-def fit(recipe: Recipe, worker: Any = None, ddp_rank: int | None = None) -> nn.Module:
+def fit(recipe: Recipe, worker: Any = None, rank: int | None = None) -> nn.Module:
     """Train with fused AdamW, clipping, and a learning rate that warms up for a tenth of the run and decays to zero."""
     task = task_of(recipe)
     model, tensors = task.model, task.train
-    if ddp_rank is not None:
-        model, tensors = _with_ddp(model, ddp_rank), tuple(tensor[ddp_rank::2] for tensor in tensors)
+    method = "" if rank is None else os.environ["SYNCHRONIZE"]
+    if rank is not None:
+        torch.distributed.init_process_group("gloo", init_method=os.environ["DDP_STORE"], rank=rank, world_size=2)
+        tensors = tuple(tensor[rank::2] for tensor in tensors)
+    if method in ("ddp", "powersgd"):
+        model = _with_ddp(model, compresses=method == "powersgd")
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=recipe.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+    if method.isdigit():
+        optimizer = _with_local_steps(optimizer, int(method))
     loader: Any = DataLoader(TensorDataset(*tensors), batch_size=recipe.batch)
     if worker is not None:
         model, optimizer, loader = worker.prepare(model, optimizer, loader)
@@ -99,15 +106,30 @@ def fit(recipe: Recipe, worker: Any = None, ddp_rank: int | None = None) -> nn.M
             nn.utils.clip_grad_norm_(trained, 1.0)
             optimizer.step()
             optimizer.zero_grad()
+    if method.isdigit():
+        _average(trained)
     return task.model
 
 
-def _with_ddp(model: nn.Module, rank: int) -> nn.Module:
-    """PowerSGD compresses the gradients if DDP_COMPRESSES is set."""
+def _with_local_steps(optimizer: torch.optim.Optimizer, period: int) -> Any:
+    """Return PyTorch's post-local SGD without a synchronous warm-up. Both ranks have seeded the same weights."""
+    from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+    from torch.distributed.optim import PostLocalSGDOptimizer
+
+    return PostLocalSGDOptimizer(optimizer, PeriodicModelAverager(period))
+
+
+def _average(parameters: list[nn.Parameter]) -> None:
+    """Average the steps since the last period's end, as paceline does when a run ends."""
+    from torch.distributed.algorithms.model_averaging.utils import average_parameters
+
+    average_parameters(iter(parameters), torch.distributed.group.WORLD)
+
+
+def _with_ddp(model: nn.Module, compresses: bool) -> nn.Module:
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
 
-    torch.distributed.init_process_group("gloo", init_method=os.environ["DDP_STORE"], rank=rank, world_size=2)
-    if not os.environ.get("DDP_COMPRESSES"):
+    if not compresses:
         return nn.parallel.DistributedDataParallel(model, broadcast_buffers=False, init_sync=False)
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1000)  # Gloo may reorder several buckets
     state = power.PowerSGDState(None, matrix_approximation_rank=POWERSGD_RANK, start_powerSGD_iter=10)
@@ -132,7 +154,7 @@ def held_out_loss(recipe: Recipe, weights: dict[str, Tensor]) -> float:
 
 if __name__ == "__main__":
     rank = int(os.environ["RANK"]) if "RANK" in os.environ else None
-    result = fit(Recipe(*json.loads(sys.argv[1])), ddp_rank=rank)
+    result = fit(Recipe(*json.loads(sys.argv[1])), rank=rank)
     if not rank:
         save_file({name: p.detach() for name, p in result.named_parameters() if p.requires_grad}, sys.argv[2])
     if rank is not None:

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 import paceline
 from benchmarks.scaling_jobs import Recipe, held_out_loss
 from paceline.comm.emulation import namespaces
-from paceline.runtime.process import allocator
+from paceline.model import allocator
 from tests.support.raw_events import stream
 
 BITS_PER_S, LATENCY_S = 100e6, 0.02
@@ -47,7 +47,7 @@ class Commands:
 
     def start(self, *words: str, host: str = "", **variables: str) -> None:
         env = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"} | variables
-        env |= dict.fromkeys(allocator.SETTINGS[:2], str(allocator.LARGEST))  # baselines get our malloc tuning too
+        env |= dict.fromkeys(allocator.SETTINGS[:2], str(allocator.LARGEST))  # the same allocator on all sides
         env["HF_HUB_OFFLINE"] = "1"  # the emulated hosts reach only each other
         with namespaces.inside(host) if host else contextlib.nullcontext(), (self.folder / "log").open("ab") as log:
             self.processes.append(subprocess.Popen([sys.executable, "-m", *words], env=env, stdout=log, stderr=log))
@@ -102,10 +102,19 @@ def plain(recipe: Recipe, copies: int = 1) -> Result:
 
 def ddp(recipe: Recipe, compresses: bool = True) -> Result:
     """DDP on two hosts: with PowerSGD, or else exact and without sending the initial weights."""
+    return _on_gloo(recipe, "powersgd" if compresses else "ddp")
+
+
+def post_local_sgd(recipe: Recipe, period: int) -> Result:
+    """PyTorch's post-local SGD on two hosts, which average their weights every `period` steps."""
+    return _on_gloo(recipe, str(period))._replace(choice=f"an average every {period} steps")
+
+
+def _on_gloo(recipe: Recipe, method: str) -> Result:
     with _two_hosts() as hosts, _commands() as commands:
         weights = commands.folder / "weights"
         gloo = {"DDP_STORE": f"file://{commands.folder}/store", "GLOO_SOCKET_IFNAME": "eth0"}
-        gloo["DDP_COMPRESSES"] = "1" * compresses
+        gloo["SYNCHRONIZE"] = method
         for rank, host in enumerate(hosts):
             commands.start(JOBS, json.dumps(recipe), str(weights), host=host, RANK=str(rank), **gloo)
         return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)

@@ -83,10 +83,10 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         seen = [step(workers) for _ in range(9 if long else 3)]
         yield {
             **row(
-                f"messages of the coordinator a step / {workers} colocated workers",
+                f"coordinator messages per step and worker, {workers} colocated workers",
                 ([messages for messages, _ in seen], [workers] * len(seen)),
                 6.0,
-                unit="messages",
+                unit="",
                 cases=("messages", "workers"),
                 how="simulated, each worker up to 1% slower than the fastest",
                 higher_is_better=False,

@@ -190,7 +190,7 @@ def _throughput(spark: Any, folder: Path, rows: int, seconds: float, repetitions
             target,
             "examples/s",
             cases=(first, second),
-            how=f"{seconds:g} s of a 1.1M-parameter perceptron with batches of {BATCH}, one thread a process, over "
+            how=f"{seconds:g} s of a 1.1M-parameter perceptron with batches of {BATCH}, one thread per process, over "
             f"TCP; paceline reads a DataFrame of {rows:,} rows, and the others read tensors in memory",
             higher_is_better=True,
         )

@@ -73,7 +73,7 @@ def sparse(long: bool = False) -> Iterator[dict[str, Any]]:
     torch.set_num_threads(1)
     with Ours(train, workers=1) as ours, Rpc() as rpc:
         cases = {
-            "ours": lambda: ours.seconds("p50", 20),
+            "paceline": lambda: ours.seconds("p50", 20),
             "in process": lambda: statistics.median(timed(in_process) for _ in range(20)),
             "rpc": rpc.awake(lambda: statistics.median(rpc.sparse(ids, DIM) for _ in range(20))),
         }
@@ -85,11 +85,12 @@ def sparse(long: bool = False) -> Iterator[dict[str, Any]]:
         ("rpc", "PyTorch RPC", 10.0),
     ):
         yield row(
-            f"sparse: pull + push of 8,192 Zipf ids, 1 M x 64, {label} / ours",
-            (seen[peer], seen["ours"]),
+            f"sparse: pull + push of 8,192 Zipf ids, 1 M x 64, {label} / paceline",
+            (seen[peer], seen["paceline"]),
             target,
-            cases=(peer, "ours"),
-            how="seconds, p50 of 20 a repetition, interleaved; ours deduplicates before both, RPC not",
+            cases=(peer, "paceline"),
+            how="each run is the median time of 20 exchanges, and the sides take turns; "
+            "paceline removes duplicate ids before both, and RPC does not",
             higher_is_better=True,
         )
 

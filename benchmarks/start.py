@@ -54,7 +54,7 @@ def first_update() -> float:
 
 
 def all_ready() -> float:
-    """Seconds from a prepared process to six that have started."""
+    """Seconds from a ready fork server to six running processes."""
     server = ensure_fork_server()
     if server is None:
         raise ImportError("no process is forked on this system")
@@ -67,7 +67,7 @@ def all_ready() -> float:
 
 
 def replaced() -> float:
-    """Seconds from the death of a worker to its first contribution after that."""
+    """Seconds from the death of a worker to its replacement's first gradient."""
     with tempfile.TemporaryDirectory() as runs:
         args = {"marker": os.path.join(runs, "died")}
         run = paceline.launch(train, workers=2, when="asp", on_loss="restart", runs=runs, args=args, progress=False)
@@ -115,13 +115,16 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         how="the digits example, from the start of the command",
         higher_is_better=False,
     )
-    for name, case, most_s in (("six processes ready", all_ready, 0.5), ("a killed worker replaced", replaced, 2.0)):
+    for name, case, most_s in (
+        ("time to start six processes", all_ready, 0.5),
+        ("time to replace a killed worker", replaced, 2.0),
+    ):
         took = [case() for _ in range(9 if long else 3)]
         yield row(
-            f"{name}, seconds / {most_s:g}",
+            f"{name} / {most_s:g} s",
             (took, [most_s] * len(took)),
             1.0,
-            cases=("seconds", "allowed"),
+            cases=("measured", "allowed"),
             how=" ".join((case.__doc__ or "").split()),
             higher_is_better=False,
         )

@@ -6,7 +6,6 @@ compared by medians within one repetition.
 
 from __future__ import annotations
 
-import statistics
 import tempfile
 import time
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
+from benchmarks.harness import row
 from tests.support.raw_events import read
 
 COMPUTE_S = 0.05
@@ -53,8 +53,7 @@ def rates(when: str, **args: Any) -> tuple[float, float]:
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """A worker made 5 times slower: quorum(3) against BSP without it, ASP against BSP with it; and short stalls of one
-    worker (2.5 steps long, every 25 steps) under ssp(3) against none, beside what they cost BSP."""
+    """Throughput under each policy, with one worker that is five times slower or that stalls now and then."""
     cases: dict[str, dict[str, Any]] = {
         "bsp": {"when": "bsp", "examples": 240},
         "bsp, straggler": {"when": "bsp", "examples": 96, "straggler": STRAGGLER},
@@ -65,28 +64,22 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         "ssp:3, stalls": {"when": "ssp:3", "examples": 320, "stall_every": 25, "stall_s": 2.5 * COMPUTE_S},
     }
     seen: dict[str, list[tuple[float, float]]] = {name: [] for name in cases}
-    repetitions = 3 if long else 1
+    repetitions = 5 if long else 3
     for _ in range(repetitions):
         for name, case in cases.items():
             is_short = not long and "straggler" in case  # a short run would end before its first stall
             seen[name].append(rates(**{**case, "examples": case["examples"] // (3 if is_short else 1)}))
 
-    def row(name: str, top: str, bottom: str, what: int, target: float) -> dict[str, Any]:
-        ratios = [a[what] / b[what] for a, b in zip(seen[top], seen[bottom], strict=True)]
-        ratio = statistics.median(ratios)
-        return {
-            "name": name,
-            "ratio": round(ratio, 3),
-            "target": target,
-            "passed": ratio >= target,
-            "unit": "updates/s" if what == 0 else "examples/s",
-            "medians": {key: round(statistics.median(r[what] for r in seen[key]), 2) for key in (top, bottom)},
-            "spread": [round(min(ratios), 3), round(max(ratios), 3)],
-            "repetitions": repetitions,
-            "how": f"{WORKERS} workers and 2 servers; a sleep of {COMPUTE_S} s stands for computing",
-        }
-
-    yield row("quorum:3 with a 5x straggler / bsp without", "quorum:3, straggler", "bsp", 0, 0.9)
-    yield row("asp / bsp, both with a 5x straggler", "asp, straggler", "bsp, straggler", 1, 3.0)
-    yield row("bsp with short stalls of one worker / without (for comparison)", "bsp, stalls", "bsp", 1, 0.0)
-    yield row("ssp:3 with short stalls of one worker / without", "ssp:3, stalls", "ssp:3", 1, 0.9)
+    setup = f"{WORKERS} workers and 2 servers; a sleep of {COMPUTE_S} s stands for computing"
+    slow = f"{setup}; the straggler is {SLOWER:g} times slower"
+    stalls = f"{setup}; one worker stalls for the time of 2.5 steps in every 25"
+    for name, sides, unit, target, how in (
+        ("`quorum:3` with a straggler / `bsp` without one", ("quorum:3, straggler", "bsp"), "updates/s", 0.9, slow),
+        ("`asp` / `bsp`, both with a straggler", ("asp, straggler", "bsp, straggler"), "examples/s", 3.0, slow),
+        ("`bsp` with stalls / without", ("bsp, stalls", "bsp"), "examples/s", None, stalls),
+        ("`ssp:3` with stalls / without", ("ssp:3, stalls", "ssp:3"), "examples/s", 0.9, stalls),
+    ):
+        top, bottom = (
+            [updates if unit == "updates/s" else examples for updates, examples in seen[side]] for side in sides
+        )
+        yield row(name, (top, bottom), target, unit, cases=sides, how=how, higher_is_better=True)

@@ -62,5 +62,8 @@ def tcp_idle(long: bool = False) -> Iterator[dict[str, Any]]:
         for name, setting in SETTINGS.items():
             times = _times(hosts, *setting, 15 if long else 5)
             rates = [8e-6 * MESSAGE_BYTES / (seconds - 2 * LATENCY_S) for seconds in times]
-            figures, name = (rates, [BITS_PER_S / 1e6] * len(rates)), f"tcp_idle: {name}, reached / the link's rate"
+            figures, name = (
+                (rates, [BITS_PER_S / 1e6] * len(rates)),
+                f"tcp_idle: {name}, reached / the link's bandwidth",
+            )
             yield row(name, figures, None, "Mbit/s", cases=("reached", "link"), how=how, higher_is_better=True)

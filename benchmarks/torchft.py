@@ -27,9 +27,9 @@ from benchmarks.harness import Pair, Unavailable, answer, interleave, row
 from paceline.comm.emulation import namespaces
 
 WIDTH, LAYERS, BATCH = 900, 3, 32
-"""Of a model with 2.4 million parameters."""
+"""The model has 2.4 million parameters."""
 EVERY, ROUNDS = 8, 4
-"""Steps between two exchanges, and so many exchanges are measured, after two that are not."""
+"""The steps between exchanges, and the number of timed exchanges. Two more come first, as a warm-up."""
 WAITS_S = 2.0
 """The survivor has made its local steps by then, and waits for the one that is killed."""
 SOON_S = 1.0
@@ -41,11 +41,11 @@ LIGHTHOUSE_PORT, STORE_PORT = 29510, 7001
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
     torch.manual_seed(0)
     model = nn.Sequential(*[nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)])
-    return model, torch.optim.AdamW(model.parameters(), lr=1e-4)
+    return model, torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
 
 
 def measure(rank: int, folder: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Steps with both workers. Then rank 1 is killed, and rank 0 writes down what it has seen."""
+    """Time steps of both workers. Then kill rank 1, and let rank 0 write its measurements to a file."""
     x = torch.randn(BATCH, WIDTH, generator=torch.Generator().manual_seed(rank))
 
     def rounds(count: int) -> None:
@@ -74,7 +74,7 @@ def measure(rank: int, folder: str, model: nn.Module, optimizer: torch.optim.Opt
 
 
 def work(worker: Any) -> None:
-    """A worker of ours."""
+    """One paceline worker."""
     measure(worker.rank, worker.args["folder"], *worker.prepare(*build()))
 
 
@@ -86,7 +86,7 @@ def ours(folder: str) -> None:
         via="allreduce",
         every=EVERY,
         outer="nesterov:0.7,0.9",
-        on_loss="continue",
+        on_failure="continue",
         network="100mbit",
         args={"folder": folder},
         runs=folder,
@@ -95,7 +95,7 @@ def ours(folder: str) -> None:
 
 
 def replica(pipe: Connection, _index: int, rank: int, folder: str) -> None:
-    """A worker of torchft's, which is a replica group of one."""
+    """One torchft worker, which is a replica group of one process."""
     os.environ |= {"GLOO_SOCKET_IFNAME": "eth0", "RUST_LOG": "error"}
     from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
@@ -126,7 +126,7 @@ def replica(pipe: Connection, _index: int, rank: int, folder: str) -> None:
 
 @contextlib.contextmanager
 def lighthouse() -> Iterator[None]:
-    """What tells torchft's workers of each other, with its own settings."""
+    """Run torchft's coordinator with its default settings."""
     command = [str(Path(sys.executable).with_name("torchft_lighthouse")), "--min_replicas", "1"]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
@@ -156,7 +156,7 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
         raise Unavailable(lacking)
     if not find_spec("torchft"):
         raise Unavailable("torchft is not installed: pip install '.[bench]' in paceline's clone")
-    seen: dict[str, list[dict[str, float]]] = {"torchft": [], "ours": []}
+    seen: dict[str, list[dict[str, float]]] = {"torchft": [], "paceline": []}
 
     def once(name: str, train: Callable[[str], None]) -> float:
         with tempfile.TemporaryDirectory() as folder:
@@ -164,7 +164,9 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
             seen[name].append(json.loads(Path(folder, "found").read_text()))
         return seen[name][-1]["step_s"]
 
-    interleave({"torchft": partial(once, "torchft", theirs), "ours": partial(once, "ours", ours)}, 5 if long else 1)
+    interleave(
+        {"torchft": partial(once, "torchft", theirs), "paceline": partial(once, "paceline", ours)}, 5 if long else 1
+    )
 
     def values(name: str, key: str) -> list[float]:
         return [found[key] for found in seen[name]]
@@ -172,24 +174,24 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
     how = f"2 workers, 2.4 M parameters, an exchange every {EVERY} steps, mean of {ROUNDS * EVERY} steps"
     for what, key, unit in (("bytes on a worker's interface", "step_bytes", "B"), ("seconds", "step_s", "s")):
         yield row(
-            f"torchft: {what} a step at 100 Mbit/s, ours / DiLoCo on Gloo",
-            (values("ours", key), values("torchft", key)),
+            f"torchft: {what} per step at 100 Mbit/s, paceline / DiLoCo on Gloo",
+            (values("paceline", key), values("torchft", key)),
             1.0,
             unit,
-            cases=("ours", "torchft"),
+            cases=("paceline", "torchft"),
             how=how,
             higher_is_better=False,
         )
-    lost_s = values("ours", "lost_s")
+    lost_s = values("paceline", "lost_s")
     for other, bottom, target in (
         (f"{SOON_S:g}", [SOON_S] * len(lost_s), 1.0),
         ("DiLoCo on Gloo", values("torchft", "lost_s"), None),
     ):
         yield row(
-            f"torchft: seconds until the survivor continues after a worker is killed, ours / {other}",
+            f"torchft: seconds until the survivor continues after a worker is killed, paceline / {other}",
             (lost_s, bottom),
             target,
-            cases=("ours", "allowed" if target else "torchft"),
+            cases=("paceline", "allowed" if target else "torchft"),
             how="from SIGKILL to the end of the exchange in which the survivor waits; torchft has its default timeouts",
             higher_is_better=False,
         )

@@ -1,4 +1,4 @@
-"""Generate the reference pages from the code: `python -m docs.make`. With `--check`, fail if any is out of date."""
+"""Generate the reference pages and benchmark tables: `python -m docs.make`. With `--check`, fail if any is outdated."""
 
 import dataclasses
 import inspect
@@ -15,6 +15,7 @@ import tomlkit
 from cyclopts import App
 
 import paceline
+from benchmarks import pages as benchmark_pages
 from paceline import cli, codecs, errors, federated, policies
 from paceline import job as jobs
 from paceline.cli import settings_help
@@ -329,8 +330,8 @@ PAGES = {
 
 
 def main() -> None:
-    for name, page in PAGES.items():
-        path, text = REFERENCE / name, "\n\n".join([NOTICE, *page()]) + "\n"
+    texts = {REFERENCE / name: "\n\n".join([NOTICE, *page()]) + "\n" for name, page in PAGES.items()}
+    for path, text in (texts | benchmark_pages.rendered()).items():
         if not path.exists() or path.read_text("utf-8") != text:
             if "--check" in sys.argv:
                 sys.exit(f"{path} is out of date; run `make docs`")

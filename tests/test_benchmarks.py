@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import re
+import shutil
 import time
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import gpu_report, report
-from benchmarks.__main__ import BENCHMARKS
+from benchmarks import gpu_report, pages, report
+from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
 
@@ -113,17 +113,49 @@ def test_the_page_says_what_was_met_missed_and_only_compared(tmp_path: Path) -> 
     assert "`python -m benchmarks one --long` on a CPU" in page
 
 
-def test_each_benchmark_refreshes_only_its_own_rows(tmp_path: Path) -> None:
-    original, page = report.PAGE.read_text("utf-8"), tmp_path / "speed.md"
-    for name in BENCHMARKS:
-        page.write_text(original, "utf-8")
-        report.write(name, [claim([3.0], [1.0], None)], page=page)
-        old, new = (re.split(f"<!-- /?{name} -->", text) for text in (original, page.read_text("utf-8")))
-        assert (new[0], new[2]) == (old[0], old[2])
-        assert "| a / b | 3 |" in new[1]
-        assert old[1] not in new[1]
-    with pytest.raises(SystemExit, match="no section for unknown"):
-        report.write("unknown", [claim([3.0], [1.0], None)], page=page)
+def test_every_benchmark_loads_and_has_its_table_on_one_page() -> None:
+    assert sorted(pages.names_on(pages.SPEED) + pages.names_on(pages.REFERENCE)) == sorted(BENCHMARKS)
+    assert {path.stem for path in report.RESULTS.iterdir()} <= BENCHMARKS.keys()
+    assert all(find(name).__doc__ for name in BENCHMARKS)
+
+
+def test_the_pages_and_the_readme_show_the_stored_results() -> None:
+    for page, text in pages.rendered().items():
+        assert page.read_text("utf-8") == text, "run `make docs`"
+
+
+def test_a_new_result_reaches_its_table_and_the_readme_and_ends_the_old_caveat(tmp_path: Path) -> None:
+    results = Path(shutil.copytree(report.RESULTS, tmp_path / "results"))
+    stored = results / "scaling_gpt.json"
+    stored.write_text(json.dumps(json.loads(stored.read_text("utf-8")) | {"caveat": "A weak baseline."}))
+    before = pages.rendered(results)
+    assert "A weak baseline." in before[pages.SPEED]
+
+    name, sides = "scaling_gpt: a GPT, one process / paceline", ("one process", "paceline")
+    new = row(name, ([777.0], [100.0]), 9.0, cases=sides, how="", higher_is_better=True)
+    report.store("scaling_gpt", [new], results=results)
+    after = pages.rendered(results)
+    assert "| a GPT, one process / paceline | 7.77 | ≥ 9, **missed** |" in after[pages.SPEED]
+    assert "| **7.77×** (one run) | 100 s; one process: 777 s |" in after[pages.README]
+    assert "A weak baseline." not in after[pages.SPEED]
+    assert after[pages.REFERENCE] == before[pages.REFERENCE]
+
+
+def test_a_benchmark_that_fails_stores_nothing_and_the_next_one_runs(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def broken(long: bool) -> Any:
+        yield claim([1.0], [1.0], None)
+        raise RuntimeError("out of memory")
+
+    stored: list[str] = []
+    benchmarks = {"tls": broken, "small": lambda long: [claim([1.0], [1.0], None)]}
+    monkeypatch.setattr("benchmarks.__main__.find", benchmarks.get)
+    monkeypatch.setattr(report, "store", lambda name, *_: stored.append(name))
+    monkeypatch.setattr(pages, "refresh", lambda: None)
+    assert main(["tls", "small", "--write"]) == 1
+    assert stored == ["small"]
+    assert "keep their stored results: tls" in capsys.readouterr().err
 
 
 def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from benchmarks.harness import interleave, row
 from paceline.federated.simulation import simulate
 
 CLIENTS, ROUNDS = 100, 3
-HOW = f"FedAvg with {CLIENTS} clients a round; {workload.DESCRIPTION}"
+HOW = f"FedAvg with {CLIENTS} clients per round; {workload.DESCRIPTION}"
 
 
 def simulated(processes: int = 1) -> list[dict[str, Any]]:

@@ -114,7 +114,7 @@ def _rank(pipe: Connection, index: int, world: int, port: int, build: str | None
 
     def flat(numel: int) -> Built:
         model = Flat(numel)
-        return model, torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9), lambda model: model()
+        return model, torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9, fused=True), lambda model: model()
 
     def steps(n: int, mode: str) -> float:
         return timed(mode, mode, built, n)

@@ -74,7 +74,7 @@ def pooled_memory(long: bool = False) -> Rows:
             print(error, file=sys.stderr)
             trained = False
         yield row(
-            "pooled_memory: two machines train and save under a cap at which one process fails (1 means yes)",
+            "share of runs in which two machines train and save under a memory cap at which one process fails",
             ([float(trained)], [1.0]),
             1.0,
             "",

@@ -21,7 +21,7 @@ from benchmarks.harness import Unavailable
 from benchmarks.pooled.workload import MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 from paceline.comm.emulation import namespaces
-from paceline.runtime.process import allocator
+from paceline.model import allocator
 from tests.support.raw_events import stream
 
 ROOT = Path(__file__).parents[2]

@@ -9,6 +9,13 @@ from benchmarks.faults.trial import BACKENDS, TARGETS, Plan
 
 HAS_TRAINER = importlib.util.find_spec("transformers") is not None
 SEEDS = [seed for seed, name in enumerate(BACKENDS) if HAS_TRAINER or "Trainer" not in name]
+KILLS_A_WORKER_UNDER_AUTO = [
+    next(
+        seed for seed in range(1000) if (plan := Plan.of(seed)).backend == name and ("SIGKILL", "worker") in plan.faults
+    )
+    for name in ("auto", "auto on a slow link")
+]
+SEEDS = sorted({*SEEDS, *KILLS_A_WORKER_UNDER_AUTO})
 
 
 def test_runs_survive_seeded_faults() -> None:

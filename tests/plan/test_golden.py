@@ -1,6 +1,8 @@
 """Predicted step times against published ones (tests/golden). One constant for each kind of GPU, `sustained` in its
 profile, was fitted, on the smallest, the middle and the largest row of one table; Korthikanti et al. are predicted
-without it, from the devices' figures alone."""
+without it, from the devices' figures alone.
+
+The tolerances are regression bounds: they sit just above the measured errors, partly on fitted rows."""
 
 from __future__ import annotations
 
@@ -274,6 +276,10 @@ UNEVEN = {
 recomputing costs with several micro-batches. GPipe keeps all of a single one, torchgpipe recomputes always."""
 
 
+NOT_REPRODUCED = ("gpipe_paper_speedup", "8", "1")
+"""One micro-batch gains nothing from more stages. The paper's run had room for a larger batch."""
+
+
 @pytest.mark.parametrize("column", UNEVEN)
 @pytest.mark.parametrize("row", list(rows("gpipe_table2_amoebanet.csv")), ids=lambda row: f"{row['K']}-{row['M']}")
 def test_pipelines_of_uneven_stages(row: dict[str, str], column: str) -> None:
@@ -283,9 +289,7 @@ def test_pipelines_of_uneven_stages(row: dict[str, str], column: str) -> None:
     slowest = uneven[stages] / stages
     each = [slowest, *[(1 - slowest) / (stages - 1)] * (stages - 1)]
     time = pipeline.uneven_time(Count(micro), tuple(Seconds(t / micro) for t in each)) * (again if micro > 1 else 1.0)
-    if (column, stages, micro) == ("gpipe_paper_speedup", 8, 1):
-        assert float(row[column]) == 1.38  # a single micro-batch gains nothing from stages; a larger batch had room
-    else:
-        assert 1 / time == pytest.approx(float(row[column]), rel=0.15)
+    expected = 1.0 if (column, row["K"], row["M"]) == NOT_REPRODUCED else float(row[column])
+    assert 1 / time == pytest.approx(expected, rel=0.15)
     ideal = pipeline.time_s(Count(stages), Count(micro), Seconds(1 / stages / micro))
     assert 1 / ideal == pytest.approx(pipeline.speedup(Count(stages), Count(micro)))
