@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import io
 import json
 import os
 import re
@@ -50,7 +51,8 @@ def _read(path: str, kind: str, language: str, loads: Callable[[str], Any]) -> A
         raise JobError(f"{path} exceeds the limit of {MAX_FILE_BYTES // 10**6} MB", f"check that it is a {kind}")
     try:
         encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-        return parse_nested(data.decode(encoding), loads, path)
+        text = io.TextIOWrapper(io.BytesIO(data), encoding).read()  # This also converts CR and CRLF line endings.
+        return parse_nested(text, loads, path)
     except ValueError as error:
         raise JobError(f"{path} is not {language}: {error}", f"save it as valid {language} in UTF-8") from None
 

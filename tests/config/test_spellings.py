@@ -64,11 +64,13 @@ def test_on_failure_and_on_loss_are_one_setting(tmp_path):
         job(on_loss="stop", on_failure="restart")
 
 
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_job_files_as_editors_save_them(tmp_path, encoding):
-    (tmp_path / "JOB.TOML").write_bytes('Save-Every = "10m"\r\nname = "Größe"\r\n[args]\r\nLR = 1'.encode(encoding))
+def test_job_files_as_editors_save_them(tmp_path, encoding, newline):
+    text = '# a comment\nSave-Every = "10m"\nname = "Größe"\n[args]\nLR = 1\nprompt = """a\nb\\r"""'
+    (tmp_path / "JOB.TOML").write_text(text, encoding, newline=newline)
     found = job_from_arguments(str(tmp_path / "JOB.TOML"), None)
-    assert (found.saves[1], found.name, found.args) == (600, "Größe", {"LR": 1})
+    assert (found.saves[1], found.name, found.args) == (600, "Größe", {"LR": 1, "prompt": "a\nb\r"})
 
 
 @pytest.mark.parametrize(

@@ -71,10 +71,10 @@ def test_codec_block_size(run, block, size):
     assert json.loads(run(f"calc codec --elements 1k --codec INT8 {block} --json"))["results"][0]["value"] == size
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_saved_on_windows(run, encoding):
-    Path("CONFIG.JSON").write_text(json.dumps(CONFIG, indent=1), encoding, newline="\r\n")
-    Path("GPU.TOML").write_text(H100, encoding, newline="\r\n")
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")])
+def test_files_saved_on_other_systems(run, encoding, newline):
+    Path("CONFIG.JSON").write_text(json.dumps(CONFIG, indent=1), encoding, newline=newline)
+    Path("GPU.TOML").write_text(H100, encoding, newline=newline)
     ours, expected = run("describe CONFIG.JSON --on GPU.TOML"), run("describe 2,64,4,2048,100 --on h100")
     assert ours.splitlines()[1:] == expected.splitlines()[1:]
     assert 'name = "h100"' in run("hardware GPU.TOML")
