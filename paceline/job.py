@@ -167,7 +167,7 @@ class Job:
     keep: int = 2
     """The number of most recent checkpoints to keep."""
     replicas: Literal[0, 1] = 0
-    """1 keeps an in-memory checkpoint of every update, from which the run recovers when a server fails."""
+    """1 writes an unsynced checkpoint after every update, from which the run recovers when a server fails."""
     name: str = ""
     """The name of the run's folder under `runs`. The default is made from the time and the policy."""
     runs: str = "runs"

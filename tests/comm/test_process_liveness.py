@@ -78,8 +78,8 @@ class Note(msgspec.Struct, tag=True):
     number: int
 
 
-def test_a_loop_whose_thread_is_away_still_calls_steadily() -> None:
-    """The work ends when the other side has heard of it what it says steadily."""
+def test_periodic_calls_continue_during_a_blocking_call() -> None:
+    """The blocking call returns only after the peer has received a periodic message."""
     here, there = socket.socketpair()
     loop, other = transport.EventLoop(), transport.EventLoop()
     decoder = msgspec.msgpack.Decoder(Note)
