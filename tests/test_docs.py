@@ -73,6 +73,11 @@ def test_the_index_lists_every_page() -> None:
     assert set(DOCS.rglob("*.md")) - {DOCS / target for target in links(index)} == {index}
 
 
+def test_the_changelog_and_the_readme_name_this_version() -> None:
+    assert re.findall(r"^## (\d\S*)", prose(ROOT / "CHANGELOG.md"), re.MULTILINE)[0] == paceline.__version__
+    assert f"paceline-{paceline.__version__}-py3-none-any.whl" in (ROOT / "README.md").read_text("utf-8")
+
+
 def test_the_documented_synonyms_are_accepted() -> None:
     rows = re.findall(r"^\| `(\w+)` \| `(\S+)` \| (.+) \|$", prose(DOCS / "reference/input.md"), re.MULTILINE)
     assert rows
