@@ -154,6 +154,8 @@ class Job:
     """
     listen: str = ""
     """The HOST:PORT at which workers join. Further servers use the following ports; port 0 picks free ones."""
+    advertise: str = ""
+    """The addresses in the invitation, as HOST or HOST:PORT with commas. By default, all that `listen` covers."""
     host: str = "127.0.0.1"
     """The address that servers listen on with `link = "tcp"`."""
     port: int = 0

@@ -50,10 +50,9 @@ import socket, sys, types
 import ssl, uuid
 
 sys.platform = "darwin"
-from paceline.comm.transport import address, advertised_address, link
+from paceline.comm.transport import address, link
 from paceline.errors import AddressError
 
-assert advertised_address.SIOCGIFADDR == 0xC0000000 | 32 << 16 | ord("i") << 8 | 33  # _IOWR('i', 33, struct ifreq)
 address.parse("unix:" + "/" * 103)
 try:
     address.parse("unix:" + "/" * 104)

@@ -86,7 +86,9 @@ def serve(
     *,
     sites: Annotated[list[str] | None, Parameter(negative=(), help="Names to create keys for, as north,south.")] = None,
     listen: Annotated[str, Parameter(help="HOST:PORT, as 0.0.0.0:7000; default: only this host can join.")] = "",
-    address: Annotated[str, Parameter(help="The HOST:PORT that sites dial, if it differs.")] = "",
+    address: Annotated[
+        str, Parameter(alias="--advertise", help="What sites dial, as HOST or HOST:PORT; default: all addresses.")
+    ] = "",
     lease_s: Annotated[str, Parameter(help="The silence after which a link counts as dead; default: 120s.")] = "",
     timeout_s: Annotated[str, Parameter(help="The longest wait for sites to connect or answer; default: 1h.")] = "",
     max_model_bytes: Annotated[str, Parameter(help="The largest initial model; default: 16GB.")] = "",

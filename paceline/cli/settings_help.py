@@ -33,7 +33,7 @@ GROUPS = {
         "reconnect_s",
         "start_s",
     ),
-    "Addresses": ("listen", "host", "port", "tls"),
+    "Addresses": ("listen", "advertise", "host", "port", "tls"),
     "Communication": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),
     "Monitoring": ("log_with",),
     "This run": ("args", "batch_size", "name", "runs", "seed", "threads", "slow", "script", "argv", "patch_torch"),

@@ -6,6 +6,7 @@ import math
 import os
 from typing import Any
 
+from paceline.comm.endpoints import read_endpoints
 from paceline.config import combinations
 from paceline.config.local_sgd import Outer
 from paceline.errors import JobError
@@ -91,6 +92,10 @@ def _check_links(job: Any) -> None:
     host, _, port = job.listen.rpartition(":")
     if job.listen and not (host and port.isdecimal() and int(port) <= last_port):
         raise JobError(f"listen = {job.listen!r}", 'write it as HOST:PORT, as in "0.0.0.0:7000"')
+    if job.advertise:
+        read_endpoints("advertise", job.advertise, default_port=0)
+        if not job.listen:
+            raise JobError(f"advertise = {job.advertise!r} without listen", 'add listen, such as "0.0.0.0:7000"')
     if job.link_bits_per_s and not MIN_BITS_PER_S <= job.link_bits_per_s < math.inf:
         fix = f"give {MIN_BITS_PER_S:g} or more bits per second, which heartbeats need, or 0 for no limit"
         raise JobError(f"link_bits_per_s = {job.link_bits_per_s:g}", fix)

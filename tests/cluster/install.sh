@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Install Debian's SLURM, munge and Open MPI if they are missing. No system service is started or enabled.
+# Install Debian's SLURM, munge, Open MPI, nftables, OpenSSH and Tinyproxy if they are missing. No system service is started
+# or enabled.
 set -euo pipefail
 
 missing=()
-for need in slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client munged:munge mpirun:openmpi-bin ip:iproute2; do
+for need in slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client munged:munge mpirun:openmpi-bin ip:iproute2 \
+  nft:nftables ssh:openssh-client sshd:openssh-server tinyproxy:tinyproxy-bin; do
   command -v "${need%:*}" >/dev/null || missing+=("${need#*:}")
 done
 [ ${#missing[@]} -gt 0 ] || exit 0
@@ -23,6 +25,9 @@ apt-get update -qq
 DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends "${missing[@]}" >/dev/null
 if [ -d /run/systemd/system ]; then
   for package in "${missing[@]}"; do
-    case $package in slurmctld | slurmd | munge) systemctl disable --now "$package" ;; esac
+    case $package in
+      slurmctld | slurmd | munge) systemctl disable --now "$package" ;;
+      openssh-server) systemctl disable --now ssh.service ssh.socket ;;
+    esac
   done
 fi

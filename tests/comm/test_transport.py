@@ -19,8 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paceline.comm import transport
-from paceline.comm.transport import FrameReader, Link, encode_head
-from paceline.comm.transport import address as address_module
+from paceline.comm.transport import FrameReader, Link, dialer, encode_head
 from paceline.comm.transport import link as link_module
 from paceline.comm.transport.address import parse
 from paceline.comm.transport.pending_connection import PendingConnection
@@ -258,15 +257,15 @@ def test_bind_and_connect_errors_name_the_cause(tmp_path: Path) -> None:
 
 
 def test_authentication_is_retried_after_a_suspend(echo: Echo, monkeypatch: pytest.MonkeyPatch) -> None:
-    prove = address_module.authenticate
+    prove = dialer.authenticate
 
     def sleep_first(*arguments: Any) -> None:
         wait_for(lambda: echo.loop.refused)
         monkeypatch.setattr("paceline.comm.transport.event_loop.AUTH_TIMEOUT_S", HANGS_S)
         prove(*arguments)
 
-    monkeypatch.setattr(address_module, "authenticate", sleep_first)
-    monkeypatch.setattr(address_module, "AUTH_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(dialer, "authenticate", sleep_first)
+    monkeypatch.setattr(dialer, "AUTH_TIMEOUT_S", 0.3)
     monkeypatch.setattr("paceline.comm.transport.event_loop.AUTH_TIMEOUT_S", 0.3)
     assert talk(echo.address, [(Ping(2), [])])[0][0] == Pong(2)
 

@@ -1,11 +1,14 @@
 """Authenticated messaging over Unix sockets, TCP, TLS and shared memory. Nothing is pickled."""
 
 from paceline import posix as posix  # It raises on Windows, before any other import can fail.
-from paceline.comm.transport.address import bind, connect, is_loopback, network_address, own_host
-from paceline.comm.transport.advertised_address import WILDCARD_HOSTS, as_reached, host_of, own_address, with_host
+from paceline.comm.endpoints import WILDCARD_HOSTS, is_loopback
+from paceline.comm.transport.address import bind, network_address, own_host
+from paceline.comm.transport.advertised_address import as_reached, host_of, with_host
 from paceline.comm.transport.buffer_pool import BufferPool
+from paceline.comm.transport.dialer import connect, connect_to_server
 from paceline.comm.transport.event_loop import EventLoop
 from paceline.comm.transport.frames import FrameReader, encode_head
+from paceline.comm.transport.interfaces import own_address
 from paceline.comm.transport.link import Link
 from paceline.comm.transport.process_liveness import LivenessProbe, host
 from paceline.comm.transport.request import ask
@@ -26,6 +29,7 @@ __all__ = [
     "ask",
     "bind",
     "connect",
+    "connect_to_server",
     "encode_head",
     "host",
     "host_of",

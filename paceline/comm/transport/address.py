@@ -1,20 +1,21 @@
-"""Parse, bind and connect to addresses: `unix:/path`, `tcp:host:port` and `tls:host:port#fingerprint`.
+"""Parse and bind addresses: `unix:/path`, `tcp:host:port` and `tls:host:port#fingerprint`.
 
 The certificate fingerprint is optional. Without it, authentication still rejects an intermediary that lacks the token.
+An address to connect to may list several endpoints of one listener: `tls:10.0.0.5:7000,[fd00::5]:7000#fingerprint`.
 """
 
 from __future__ import annotations
 
 import errno
-import ipaddress
 import socket
 import struct
 import sys
-import time
+from collections.abc import Iterable
 
-from paceline.comm.transport import tls
-from paceline.comm.transport.auth import AUTH_TIMEOUT_S, authenticate
-from paceline.errors import AddressError, AuthError
+from paceline.comm.endpoints import Endpoint, format_endpoints, ip_of, is_loopback
+from paceline.comm.transport import interfaces, tls
+from paceline.errors import AddressError
+from paceline.log import notice
 
 MAX_UNIX_PATH_BYTES = 107 if sys.platform == "linux" else 103
 UNIX_BUFFER_BYTES = 1 << 20
@@ -23,13 +24,14 @@ FIXES = {
     "EADDRINUSE": "another process listens there: choose another port, or port 0 for a free one",
     "EACCES": "ports below 1024 and other users' folders need permission: choose another",
     "EADDRNOTAVAIL": "this host has no such address: see `ip addr`, or use 127.0.0.1",
+    "EAFNOSUPPORT": "IPv6 is switched off on this host: use an IPv4 address",
     "ENOENT": "the folder of the socket does not exist",
-    "gaierror": "no host of that name is known: use an IP address, such as 127.0.0.1",
+    "gaierror": "no host of that name is known: check its spelling, or use an IP address",
 }
 
 
 def parse(address: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
-    """Return the address family and the socket address. Raises AddressError.
+    """Return the address family and the socket address of the first endpoint. Raises AddressError.
 
     >>> parse("tcp:127.0.0.1:0")[1], parse("tls:[::1]:7000#JYd8fbW0")[1]
     (('127.0.0.1', 0), ('::1', 7000))
@@ -42,13 +44,29 @@ def parse(address: str) -> tuple[socket.AddressFamily, str | tuple[str, int]]:
         if "\0" in rest:
             raise AddressError(f"the socket path holds a null byte: {rest!r}", "choose another path")
         return socket.AF_UNIX, rest
-    if kind == "tls":
-        rest = rest.partition("#")[0]
-    host, _, port = rest.rpartition(":")
-    if kind in ("tcp", "tls") and host and port.isdecimal() and int(port) < 65536:
-        host = host.strip("[]")
-        return (socket.AF_INET6 if ":" in host else socket.AF_INET), (host, int(port))
+    host, port = endpoints_of(address)[0]
+    return family_of(host), (host, port)
+
+
+def endpoints_of(address: str) -> list[Endpoint]:
+    """Return the endpoints of an address, of which a Unix socket has none. Raises AddressError."""
+    kind, _, rest = address.partition(":")
+    if kind == "unix" and rest:
+        return []
+    items = [item.rpartition(":") for item in (rest.partition("#")[0] if kind == "tls" else rest).split(",")]
+    if kind in ("tcp", "tls") and all(host and port.isdecimal() and int(port) < 65536 for host, _, port in items):
+        return [Endpoint(host.strip("[]"), int(port)) for host, _, port in items]
     raise AddressError(f"address {address!r}", 'write it as "unix:/path", "tcp:host:port" or "tls:host:port"')
+
+
+def with_endpoints(address: str, endpoints: Iterable[Endpoint]) -> str:
+    """Replace the endpoints of an address.
+
+    >>> with_endpoints("tls:0.0.0.0:7000#JYd8fbW0", [Endpoint("10.0.0.5", 7000), Endpoint("fd00::5", 7000)])
+    'tls:10.0.0.5:7000,[fd00::5]:7000#JYd8fbW0'
+    """
+    kind, _, rest = address.partition(":")
+    return f"{kind}:{format_endpoints(endpoints)}{''.join(rest.partition('#')[1:])}"
 
 
 def network_address(host: str, port: int, encryption: str) -> str:
@@ -58,31 +76,56 @@ def network_address(host: str, port: int, encryption: str) -> str:
     ('tls:10.0.0.1:7000', 'tcp:127.0.0.1:0')
     """
     encrypted = encryption == "on" or (encryption == "auto" and not is_loopback(host))
-    return f"{'tls' if encrypted else 'tcp'}:{f'[{host}]' if ':' in host else host}:{port}"
+    return f"{'tls' if encrypted else 'tcp'}:{Endpoint(host, port)}"
 
 
-def is_loopback(host: str) -> bool:
+def family_of(host: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host, IPv4 first. Raises OSError."""
+    if ip_of(host) is not None:
+        return [host]
     try:
-        return ipaddress.ip_address(host).is_loopback
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except ValueError:
-        return host == "localhost"
+        raise socket.gaierror(socket.EAI_NONAME, "Invalid host name") from None
+    scoped = (f"{where[0]}%{where[-1]}" if len(where) == 4 and where[-1] else str(where[0]) for *_, where in found)
+    return sorted(dict.fromkeys(scoped), key=family_of)
+
+
+def socket_address(ip: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:
+    """Return the argument of `bind` or `connect`, with the interface of an address such as `fe80::1%eth0`."""
+    if "%" not in ip:
+        return ip, port
+    scope = ip.partition("%")[2]
+    return ip.partition("%")[0], port, 0, int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
 
 
 def bind(address: str, identity: tls.Identity | None = None) -> tuple[socket.socket, str]:
     """Return a listening socket and its address, with the actual port and TLS fingerprint. Raises AddressError.
 
-    A TLS listener gets a new certificate unless an `identity` is given.
+    A TLS listener gets a new certificate unless an `identity` is given. A listener on `[::]` also accepts IPv4.
     """
     family, sockaddr = parse(address)
-    sock = tls.Listener(family) if address.startswith("tls:") else socket.socket(family)
+    sock = None
     try:
-        if family != socket.AF_UNIX:
+        if isinstance(sockaddr, str):
+            (sock := socket.socket(family)).bind(sockaddr)
+        else:
+            ip = _listening_ip(sockaddr[0])
+            sock = (tls.Listener if address.startswith("tls:") else socket.socket)(family_of(ip))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(sockaddr)
+            if ip == "::":
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            sock.bind(socket_address(ip, sockaddr[1]))
         sock.listen(512)
     except OSError as error:
-        sock.close()
-        raise _explain(f"cannot listen on {address}", error) from None
+        if sock is not None:
+            sock.close()
+        fix = FIXES.get(error_name(error), "choose another address")
+        raise AddressError(f"cannot listen on {address}: {describe(error)}", fix) from None
     if family == socket.AF_UNIX:
         return sock, address
     host, port = sock.getsockname()[:2]
@@ -93,42 +136,11 @@ def bind(address: str, identity: tls.Identity | None = None) -> tuple[socket.soc
     return sock, actual
 
 
-def connect(address: str, token: bytes, timeout_s: float, retry_s: float = 0.0) -> socket.socket:
-    """Connect and authenticate within `timeout_s`. Raises AddressError or AuthError.
-
-    A refused connection is retried for `retry_s`. A handshake that expired during a suspend is also retried.
-    """
-    family, sockaddr = parse(address)
-    deadline_s, retry_until_s = time.monotonic() + timeout_s, time.monotonic() + retry_s
-    while True:
-        sock, began_s = socket.socket(family), time.monotonic()
-        sock.settimeout(max(0.001, deadline_s - began_s))
-        try:
-            sock.connect(sockaddr)
-        except (ConnectionRefusedError, FileNotFoundError, BlockingIOError) as error:
-            sock.close()
-            full = isinstance(error, BlockingIOError)  # the listener's backlog is full
-            if time.monotonic() >= (deadline_s if full else retry_until_s):
-                raise _explain(f"cannot reach {address}", error) from None
-            time.sleep(0.05)
-        except OSError as error:
-            sock.close()
-            raise _explain(f"cannot reach {address}", error) from None
-        else:
-            try:
-                tune(sock)
-                certificate = b""
-                if address.startswith("tls:"):
-                    sock.settimeout(max(0.001, deadline_s - time.monotonic()))
-                    sock, certificate = tls.encrypt(sock, address, expected=address.partition("#")[2])
-                authenticate(sock, token, address, deadline_s, certificate)
-            except BaseException as error:
-                sock.close()
-                was_asleep = began_s + AUTH_TIMEOUT_S < time.monotonic() < deadline_s
-                if not (was_asleep and isinstance(error, AuthError)):
-                    raise
-            else:
-                return sock
+def _listening_ip(host: str) -> str:
+    if host == "0.0.0.0" and {family_of(ip) for ip in interfaces.own_addresses()} == {socket.AF_INET6}:
+        notice("this host has only IPv6 addresses, so the server listens on [::] instead of 0.0.0.0")
+        return "::"
+    return resolve(host)[0]
 
 
 def tune(sock: socket.socket) -> None:
@@ -142,7 +154,7 @@ def tune(sock: socket.socket) -> None:
 
 def own_host(sock: socket.socket) -> str:
     """Return the local IP address of a connection, or the loopback address for a Unix socket."""
-    return "127.0.0.1" if sock.family == socket.AF_UNIX else str(sock.getsockname()[0])
+    return "127.0.0.1" if sock.family == socket.AF_UNIX else str(ip_of(sock.getsockname()[0]))
 
 
 def peer_name(sock: socket.socket) -> str:
@@ -156,9 +168,15 @@ def peer_name(sock: socket.socket) -> str:
         host, port = sock.getpeername()[:2]
     except OSError:
         return "a disconnected peer"
-    return f"the peer at {host} port {port}"
+    return f"the peer at {ip_of(host)} port {port}"
 
 
-def _explain(what: str, error: OSError) -> AddressError:
-    name = errno.errorcode.get(error.errno or 0, type(error).__name__)
-    return AddressError(f"{what}: {name}, {error.strerror or error}", FIXES.get(name, "is the server running?"))
+def error_name(error: OSError) -> str:
+    """Return the name of an error's code, such as "ECONNREFUSED"."""
+    if isinstance(error, socket.gaierror):
+        return "gaierror"
+    return errno.errorcode.get(error.errno or 0, "ETIMEDOUT" if isinstance(error, TimeoutError) else "OSError")
+
+
+def describe(error: OSError) -> str:
+    return f"{error_name(error)}, {error.strerror or error}"

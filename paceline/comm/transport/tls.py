@@ -176,14 +176,14 @@ def server_context(identity: Identity) -> ssl.SSLContext:
     return context
 
 
-def encrypt(sock: socket.socket, address: str, expected: str) -> tuple[ssl.SSLSocket, bytes]:
+def encrypt(sock: socket.socket, address: str, expected: str, server_name: str = "") -> tuple[ssl.SSLSocket, bytes]:
     """Start TLS on a blocking client socket. Return the new socket and the digest of the server's certificate. Raises
     AuthError if the handshake fails, or the fingerprint differs from a non-empty `expected`."""
     try:
-        secure = _client_context().wrap_socket(sock)
+        secure = _client_context().wrap_socket(sock, server_hostname=server_name.rstrip(".") or None)
         certificate = secure.getpeercert(binary_form=True) or b""
-    except OSError as error:
-        reason = getattr(error, "reason", None) or error
+    except (OSError, ValueError) as error:
+        reason = "timed out" if isinstance(error, TimeoutError) else getattr(error, "reason", None) or error
         fix = 'check that a server of this job listens there; if it has no TLS, use an address starting with "tcp:"'
         raise AuthError(f"{address} did not answer with TLS 1.3: {reason}", fix) from None
     if expected and fingerprint(certificate) != expected:

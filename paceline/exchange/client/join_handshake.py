@@ -37,7 +37,7 @@ def request_slot(
 
     Raises AddressError, AuthError, TimedOut, JobError for another protocol, or NoPlace if the run is full or has ended.
     """
-    sock = link or transport.connect(address, token, REPLY_TIMEOUT_S)
+    sock = link or transport.connect_to_server(address, token, REPLY_TIMEOUT_S)
     try:
         hello = m.Hello("worker", wanted, -1, pid=os.getpid(), host=transport.host(), protocol=m.PROTOCOL)
         hello = msgspec.structs.replace(hello, leads_machines=leads_machines, processes=processes)
@@ -53,7 +53,7 @@ def request_slot(
 
 def find_leader(address: str, token: bytes, key: str) -> m.Leader:
     """Ask server 0 for the leader that has announced `key`. Raises AddressError, AuthError, FrameError or TimedOut."""
-    with transport.connect(address, token, REPLY_TIMEOUT_S) as sock:
+    with transport.connect_to_server(address, token, REPLY_TIMEOUT_S) as sock:
         leader: m.Leader = transport.ask(sock, m.FindLeader(key), m.DECODER, (m.Leader,), REPLY_TIMEOUT_S)
     return leader
 

@@ -114,7 +114,7 @@ class Reconnector:
 
 
 def _request_rejoin(address: str, token: bytes, request: m.Rejoin) -> socket.socket:
-    sock = transport.connect(address, token, ATTEMPT_S)
+    sock = transport.connect_to_server(address, token, ATTEMPT_S)
     try:
         taken = f"another worker took rank {request.rank} while this one was disconnected"
         match transport.ask(sock, request, m.DECODER, (m.RejoinReply,), ATTEMPT_S).status:

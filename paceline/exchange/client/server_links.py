@@ -138,7 +138,7 @@ class ServerLinks:
 
     def _open_socket(self, address: str, timeout_s: float) -> socket.socket:
         first_socket, self._first_socket = self._first_socket, None
-        return first_socket if first_socket is not None else transport.connect(address, self.token, timeout_s)
+        return first_socket or transport.connect_to_server(address, self.token, timeout_s)
 
     def _attach_all(self, socks: Sequence[Sequence[socket.socket]]) -> None:
         self._by_server = [[self._attach(sock, server) for sock in lanes] for server, lanes in enumerate(socks)]

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from paceline.comm.transport.advertised_address import interface_of
+from paceline.comm.transport.interfaces import interface_of
 
 MODE = "TORCH_NCCL_BLOCKING_WAIT"
 """Disables the watchdog of new groups, which would kill this process when a peer fails."""

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from paceline.comm.transport import EventLoop, Link, ask, connect
+from paceline.comm.transport import EventLoop, Link, ask, connect_to_server
 from paceline.comm.transport.tls import WRONG_CERTIFICATE
 from paceline.errors import AddressError, AuthError, FrameError, ModelError, ServerLost, TimedOut
 from paceline.federated import messages as m
@@ -79,7 +79,7 @@ def handshake(key: SiteKey, version: int = wire.VERSION) -> tuple[socket.socket,
     """Return an admitted socket and the server's `lease_s`. Raises ServerLost or AuthError."""
     with contextlib.ExitStack() as on_error:
         try:
-            sock = on_error.enter_context(connect(f"tls:{key.address}#{key.fingerprint}", key.token, wire.HANDSHAKE_S))
+            sock = on_error.enter_context(connect_to_server(key.server, key.token, wire.HANDSHAKE_S))
             join = wire.Join(version, key.name, key.secret)
             reply = ask(sock, join, wire.FROM_SERVER, (wire.Welcome, wire.Refused), wire.HANDSHAKE_S)
         except (AddressError, AuthError, FrameError, TimedOut) as error:

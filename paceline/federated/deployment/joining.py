@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from paceline.artifacts import folder_lock
 from paceline.config.values import convert
 from paceline.errors import Interrupted, JobError, PacelineError, ServerLost, TrainError
@@ -73,8 +71,7 @@ def join(
     """
     loading.stop_loading()
     key = Path(key).expanduser().absolute()
-    site_key = keys.read(key, keys.SiteKey, "a site's key")
-    site_key = msgspec.structs.replace(site_key, address=keys.host_port("address", address or site_key.address))
+    site_key = keys.read(key, keys.SiteKey, "a site's key").at(address)
     if not (patience_s := convert("reconnect_s", float, reconnect_s)) >= 0:
         raise JobError(f"reconnect_s = {reconnect_s}", "give a time of 0 or more")
     folder = Path(folder or key.with_name(f"{site_key.name}.site")).expanduser().absolute()
@@ -129,7 +126,8 @@ class SiteDriver:
                 return Connection(self._key)
             except ServerLost as lost:
                 if (left_s := until_s - time.monotonic()) <= 0:
-                    raise ServerLost(lost.what, "check the server and its address, and join again") from None
+                    fix = "`paceline doctor --key FILE` tests each step of the connection"
+                    raise ServerLost(lost.what, f"check the server and its address, and join again ({fix})") from None
                 if pause_s == MIN_PAUSE_S:
                     logger.warning("%s; retrying for %g s", lost, self._reconnect_s)
             time.sleep(min(pause_s, left_s))

@@ -21,6 +21,9 @@ from paceline.artifacts import folder_lock
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import replay
 from paceline.atomic_files import read_private, sync, write_private
+from paceline.comm.endpoints import format_endpoints, read_endpoints
+from paceline.comm.transport.address import endpoints_of, with_endpoints
+from paceline.comm.transport.advertised_address import prefer_loopback
 from paceline.comm.transport.tls import Identity, fingerprint
 from paceline.errors import JobError, nearest
 from paceline.user_input import read_json
@@ -60,6 +63,18 @@ class SiteKey(Struct, frozen=True):
     fingerprint: Annotated[str, Meta(min_length=43)]
     token: bytes
     secret: bytes
+
+    @property
+    def server(self) -> str:
+        """The server's address for the transport."""
+        return f"tls:{self.address}#{self.fingerprint}"
+
+    def at(self, address: str = "") -> SiteKey:
+        """Return the key with another `address`, or with its own as this host should dial it. Raises JobError."""
+        endpoints = read_endpoints("address", address or self.address)
+        if not address:
+            endpoints = endpoints_of(prefer_loopback(with_endpoints(self.server, endpoints)))
+        return msgspec.structs.replace(self, address=format_endpoints(endpoints))
 
     def __repr__(self) -> str:
         return f"SiteKey({self.name!r}, ...)"

@@ -16,7 +16,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.comm.transport import WILDCARD_HOSTS, bind, own_address, tls
+from paceline.comm.endpoints import Endpoint, format_endpoints, read_endpoints
+from paceline.comm.transport import WILDCARD_HOSTS, bind, tls
+from paceline.comm.transport.advertised_address import advertised, loopback_warning
 from paceline.config.values import convert
 from paceline.errors import JobError, Suspended, TimedOut, TrainError
 from paceline.federated.deployment import keys
@@ -37,7 +39,7 @@ class Federation:
 
     Attributes:
         folder: The run folder, which `add_site`, `list_sites` and `revoke_site` take.
-        address: The HOST:PORT in new key files.
+        address: The HOST:PORT in new key files, with commas between several.
     """
 
     def __init__(self, driver: ServerDriver, folder: Path, address: str, resources: contextlib.ExitStack) -> None:
@@ -128,7 +130,7 @@ def serve(
     Args:
         sites: Names to create key files for, unless the run knows them. Their number is the default of `clients`.
         listen: HOST:PORT to listen on, such as "0.0.0.0:7000". By default only this host can join.
-        address: The HOST:PORT that sites dial, if it differs from `listen`.
+        address: What sites dial, as HOST or HOST:PORT with commas. By default, all addresses that `listen` covers.
         resume: A run folder to continue, with its settings, address, certificate and keys.
         lease_s: The silence after which either side gives up a link; by default 120 s.
         timeout_s: The longest wait for enough sites to connect, or for a site's answer beyond `deadline_s`; by
@@ -188,11 +190,16 @@ def _with_limits(credentials: keys.Credentials, **given: Any) -> keys.Credential
 def _listen(saved: keys.Credentials, listen: str, address: str) -> tuple[socket.socket, keys.Credentials]:
     """Return the listener, and the credentials with its actual port and the address that sites dial."""
     listen = keys.host_port("listen", listen or saved.listen)
-    address = keys.host_port("address", address) if address else saved.address if listen == saved.listen else ""
+    address = address or (saved.address if listen == saved.listen else "")
+    given = read_endpoints("address", address, default_port=0) if address else []
     listener, _ = bind(f"tls:{listen}", saved.identity)
-    host, port = listen.rpartition(":")[0], listener.getsockname()[1]
-    address = address or f"{own_address() if host in WILDCARD_HOSTS else host}:{port}"
-    return listener, replace(saved, listen=f"{host}:{port}", address=address)
+    host, bound = listen.rpartition(":")[0].strip("[]"), Endpoint(*listener.getsockname()[:2])
+    named = Endpoint(host, bound.port)
+    told = [Endpoint(each.host, each.port or bound.port) for each in given]
+    told = told or (advertised(bound) if host in WILDCARD_HOSTS else [named])
+    if warning := loopback_warning(host, bound, told):
+        logger.warning("%s", warning)
+    return listener, replace(saved, listen=str(named), address=format_endpoints(told))
 
 
 def _invite(folder: RunFolder, names: list[str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shlex
 import signal
 import sys
 import threading
@@ -136,7 +137,8 @@ def print_join_command(launcher: Launcher) -> None:
     script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
     command = f"paceline join {script}:{launcher.script.name or 'train'}"
     if sys.stderr.isatty():
-        how = f"run this in the script's folder:\n\n    {VARIABLE}={launcher.invitation} {command}\n"
+        invited = shlex.quote(launcher.invitation) if "[" in launcher.invitation else launcher.invitation
+        how = f"run this in the script's folder:\n\n    {VARIABLE}={invited} {command}\n"
     else:
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
     launcher.say(f"{launcher.folder} waits for {count}. On each machine {how}")

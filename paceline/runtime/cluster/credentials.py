@@ -9,6 +9,7 @@ import msgspec
 
 from paceline.atomic_files import read_private, write_private
 from paceline.comm.transport import Identity
+from paceline.comm.transport.address import endpoints_of
 from paceline.errors import JobError
 
 logger = logging.getLogger(__name__)
@@ -22,6 +23,8 @@ class Credentials(msgspec.Struct, frozen=True):
     address: str
     token: bytes
     identity: Identity | None
+    advertised: str = ""
+    """The address in the invitation. `address` is the one for this host."""
 
     def __repr__(self) -> str:
         return f"Credentials({self.address!r}, ...)"
@@ -31,6 +34,11 @@ class Credentials(msgspec.Struct, frozen=True):
         """Server 0's TCP port, or 0 for a Unix socket."""
         port = self.address.partition("#")[0].rpartition(":")[2]
         return int(port) if port.isdecimal() else 0
+
+    def is_reached_with(self, earlier: Credentials) -> bool:
+        """Return whether the invitation of an `earlier` start of the run still leads to this server."""
+        old, new = (each.advertised or each.address for each in (earlier, self))
+        return old == new or (old[:3] == new[:3] and not set(endpoints_of(old)).isdisjoint(endpoints_of(new)))
 
 
 def save(folder: Path, credentials: Credentials) -> None:

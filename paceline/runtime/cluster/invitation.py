@@ -1,19 +1,32 @@
-"""An invitation holds server 0's address and the run's secret token: `tls:10.0.0.5:7000#FINGERPRINT/TOKEN`."""
+"""An invitation has server 0's addresses and the run's token: `tls:10.0.0.5:7000,[fd00::5]:7000#FINGERPRINT/TOKEN`."""
 
 from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import getpass
+import logging
 import os
 import re
+import socket
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from paceline.atomic_files import read_private, write_private
+from paceline.comm.endpoints import Endpoint, is_loopback, read_endpoints
+from paceline.comm.transport.address import endpoints_of, with_endpoints
+from paceline.comm.transport.advertised_address import advertised, loopback_warning, prefer_loopback
 from paceline.errors import AuthError, JobError
+from paceline.runtime.cluster import credentials
+
+if TYPE_CHECKING:
+    from paceline.job import Job
+
+logger = logging.getLogger(__name__)
 
 VARIABLE = "PACELINE_INVITATION"
 FILE = "invitation"
@@ -58,9 +71,18 @@ class Invitation(msgspec.Struct, frozen=True):
 
     def at(self, host_port: str) -> Invitation:
         """The same run, reached at another HOST:PORT."""
-        kind, _, rest = self.address.partition(":")
-        old = HOST_PORT.match(rest)
-        return Invitation(f"{kind}:{host_port}{rest[old.end() :] if old else ''}", self.token)
+        return Invitation(with_endpoints(self.address, endpoints_of(f"tcp:{host_port}")), self.token)
+
+
+def create(job: Job, listener: socket.socket, address: str, token: bytes) -> Invitation:
+    """Return the invitation to server 0, whose `listener` has `address` for processes of this host."""
+    if listener.family == socket.AF_UNIX:
+        return Invitation(address, token)
+    bound = Endpoint(*listener.getsockname()[:2])
+    endpoints = read_endpoints("advertise", job.advertise, bound.port) if job.advertise else advertised(bound)
+    if job.is_open and (warning := loopback_warning(job.place(0)[0], bound, endpoints)):
+        logger.warning("%s", warning)
+    return Invitation(with_endpoints(address, endpoints), token)
 
 
 def save(folder: Path, invitation: Invitation) -> None:
@@ -108,12 +130,26 @@ def find(where: str = "") -> Invitation:
     return invitation.at(host_port) if host_port else invitation
 
 
+def find_for_this_host(where: str = "") -> Invitation:
+    """Like `find`, but on the serving host, prefer loopback unless `where` is HOST:PORT."""
+    found = find(where)
+    if HOST_PORT.fullmatch(where) or not (endpoints := endpoints_of(found.address)):
+        return found
+    with contextlib.suppress(OSError):  # This host may not recognize an advertised address as its own.
+        folder = newest(Path("runs"))
+        is_served_here = folder is not None and (folder / FILE).read_bytes().strip() == str(found).encode()
+        if folder is not None and is_served_here and (saved := credentials.load(folder)) is not None:
+            return Invitation(with_endpoints(found.address, [*endpoints_of(saved.address), *endpoints]), found.token)
+    return Invitation(prefer_loopback(found.address), found.token)
+
+
 def _of_newest(host_port: str) -> str:
     """Return the newest local run's invitation if its address matches."""
     if (folder := newest(Path("runs"))) is None:
         return ""
     text = (folder / FILE).read_text()
     host, _, port = host_port.rpartition(":")
-    kept = HOST_PORT.match(Invitation.read(text).address.partition(":")[2])
-    matches = not host_port or (kept and kept["port"] == port and host in (kept["host"], "127.0.0.1", "localhost"))
+    host = host.strip("[]")
+    kept = endpoints_of(Invitation.read(text).address)
+    matches = not host_port or any(str(each.port) == port and (each.host == host or is_loopback(host)) for each in kept)
     return text if matches else ""

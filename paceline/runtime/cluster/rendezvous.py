@@ -92,7 +92,7 @@ class StoreRendezvous:
             return None
         run = msgspec.json.decode(self._store.get(KEY), type=ServedRun)
         found = Invitation(run.invitation, self.token) if self.token else Invitation.read(run.invitation)
-        address = _as_reached(found.address, self._job, self._place)
+        address = found.address if self._job.advertise else _as_reached(found.address, self._job, self._place)
         return msgspec.structs.replace(run, invitation=str(Invitation(address, found.token)))
 
 
@@ -166,5 +166,4 @@ def _token(secret: str, ranks: RankInfo) -> bytes:
 
 def _as_reached(address: str, job: Job, ranks: RankInfo) -> str:
     """Replace a wildcard address with rank 0's host name."""
-    host = f"[{ranks.host}]" if ":" in ranks.host else ranks.host
-    return transport.with_host(address, host) if job.place(0)[0] in transport.WILDCARD_HOSTS else address
+    return transport.with_host(address, ranks.host) if job.place(0)[0] in transport.WILDCARD_HOSTS else address

@@ -36,7 +36,7 @@ BASELINE_LABEL = "one worker"
 
 BASELINE_RESET = (
     "most_workers", "servers", "assignment", "on_loss", "slow", "piece_bytes", "link", "link_bits_per_s", "network",
-    "lanes", "listen", "host", "port", "tls", "replicas", "machines",
+    "lanes", "listen", "advertise", "host", "port", "tls", "replicas", "machines",
 )  # fmt: skip
 """Settings beyond the algorithm that only a distributed run needs."""
 

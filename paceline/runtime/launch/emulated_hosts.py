@@ -31,22 +31,25 @@ class Hosts:
     def listeners(self, earlier: Credentials | None = None) -> Iterator[tuple[list[socket.socket], list[str]]]:
         """Bind the servers' sockets before any process starts, so that a port conflict fails early.
 
-        Server 0 reuses its `earlier` certificate, and also its port if the job names none.
+        Server 0 reuses its `earlier` certificate, and also its port if the job names none. Servers that listen on
+        all interfaces get loopback addresses, which outlast a change of the host's address.
         """
         job, sockets, addresses = self.job, [], []
         role = "worker" if job.servers.placement == "colocated" else "server"
+        tls = "on" if job.advertise and job.tls == "auto" else job.tls  # A forwarded loopback port leaves this host.
         with socket_folder() as folder, contextlib.ExitStack() as stack:
             for index in range(job.shards):
                 namespace, host = self.places.get((role, index), ("", ""))
                 host, port = (host, 0) if namespace else job.place(index)
                 with namespaces.inside(namespace) if namespace else contextlib.nullcontext():
                     if job.over_tcp:
-                        sock, address = _bind(host, port, job.tls, None if index else earlier)
+                        sock, address = _bind(host, port, tls, None if index else earlier)
                     else:
                         sock, address = transport.bind(f"unix:{folder}/server-{index}")
                 sockets.append(stack.enter_context(sock))
                 if transport.host_of(address) in transport.WILDCARD_HOSTS:
-                    address = transport.with_host(address, transport.own_address())
+                    is_beside_first = job.place(0)[0] in transport.WILDCARD_HOSTS  # See `transport.as_reached`.
+                    address = transport.with_host(address, "127.0.0.1" if is_beside_first else transport.own_address())
                 addresses.append(address)
             yield sockets, addresses
 

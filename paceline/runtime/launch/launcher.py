@@ -139,8 +139,9 @@ class Launcher:
             try:
                 with self._progress, on_sigterm(self._on_sigterm):
                     try:
-                        self._start()
-                        self._invite()
+                        invited = invitation.create(self.job, listeners[0], addresses[0], self._token)
+                        self._start()  # It may close this process's copies of the listeners.
+                        self._invite(invited)
                         self._supervise()
                     except (KeyboardInterrupt, Interrupted):
                         self._interrupt()
@@ -179,16 +180,14 @@ class Launcher:
         """Print a message above the progress display."""
         print_text(self._console, text)
 
-    def _invite(self) -> None:
-        if self._keeps_credentials:
-            credentials.save(
-                self.folder,
-                credentials.Credentials(self._addresses[0], self._token, transport.identity_of(self._sockets[0])),
-            )
-        if self._earlier is not None and self._earlier.address != self._addresses[0]:
-            self.say(f"the run has a new address, so workers need the output of `paceline invite {self.folder}`")
+    def _invite(self, invited: invitation.Invitation) -> None:
         if self.job.is_open:
-            invited = invitation.Invitation(self._addresses[0], self._token)
+            identity = transport.identity_of(self._sockets[0])
+            current = credentials.Credentials(self._addresses[0], self._token, identity, invited.address)
+            if self._keeps_credentials:
+                credentials.save(self.folder, current)
+            if self._earlier is not None and not current.is_reached_with(self._earlier):
+                self.say(f"the run has a new address, so workers need the output of `paceline invite {self.folder}`")
             invitation.save(self.folder, invited)
             self.invitation = str(invited)
         self.on_ready(self)

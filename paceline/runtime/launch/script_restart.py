@@ -43,12 +43,12 @@ class RestartableJoin:
         self._has_fixed_rank = rank >= 0
         self._invitation = ""
         """Stays empty in a follower that its leader starts and restarts."""
-        self.joined = follow_parent() or self._join("" if wait_s else where, rank, split, wait_s)
+        self.joined = follow_parent() or self._join(where, rank, split, wait_s)
         if isinstance(self.joined.group, MachineGroup) and runs_from_file():
             self.joined.group.before_exit = self.restart_after
 
     def _join(self, where: str, rank: int, split: Mapping[str, Any], wait_s: float) -> JoinedRank:
-        self._invitation = invited = str(invitation.find(where))
+        self._invitation = invited = str(invitation.find() if wait_s else invitation.find_for_this_host(where))
 
         def acquire(_index: int = 0) -> Slot:
             slot = wait_for_slot(invited, rank, wait_s, job.parallel.ranks if split else 0)

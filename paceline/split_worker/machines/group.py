@@ -76,7 +76,9 @@ class MachineGroup(GroupLifetime):
     ) -> None:
         flops = measure_flops(select_device(0)) if job.chooses_split and rank < 0 else 0.0
         hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank, flops)
-        self.links = links = MachineLinks(job, transport.connect(address, token, ATTEMPT_S), address, token, hello)
+        self.links = links = MachineLinks(
+            job, transport.connect_to_server(address, token, ATTEMPT_S), address, token, hello
+        )
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
         self.on_preempted: Callable[[], object] = lambda: None

@@ -202,7 +202,8 @@ class MachineLinks:
         backoff, refused_since_s = Backoff(limit_s), math.inf
         while backoff.sleep() and not self._is_ending.is_set():
             try:
-                self.loop.call_soon(self._attach_server, transport.connect(self._address, self._token, ATTEMPT_S))
+                sock = transport.connect_to_server(self._address, self._token, ATTEMPT_S)
+                self.loop.call_soon(self._attach_server, sock)
             except UNREACHABLE as error:
                 reason = error.what
             else:

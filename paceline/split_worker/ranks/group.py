@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from paceline.comm import transport
-from paceline.comm.transport.advertised_address import interface_of
+from paceline.comm.transport.interfaces import interface_of
 from paceline.errors import AddressError, JobError, PacelineError, ScriptError, TrainError
 from paceline.job import Job
 from paceline.log import notice
