@@ -17,7 +17,7 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from paceline.comm.endpoints import Endpoint, ip_of
+from paceline.comm.endpoints import Endpoint, ip_of, is_loopback
 from paceline.comm.transport import tls
 from paceline.comm.transport.address import (
     FIXES,
@@ -108,7 +108,7 @@ class Dialer:
     def __init__(
         self, address: str, token: bytes, timeout_s: float, retry_s: float = 0.0, may_use_proxy: bool = False
     ) -> None:
-        self._address, self._token = address, token
+        self._address, self._token, self._may_use_proxy = address, token, may_use_proxy
         self._is_encrypted, self._fingerprint = address.startswith("tls:"), address.partition("#")[2]
         self._path = parse(address)[1]
         now_s = time.monotonic()
@@ -297,4 +297,9 @@ class Dialer:
 
     def _unreachable(self, attempt: Attempt, error: OSError) -> AddressError:
         fix = CONNECT_FIXES.get("gaierror" if attempt.step == "name" else error_name(error), UNREACHABLE_FIX)
+        endpoints = endpoints_of(self._address)
+        if self._may_use_proxy and endpoints and all(is_loopback(host) for host, _ in endpoints):
+            fix += "; from another machine, a loopback address needs a tunnel, or else serve with --listen 0.0.0.0:7000"
+        elif self._may_use_proxy and not self._is_encrypted and any(map(proxy_for, endpoints)):
+            fix += '; the proxy was not tried, because the run has tls = "off"'
         return AddressError(f"cannot reach {self._name(attempt)}: {describe(error)}", fix)

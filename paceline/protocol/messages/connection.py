@@ -81,6 +81,13 @@ class RejoinReply(Message, frozen=True, tag="RejoinReply"):
     status: RejoinStatus
 
 
+class Version(Message, frozen=True, tag="Version"):
+    """The sender's `PROTOCOL` and paceline version. A server answers with its own, even without `Hello`."""
+
+    protocol: int
+    release: str
+
+
 class FindLeader(Message, frozen=True, tag="FindLeader"):
     """Asks server 0, without `Hello`, for the leader of the multi-rank worker whose ranks share `key`."""
 

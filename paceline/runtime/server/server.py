@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from paceline import __version__
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
@@ -232,13 +233,15 @@ class Server:
                 )
             case m.FindLeader(key):
                 link.send(self._leaders.get(key) or m.Leader(key, "", -1, jobs.to_table(self.job)))
+            case m.Version():
+                link.send(m.Version(m.PROTOCOL, __version__))
+            case m.Probe():
+                link.send(message)
             case _ if peer is None:
                 raise FrameError(f"{type(message).__name__} came before Hello")
             case m.Leader(key):
                 others = {name: known for name, known in self._leaders.items() if known.worker != message.worker}
                 self._leaders = others | {key: message}
-            case m.Probe():
-                link.send(message)
             case _ if isinstance(message, FOR_SERVER):
                 try:
                     self._serve(link, peer, message, payload)
