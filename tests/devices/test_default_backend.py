@@ -16,9 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline.exchange.groups import nccl
-from paceline.exchange.groups.base import GroupBroken
-from paceline.exchange.groups.factory import RelayFallback
-from paceline.exchange.groups.native.group import NativeGroup
+from paceline.exchange.groups.factory import DeviceGroupFactory
 from paceline.protocol import messages as m
 from paceline.runtime.launch.threads import launch_threads
 from tests.devices import fake_collectives, fake_device
@@ -85,14 +83,10 @@ def test_split_workers_choose_allreduce_too(tmp_path: Path, processes: Any) -> N
     ("", "2 ranks by NCCL"),
     ("refuse", "staged in host memory, because NCCL could not connect"),
     ("hang", "staged in host memory, because NCCL could not connect"),
-    ("no links", "the server relays the sums"),
 ])  # fmt: skip
 def test_every_transport_gives_the_servers_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, says: str
 ) -> None:
-    def unreachable(*_: Any) -> None:
-        raise GroupBroken("there is no route")
-
     expected = launch(functools.partial(fit, devices={}, edits=True), runs=str(tmp_path))
     notices: list[str] = []
     monkeypatch.setattr("paceline.exchange.allreduce.worker.notice", notices.append)
@@ -100,8 +94,6 @@ def test_every_transport_gives_the_servers_result(
     monkeypatch.setattr(fake_collectives, "fault", fault)
     if fault == "hang":
         monkeypatch.setattr(nccl, "CONNECT_TIMEOUT_S", 0.1)
-    if fault == "no links":
-        monkeypatch.setattr(NativeGroup, "broadcast", unreachable)
     run = launch(functools.partial(on_own_device, edits=True), runs=str(tmp_path))
     assert (uses_allreduce(run), uses_allreduce(expected)) == (True, False)
     assert says in notices[-1]
@@ -165,8 +157,8 @@ def test_each_training_stage_chooses_for_itself_and_closes_its_group(
                 optimizer.step()
                 optimizer.zero_grad()
 
-    closed, close = [], RelayFallback.close
-    monkeypatch.setattr(RelayFallback, "close", lambda self: closed.append(close(self)))
+    closed, close = [], DeviceGroupFactory.close
+    monkeypatch.setattr(DeviceGroupFactory, "close", lambda self: closed.append(close(self)))
     found, expected = (
         launch(functools.partial(train, has_devices=has_devices), runs=str(tmp_path)) for has_devices in (True, False)
     )

@@ -10,6 +10,8 @@ import sys
 import time
 import uuid
 
+from paceline.comm.transport.address import is_loopback
+
 ACTIVE_STATES = "RDt"
 """The process states for running, waiting for disk, and paused in a debugger."""
 
@@ -29,6 +31,15 @@ def host() -> str:
             return " ".join([file.read().strip(), *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("pid", "net"))])
     except OSError:
         return ""
+
+
+def is_foreign_loopback(address: str, where: str) -> bool:
+    """Return whether an IP address of the process whose `host()` is `where` would lead to this host instead.
+
+    Containers that share their host's network have other ids, but the same loopback interface.
+    """
+    theirs, ours = where.split(), host().split()
+    return is_loopback(address.strip("[]")) and min(len(theirs), len(ours)) > 1 and theirs[::2] != ours[::2]
 
 
 class LivenessProbe:

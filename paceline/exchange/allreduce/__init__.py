@@ -13,9 +13,7 @@ from paceline.config import backends
 from paceline.exchange.allreduce.replica_operations import ReplicaOperations
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
-from paceline.exchange.groups.factory import DeviceGroupFactory, GroupFactory, NativeGroupFactory, RelayFallback
-from paceline.exchange.groups.relayed import RelayedGroupFactory
-from paceline.exchange.groups.torch_distributed import TorchGroupFactory
+from paceline.exchange.groups.factory import DeviceGroupFactory, GlooGroupFactory, GroupFactory, NativeGroupFactory
 from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
 
@@ -23,7 +21,7 @@ from paceline.job import Job
 def worker_side(job: Job, client: Client, meter: Meter) -> Exchange:
     """Create the all-reduce exchange for a worker."""
     operations = ReplicaOperations(
-        job, client, meter, lambda device: group_factory(job, client.own_host, client.token, device)
+        job, client, meter, lambda device: group_factory(job, client.own_host, client, device)
     )
     return AllReduceExchange(client, meter, operations)
 
@@ -31,25 +29,27 @@ def worker_side(job: Job, client: Client, meter: Meter) -> Exchange:
 def in_place_of_servers(job: Job, client: Client, meter: Meter, is_local: bool) -> Exchange:
     """Create the exchange of a run that has chosen all-reduce by itself. `is_local` means that it has one host.
 
-    It keeps what the servers offer: traffic between hosts is encrypted, and workers need not reach each other.
+    Traffic between hosts stays encrypted, as it is with servers.
     """
 
     def listen(device: torch.device) -> GroupFactory:
-        factory: GroupFactory = NativeGroupFactory(client.own_host, client.token, job.tls)
+        factory: GroupFactory = NativeGroupFactory(client.own_host, client, job.tls)
         if device.type != "cpu":
             may_use_nccl = job.tls == "off" or (is_local and job.tls != "on")
             factory = DeviceGroupFactory(factory, "127.0.0.1" if is_local else client.own_host, device, may_use_nccl)
-        return RelayFallback(factory, RelayedGroupFactory(client, job.shards, device))
+        return factory
 
     if client.reconnector is not None:
         client.reconnector.has_peers = True
     return AllReduceExchange(client, meter, ReplicaOperations(job, client, meter, listen))
 
 
-def group_factory(job: Job, host: str, token: bytes, device: torch.device) -> GroupFactory:
+def group_factory(job: Job, host: str, client: Client, device: torch.device) -> GroupFactory:
     """Listen for peers on `host`, over the transport that the job selects."""
     assert isinstance(job.exchange, backends.AllReduce)
     over = job.exchange.over
-    inner: GroupFactory = TorchGroupFactory(host) if over == "torch" else NativeGroupFactory(host, token, job.tls)
+    inner: GroupFactory = NativeGroupFactory(host, client, job.tls)
+    if over == "torch":
+        inner = GlooGroupFactory(host, inner)
     may_use_nccl = over != "links" and job.tls != "on"  # NCCL cannot encrypt
     return inner if device.type == "cpu" else DeviceGroupFactory(inner, host, device, may_use_nccl)

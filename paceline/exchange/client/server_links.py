@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import secrets
 import socket
 import threading
 import time
@@ -32,6 +33,7 @@ from paceline.errors import (
 )
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, UNREACHABLE, Reconnector, RestartRequired
+from paceline.exchange.client.routes import Router, Target
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.membership.log_locations import LogLocations
@@ -92,7 +94,9 @@ class ServerLinks:
         self._bits_per_s = bits_per_s
         self._addresses = addresses
         self._first_socket = first_socket
+        self._has_joined = first_socket is not None
         self.token = token
+        self.router = Router(rank, lambda: self._addresses[0], token)
         self._loop = transport.EventLoop()
         self._links: list[Link] = []
         self._by_server: list[list[Link]] = []
@@ -120,9 +124,9 @@ class ServerLinks:
     def _connect(self, timeout_s: float) -> None:
         with ExitStack() as opened:
             socks: list[list[socket.socket]] = [[] for _ in self._addresses]
-            for address, sockets in zip(self._addresses, socks, strict=True):
+            for server, sockets in enumerate(socks):
                 for _ in range(self._lanes):
-                    sockets.append(self._open_socket(address, timeout_s))
+                    sockets.append(self._open_socket(server, timeout_s))
                     opened.callback(sockets[-1].close)
             opened.pop_all()
         self._local_host, self._connected_s = transport.own_host(socks[0][0]), time.monotonic()
@@ -136,7 +140,14 @@ class ServerLinks:
             greeted = self._have_greeted((lane + 1) * len(self._addresses))
             self.wait(greeted, timeout_s, "the servers' greeting")
 
-    def _open_socket(self, address: str, timeout_s: float) -> socket.socket:
+    def _open_socket(self, server: int, timeout_s: float) -> socket.socket:
+        """Connect to a server. A worker that has joined may find only the port of server 0 open."""
+        address = self._addresses[server]
+        if server and self._has_joined:
+            request = m.RelayRequest(secrets.token_bytes(16), ("worker", self.rank), ("server", server), address)
+            is_taken = address == self._addresses[0]  # A tunnel to server 0 can have the next server's port number.
+            target = Target("" if is_taken else address, "", self.token, is_server=True)
+            return self.router.connect(target, request, timeout_s)
         first_socket, self._first_socket = self._first_socket, None
         return first_socket or transport.connect_to_server(address, self.token, timeout_s)
 
@@ -320,7 +331,7 @@ class ServerLinks:
                     self.session = message.session
                     self._coordinator_liveness = transport.LivenessProbe(pid, host)
                     self.protocol.is_remote = self.is_remote(0)
-            case m.Mismatch(text):
+            case m.Mismatch(text) | m.Notice(text):
                 notice(text)
             case m.Shutdown():
                 self._closing.add(link)

@@ -49,9 +49,7 @@ class PairwiseGossip:
         self._sent = self._published
         """This member's weights as the partner decodes them."""
         neighbours = graph.neighbours([member.rank for member in members], position)
-        self._peers = PeerLinks(
-            endpoint, generation, position, [each.address for each in members], neighbours, TIMEOUT_S
-        )
+        self._peers = PeerLinks(endpoint, generation, position, members, neighbours, TIMEOUT_S)
         self._peers.connect(self)
 
     def mix(self) -> None:

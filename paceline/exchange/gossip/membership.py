@@ -43,7 +43,8 @@ class GossipMembership:
         self._optimizers = optimizers
         self._regrouper = Regrouper(client)
         self._group: NativeGroup | None = None
-        self._endpoint = PeerEndpoint(transport.network_address(client.own_host, 0, job.tls), client.token)
+        address = transport.network_address(client.own_host, 0, job.tls)
+        self._endpoint = PeerEndpoint(address, client.token, client.router)
         self.address = self._endpoint.address
 
     @property

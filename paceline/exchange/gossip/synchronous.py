@@ -57,9 +57,7 @@ class SynchronousGossip:
         host = members[position].host if sys.platform == "linux" and not copies.is_compressed else ""
         neighbours = graph.neighbours(ranks, position)
         self._same_host = {other for other in neighbours if host and members[other].host == host}
-        self._peers = PeerLinks(
-            endpoint, generation, position, [each.address for each in members], neighbours, TIMEOUT_S
-        )
+        self._peers = PeerLinks(endpoint, generation, position, members, neighbours, TIMEOUT_S)
         self._peers.connect(self)
 
     @property

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from typing import Protocol
 
 import torch
+from msgspec.structs import replace
 
 from paceline.comm import transport
 from paceline.comm.collectives import by_location, pick, widths
 from paceline.costs.units import Bytes
+from paceline.exchange.client.connection import Client
 from paceline.exchange.groups.base import Group
 from paceline.exchange.groups.device_staging import StagedGroup
 from paceline.exchange.groups.native.group import NativeGroup
@@ -41,8 +43,8 @@ class NativeGroupFactory:
 
     gpu: m.Gpu | None = None
 
-    def __init__(self, host: str, token: bytes, encryption: str) -> None:
-        self._endpoint = PeerEndpoint(transport.network_address(host, 0, encryption), token)
+    def __init__(self, host: str, client: Client, encryption: str) -> None:
+        self._endpoint = PeerEndpoint(transport.network_address(host, 0, encryption), client.token, client.router)
         self.address = self._endpoint.address
 
     def group(self, group: m.Group, rank: int) -> Group:
@@ -86,26 +88,33 @@ class DeviceGroupFactory:
         self._inner.close()
 
 
-class RelayFallback:
-    """Uses `relayed` once NCCL, if the members can use it, and the links of `direct` have both failed to connect."""
+class GlooGroupFactory:
+    """Uses Gloo, or `links` once Gloo has failed to connect hosts. Its address lists those of both."""
 
-    def __init__(self, direct: GroupFactory, relayed: GroupFactory) -> None:
-        self._direct, self._relayed = direct, relayed
-        self.address, self.gpu = direct.address, direct.gpu
+    gpu: m.Gpu | None = None
 
-    def _is_relayed(self, group: m.Group) -> bool:
-        return group.fallbacks >= (2 if have_distinct_gpus(group.members) else 1)
+    def __init__(self, host: str, links: GroupFactory) -> None:
+        self._gloo, self._links = TorchGroupFactory(host), links
+        self.address = f"{self._gloo.address} {links.address}"
+
+    def _choose(self, group: m.Group) -> tuple[GroupFactory, m.Group]:
+        has_failed = group.fallbacks > have_distinct_gpus(group.members)  # With GPUs, NCCL has failed first.
+        index = int(has_failed and len({member.host for member in group.members}) > 1)
+        members = tuple(replace(member, address=member.address.split()[index]) for member in group.members)
+        return (self._gloo, self._links)[index], replace(group, members=members)
 
     def group(self, group: m.Group, rank: int) -> Group:
-        return (self._relayed if self._is_relayed(group) else self._direct).group(group, rank)
+        factory, group = self._choose(group)
+        return factory.group(group, rank)
 
     def describe(self, group: m.Group, payload: Bytes) -> str:
-        if self._is_relayed(group):
-            return "they cannot reach each other, so the server relays the sums"
-        return self._direct.describe(group, payload)
+        factory, group = self._choose(group)
+        reason = "; paceline's own links carry the sums, because Gloo could not connect" * (factory is self._links)
+        return factory.describe(group, payload) + reason
 
     def close(self) -> None:
-        self._direct.close()
+        self._gloo.close()
+        self._links.close()
 
 
 def have_distinct_gpus(members: Sequence[m.GroupMember]) -> bool:

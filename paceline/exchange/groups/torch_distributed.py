@@ -14,7 +14,8 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent import futures
 from datetime import timedelta
 from typing import Any
 
@@ -24,6 +25,7 @@ from torch import Tensor
 
 from paceline.comm import transport
 from paceline.costs.units import Bytes
+from paceline.exchange.client.routes import DIRECT_S
 from paceline.exchange.groups import nccl
 from paceline.exchange.groups.base import GroupBroken
 from paceline.exchange.groups.nccl import has_nccl
@@ -33,6 +35,8 @@ CONNECT_TIMEOUT_S = 10.0
 """The time allowed for connecting once all members have arrived."""
 
 ABORT_POLL_S = 0.5
+
+MAX_PROBES = 64
 
 FOREVER = timedelta(days=365)
 
@@ -52,13 +56,23 @@ class TorchGroupFactory:
             host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
         )
         self.address = f"{host}:{port}"
+        self._reached: set[tuple[str, str]] = set()
 
     def group(self, group: m.Group, rank: int) -> TorchGroup:
         ranks = [member.rank for member in group.members]
         gpus = [member.gpu for member in group.members] if has_nccl(self._device) else []
         addresses = [gpu.address for gpu in gpus if gpu is not None] or [member.address for member in group.members]
         own = self._store if ranks[0] == rank else None
-        return TorchGroup(ranks.index(rank), addresses, f"{group.generation}/", own, self._device)
+        index, hosts = ranks.index(rank), [member.host for member in group.members]
+        far = {(host, address) for host, address in zip(hosts, addresses, strict=True) if host != hosts[index]}
+        return TorchGroup(index, addresses, f"{group.generation}/", own, self._device, lambda: self._check_routes(far))
+
+    def _check_routes(self, stores: set[tuple[str, str]]) -> None:
+        """Raise RuntimeError unless these hosts' stores accept connections. Gloo and NCCL would wait much longer."""
+        if unknown := stores - self._reached:
+            with futures.ThreadPoolExecutor(min(len(unknown), MAX_PROBES), "paceline-probe") as pool:
+                list(pool.map(_probe, *zip(*unknown, strict=True)))
+            self._reached |= unknown
 
     def describe(self, group: m.Group, payload: Bytes) -> str:
         backend = "NCCL" if has_nccl(self._device) else "Gloo"
@@ -69,16 +83,35 @@ class TorchGroupFactory:
         del self._store
 
 
+def _probe(where: str, address: str) -> None:
+    host, _, port = address.rpartition(":")
+    if transport.is_foreign_loopback(host, where):
+        raise RuntimeError(f"a worker on another host listens only at {address}")
+    try:
+        socket.create_connection((host, int(port)), DIRECT_S).close()
+    except OSError as error:
+        raise RuntimeError(f"cannot reach the worker at {address}: {error.strerror or error}") from None
+
+
 class TorchGroup:
-    """A `Group` over one process group. `addresses` are by rank. `store` is set on the member that hosts it."""
+    """A `Group` over one process group. `addresses` are by rank. `store` is set on the member that hosts it.
+
+    `check_routes` is called before the rendezvous, and raises RuntimeError if that cannot succeed.
+    """
 
     def __init__(
-        self, rank: int, addresses: Sequence[str], prefix: str, store: dist.Store | None, device: torch.device
+        self,
+        rank: int,
+        addresses: Sequence[str],
+        prefix: str,
+        store: dist.Store | None,
+        device: torch.device,
+        check_routes: Callable[[], object] = lambda: None,
     ) -> None:
         self.rank = rank
         self.size = len(addresses)
         self.device = device
-        self._addresses = addresses
+        self._addresses, self._check_routes = addresses, check_routes
         self._store = AbortableStore(addresses, prefix, store)
         self._process_group: Any = None
         self._works: list[tuple[Any, Tensor]] = []
@@ -139,6 +172,7 @@ class TorchGroup:
             raise self._broken(error) from None
 
     def _create(self) -> Any:
+        self._check_routes()
         host = self._addresses[self.rank].rpartition(":")[0]
         if has_nccl(self.device):
             return nccl.create_group(self._store, self.rank, self.size, host)

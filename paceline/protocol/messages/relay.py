@@ -1,6 +1,8 @@
-"""Tensors that servers add up without updating weights with them."""
+"""Connections that server 0 relays, and tensors that servers add up without updating weights with them."""
 
 from __future__ import annotations
+
+from typing import Literal
 
 from msgspec import field
 
@@ -11,6 +13,36 @@ RELAYED = "relayed"
 
 CHUNK_BYTES = 1 << 20
 """The largest payload of these messages."""
+
+
+class RelayRequest(Message, frozen=True, tag="RelayRequest"):
+    """Asks server 0, without `Hello`, to join this connection to the one on which `target` asks for the same `key`.
+
+    `address` is where `source` has tried to reach `target`. A request for another server is passed on to that server.
+    """
+
+    key: bytes
+    source: tuple[Literal["worker", "server"], int]
+    target: tuple[Literal["worker", "server"], int]
+    address: str
+
+
+class RelayReply(Message, frozen=True, tag="RelayReply"):
+    """If `is_connected`, all later bytes are those of the other end. Otherwise the request may be repeated."""
+
+    is_connected: bool
+
+
+class Unreachable(Message, frozen=True, tag="Unreachable"):
+    """A machine tells server 0 that it could not connect to the machine with this rank."""
+
+    rank: int
+
+
+class Notice(Message, frozen=True, tag="Notice"):
+    """Text from server 0 for the terminal of a process that has joined."""
+
+    text: str
 
 
 class Relay(Message, frozen=True, tag="Relay"):

@@ -21,6 +21,7 @@ from paceline.errors import FrameError, PacelineError
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, MachineStream
+from paceline.runtime.server.connection_relay import End, RelayNotices
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.stage_copies import StageCopies
 
@@ -42,6 +43,8 @@ class Machine:
     roster: m.Roster | None = None
     stream: MachineStream = field(default_factory=lambda: MachineStream(m.SERVER, m.SERVER))
     tunnel: Tunnel | None = None
+    unreachable: set[int] = field(default_factory=set)
+    """The ranks to which it could not connect."""
     has_left: bool = False
     is_idle: bool = False
     """Whether its worker trains without it, or without the machine that it replaces. Only a restart needs it."""
@@ -75,9 +78,10 @@ class MachineHub:
         coordinator: CoordinatorDriver,
         copies: StageCopies,
         accept: Callable[[socket.socket], object],
+        notices: RelayNotices,
     ) -> None:
         self._job, self._loop, self._log, self._accept = job, loop, log, accept
-        self._coordinator, self._copies = coordinator, copies
+        self._coordinator, self._copies, self._notices = coordinator, copies, notices
         self._machines: dict[str, Machine] = {}
         self._by_link: dict[Link, Machine] = {}
         self._farewell: m.Message | None = None
@@ -112,6 +116,8 @@ class MachineHub:
                     self._on_segment(machine, message, payload)
                 else:
                     machine.group[target].send(message, payload)
+            case m.Unreachable(rank) if machine is not None and 0 <= rank < len(machine.group):
+                self._on_unreachable(machine, machine.group[rank])
             case m.Shutdown() if machine is not None:
                 machine.has_left = True
             case m.Heartbeat() | m.Segment():  # A dismissed machine may have sent more before it heard of that.
@@ -247,6 +253,12 @@ class MachineHub:
         self._loop.call_soon(self._admit)
 
     # Established groups -----------------------------------------------------------------------------------------------
+
+    def _on_unreachable(self, machine: Machine, other: Machine) -> None:
+        machine.unreachable.add(other.rank)
+        if machine.rank in other.unreachable:
+            one, two = (End("machine", each.rank, each.hello.address, each.send) for each in (machine, other))
+            self._notices.add(one, two)
 
     def _on_segment(self, machine: Machine, segment: m.Segment, payload: memoryview) -> None:
         match machine.stream.receive(segment, payload):

@@ -36,6 +36,7 @@ from paceline.protocol.membership.log_locations import LogLocations
 from paceline.protocol.messages import DECODER
 from paceline.runtime.script.loading import SCRIPT_MODULE
 from paceline.runtime.server.allreduce_relay import Relay
+from paceline.runtime.server.connection_relay import ConnectionRelay, answer_request
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.machine_hub import MachineHub
 from paceline.runtime.server.peer_state import Peer
@@ -89,6 +90,7 @@ class Server:
         self._links: dict[Member, Link] = {}
         self._incarnations: dict[Member, int] = {("server", index): 0}
         self._primary: Link | None = None
+        self._primary_access = "", b""
         self._is_over = False
         self._ticked_s = 0.0
         self._traffic = [0, 0]
@@ -100,6 +102,7 @@ class Server:
         self._coordinator: CoordinatorDriver | None = None
         self._uploads = UploadWriter(folder, self._soon)
         self._relay = Relay(self._links)
+        self._connections = ConnectionRelay(self._loop, log, self._links, own, self._stop_if_deserted)
         self._writers: set[Link] = set()
         self._leaders: dict[str, m.Leader] = {}
         self._hub: MachineHub | None = None
@@ -122,7 +125,9 @@ class Server:
                 copies,
             )
             if job.machines > 1:
-                self._hub = MachineHub(job, self._loop, log, self._coordinator, copies, self._accept)
+                self._hub = MachineHub(
+                    job, self._loop, log, self._coordinator, copies, self._accept, self._connections.notices
+                )
         self._loop.listen(listener, token, self._accept)
 
     def run(self, primary: str = "", token: bytes = b"") -> None:
@@ -134,7 +139,7 @@ class Server:
             self._primary = self._loop.attach(
                 sock, DECODER, on_message=self._on_primary, on_closed=self._on_primary_closed
             )
-            self._primary.peer = transport.LivenessProbe()
+            self._primary.peer, self._primary_access = transport.LivenessProbe(), (primary, token)
             self._primary.send(self._hello())
         self._loop.call_steadily(self.job.lease_s / 4, self._heartbeat)
         self._loop.call_every(self.job.lease_s / 4, self._tick)
@@ -173,6 +178,7 @@ class Server:
 
     def _log_end(self) -> None:
         self._log_refused()
+        self._connections.notices.flush()
         bytes_in, bytes_out = self._total_traffic()
         self._log.write(
             "end",
@@ -189,7 +195,7 @@ class Server:
         if self.interface is not None:
             return self.interface.traffic()
         links = [*self._links.values(), *([self._primary] if self._primary else [])]
-        bytes_in, bytes_out = self._traffic
+        bytes_in, bytes_out = (count + self._connections.copied_bytes for count in self._traffic)
         return bytes_in + sum(link.bytes_in for link in links), bytes_out + sum(link.bytes_out for link in links)
 
     def _log_refused(self) -> None:
@@ -231,6 +237,8 @@ class Server:
                 link.send(
                     m.RejoinReply("restarted" if restarts else self._coordinator.rejoin_status(rank, incarnation))
                 )
+            case m.RelayRequest() if self.index == 0:
+                self._connections.receive(link, message)
             case m.FindLeader(key):
                 link.send(self._leaders.get(key) or m.Leader(key, "", -1, jobs.to_table(self.job)))
             case m.Version():
@@ -358,8 +366,7 @@ class Server:
         self._writers.discard(link)
         if self._hub is not None:
             self._hub.on_closed(link)
-        if self._is_over and not self._has_guests:
-            self._loop.stop()
+        self._stop_if_deserted()
         peer: Peer | None = link.peer
         if peer is None:
             return
@@ -380,6 +387,9 @@ class Server:
     def _on_primary(self, link: Link, message: m.Message, payload: memoryview | None) -> None:
         if isinstance(message, m.Hello):
             link.peer = transport.LivenessProbe(message.pid, message.host)
+        elif isinstance(message, m.RelayRequest):
+            answer_request(message, *self._primary_access, lambda sock: self._soon(self._accept, sock))
+            return
         self._guarded(self._on_command, message)
 
     def _on_primary_closed(self, link: Link, error: Exception | None) -> None:
@@ -498,10 +508,14 @@ class Server:
             else:
                 self._loop.stop()
 
+    def _stop_if_deserted(self) -> None:
+        if self._is_over and not self._has_guests:
+            self._loop.stop()
+
     @property
     def _has_guests(self) -> bool:
         """Whether a joined process may still write its log, or wait for a relayed message."""
-        return bool(self._writers) or (self._hub is not None and self._hub.has_links)
+        return bool(self._writers) or self._connections.is_busy or (self._hub is not None and self._hub.has_links)
 
     def _announce_close(self) -> None:
         """Tell workers to expect the close of each data link, which can overtake the coordinator's last message."""

@@ -78,7 +78,7 @@ class SplitAllReduce(ShardedOperations):
         self._edits = WorkerEdits(self.replica, self.optimizers)
         self._repeats = RepeatedEditFilter() if self._mesh.is_leader else LeadersEditFilter()
         self._local = local = ReplicaOperations(
-            job, client, meter, lambda device: group_factory(job, self._host, client.token, device), whole.shards.step
+            job, client, meter, lambda device: group_factory(job, self._host, client, device), whole.shards.step
         )
         self.progress = local.progress
         local.attach(self.replica, self.optimizers, self._edits, self._repeats)

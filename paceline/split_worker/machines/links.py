@@ -5,7 +5,7 @@ Every message goes through a `MachineStream`, so a connection may drop and the r
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import hmac
 import logging
 import math
@@ -21,7 +21,9 @@ from paceline.comm import transport
 from paceline.comm.transport import Link
 from paceline.errors import FrameError, PacelineError, ServerLost
 from paceline.exchange.client.reconnection import ATTEMPT_S, REFUSED_S, UNREACHABLE, Backoff
+from paceline.exchange.client.routes import DIRECT_S
 from paceline.job import Job
+from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import WINDOW_BYTES, MachineStream
 from paceline.split_worker.ranks.links import close_in_forks
@@ -130,6 +132,8 @@ class MachineLinks:
                 self._receive(message, data)
         elif isinstance(message, m.Roster):
             self._on_roster(message)
+        elif isinstance(message, m.Notice):
+            notice(message.text)
         elif isinstance(message, m.StandBy):
             self.on_server(message)
         elif not isinstance(message, m.Heartbeat):
@@ -223,14 +227,28 @@ class MachineLinks:
         if (roster := self.roster) is None:
             return
         for peer, (host, address) in enumerate(zip(roster.hosts, roster.addresses, strict=True)):
-            is_hidden = transport.is_loopback(transport.host_of(address).strip("[]")) and host != transport.host()
-            if peer != roster.rank and not self.is_direct(peer) and not is_hidden:
+            if peer == roster.rank or self.is_direct(peer):
+                continue
+            if transport.is_foreign_loopback(transport.host_of(address), host):
+                self._report_unreachable(peer)
+            else:
+                self.loop.call_after(DIRECT_S, functools.partial(self._report_unreachable, peer))
                 threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
 
     def _dial(self, peer: int, address: str) -> None:
-        with contextlib.suppress(*UNREACHABLE):  # The route through server 0 remains.
+        try:
             sock = transport.connect(address, self._peer_token, ATTEMPT_S)
+        except UNREACHABLE:  # The route through server 0 remains.
+            self.loop.call_soon(self._report_unreachable, peer)
+        else:
             self.loop.call_soon(lambda: self._add_direct(self._attach(sock), peer))
+
+    def _report_unreachable(self, peer: int) -> None:
+        """Server 0 tells the user about its relaying once both machines have reported each other."""
+        assert self.roster is not None
+        is_near = self.roster.hosts[peer] == transport.host()
+        if self._server is not None and not (is_near or self.is_direct(peer) or self._is_ending.is_set()):
+            self._server.send(m.Unreachable(peer))
 
     def _add_direct(self, link: Link, peer: int) -> None:
         assert self.roster is not None

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from paceline.comm.collectives import Tree, by_location, direct, halving, hierarchical, ring, widths
-from paceline.exchange.groups.native.peer_links import PeerEndpoint, PeerLinks
+from paceline.exchange.groups.native.peer_links import Member, PeerEndpoint, PeerLinks
 from paceline.exchange.groups.native.shared_memory_allreduce import SharedMemoryAllReduce
 from paceline.exchange.groups.native.socket_allreduce import SocketAllReduce
 from paceline.model.tensor_bytes import flat
@@ -22,16 +21,6 @@ CHUNK_BYTES = 64 << 20
 
 MANY = 1 << 40
 """An element count large enough to involve every rank in any schedule."""
-
-
-class Member(Protocol):
-    """A member's listening address and its `transport.host()`."""
-
-    @property
-    def address(self) -> str: ...
-
-    @property
-    def host(self) -> str: ...
 
 
 class NativeGroup:
@@ -56,8 +45,7 @@ class NativeGroup:
         places = zip(racks, hosts, strict=True) if racks else zip(hosts)
         tree = by_location(dict(enumerate(places)))
         partners = (range(self.size) if rank == 0 else [0]) if is_one_host else _partners(tree, rank)
-        addresses = [member.address for member in members]
-        self._peers = PeerLinks(endpoint, generation, rank, addresses, set(partners) - {rank}, timeout_s)
+        self._peers = PeerLinks(endpoint, generation, rank, members, set(partners) - {rank}, timeout_s)
         near = {i for i, host in enumerate(hosts) if host == hosts[rank] and i != rank and sys.platform == "linux"}
         self._reducer = (
             SharedMemoryAllReduce(self._peers, self.size)

@@ -1,8 +1,15 @@
-"""Direct connections between workers: one listening endpoint each, and new links for each generation."""
+"""Connections between workers: one listening endpoint each, and new links for each generation.
+
+Within a host, the member with the higher index dials. Between hosts both dial, because a firewall may admit only one
+direction, and both turn to server 0 if that fails. The member with the higher index chooses the connection to use.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import hashlib
+import hmac
 import os
 import socket
 import threading
@@ -14,14 +21,33 @@ from msgspec import Struct
 
 from paceline.comm import transport
 from paceline.errors import AddressError, AuthError, FrameError
+from paceline.exchange.client.routes import DIRECT_S, Router, Target
 from paceline.exchange.groups.base import GroupBroken
+from paceline.protocol import messages as m
+
+
+class Member(Protocol):
+    """A member's rank in the run, its listening address and its `transport.host()`."""
+
+    @property
+    def rank(self) -> int: ...
+
+    @property
+    def address(self) -> str: ...
+
+    @property
+    def host(self) -> str: ...
 
 
 class PeerHello(Struct, frozen=True, tag="Hail"):
-    """Identifies the sender. Both ends send it before any other message."""
+    """Identifies the sender. Both ends send it before any other message, and the one with the higher index is first.
+
+    One that `is_offer` comes earlier still: the lower index has opened this connection, which the other may choose.
+    """
 
     generation: int
     index: int
+    is_offer: bool = False
 
 
 class Leave(Struct, frozen=True, tag="Leave"):
@@ -81,18 +107,26 @@ class Listener(Protocol):
 
 
 class PeerEndpoint:
-    """Accepts authenticated connections from peers of any generation. Raises AddressError if it cannot listen."""
+    """Accepts authenticated connections from peers of any generation. Raises AddressError if it cannot listen.
 
-    def __init__(self, address: str, token: bytes) -> None:
+    Without a `router`, all peers must be reachable directly.
+    """
+
+    def __init__(self, address: str, token: bytes, router: Router | None = None) -> None:
         listener, self.address = transport.bind(address)
-        self.token = token
+        self.router = router
+        self._token = token
         self.loop = transport.EventLoop()
         self.is_closed = False
         self._open: list[PeerLinks] = []
         self._early: list[tuple[PeerHello, PeerConnection]] = []
-        self.loop.listen(listener, token, lambda sock: PeerConnection(self, sock))
+        self.loop.listen(listener, self.token_of(transport.host()), lambda sock: PeerConnection(self, sock))
         self._thread = threading.Thread(target=self.loop.run, name="paceline-peers", daemon=True)
         self._thread.start()
+
+    def token_of(self, host: str) -> bytes:
+        """Return the token of a host's endpoints. A private address can lead to a member on another host."""
+        return self._token if self.router is None else hmac.digest(self._token, host.encode(), "sha256")
 
     def close(self) -> None:
         """Close all links and stop the thread."""
@@ -118,7 +152,9 @@ class PeerEndpoint:
 
     def route(self, hello: PeerHello, connection: PeerConnection) -> None:
         peers = next((peers for peers in self._open if peers.generation == hello.generation), None)
-        if peers is not None:
+        if peers is not None and hello.is_offer:
+            peers.choose(hello.index, connection)
+        elif peers is not None:
             peers.on_hello(hello.index, connection)
         elif not self._open or hello.generation > self._open[-1].generation:
             self._early.append((hello, connection))
@@ -130,13 +166,14 @@ class PeerEndpoint:
 
 
 class PeerConnection:
-    """A link to a peer, which is anonymous until its `PeerHello` arrives."""
+    """A link to a peer, which is anonymous until its `PeerHello` arrives. `on_unused` is called if it closes before."""
 
     def __init__(
-        self, endpoint: PeerEndpoint, sock: socket.socket, peers: PeerLinks | None = None, index: int = -1
+        self, endpoint: PeerEndpoint, sock: socket.socket, on_unused: Callable[[], object] = lambda: None
     ) -> None:
-        self.peers, self.index = peers, index
-        self._endpoint = endpoint
+        self.peers: PeerLinks | None = None
+        self.index = -1
+        self._endpoint, self._on_unused = endpoint, on_unused
         self.link = endpoint.loop.attach(sock, DECODER, self._on_message, self._on_closed, self._allocate)
 
     def _on_message(self, _link: transport.Link, message: Message, payload: memoryview | None) -> None:
@@ -150,6 +187,7 @@ class PeerConnection:
             self.peers.on_closed(self.index, error)
         else:
             self._endpoint.discard(self)
+            self._on_unused()
 
     def _allocate(self, message: Message, nbytes: int) -> memoryview:
         if self.peers is None or self.peers.listener is None:
@@ -168,7 +206,7 @@ class PeerLinks:
         endpoint: PeerEndpoint,
         generation: int,
         index: int,
-        addresses: Sequence[str],
+        members: Sequence[Member],
         partners: Iterable[int],
         timeout_s: float,
     ) -> None:
@@ -186,14 +224,19 @@ class PeerLinks:
         self._leave_message: Leave | None = None
         self._timeout_s = timeout_s
         self._partners = sorted(partners)
-        self._to_dial = {partner: addresses[partner] for partner in self._partners if partner < index}
+        self._members = members
+        self._chosen: set[int] = set()
 
     def connect(self, listener: Listener) -> None:
-        """Dial partners with a lower index in the background, and accept those with a higher one."""
+        """Connect to all partners in the background."""
         self.listener = listener
         self.loop.call(self._endpoint.register, self)
-        if self._to_dial:
-            threading.Thread(target=self._dial, name="paceline-calls", daemon=True).start()
+        host, has_router = self._members[self.index].host, self._endpoint.router is not None
+        far = [index for index in self._partners if has_router and not (host and self._members[index].host == host)]
+        for index in far:
+            self._find_route(index)
+        if near := [index for index in self._partners if index < self.index and index not in far]:
+            threading.Thread(target=self._dial, args=(near,), name="paceline-calls", daemon=True).start()
 
     @property
     def is_complete(self) -> bool:
@@ -221,10 +264,27 @@ class PeerLinks:
         """Close the links gracefully after completing all operations."""
         self.loop.call(self._leave, operations)
 
-    def _dial(self) -> None:
-        for index, address in self._to_dial.items():
+    def _find_route(self, index: int) -> None:
+        def is_wanted() -> bool:
+            return not (self.is_closed or self._endpoint.is_closed or index in self.links or index in self._chosen)
+
+        if (router := self._endpoint.router) is None or not is_wanted():
+            return
+        peer, pair = self._members[index], [self._members[each] for each in sorted((index, self.index))]
+        key = hashlib.sha256(repr([self.generation, *((each.host, each.address) for each in pair)]).encode()).digest()
+        router.open(
+            Target(peer.address, peer.host, self._endpoint.token_of(peer.host)),
+            m.RelayRequest(key, ("worker", router.rank), ("worker", peer.rank), peer.address),
+            is_wanted,
+            functools.partial(self._call_and_wake, self._attach, index),
+            lambda error: self.abort(f"member {index} cannot be reached, nor can server 0: {error}"),
+        )
+
+    def _dial(self, partners: Sequence[int]) -> None:
+        for index in partners:
+            peer = self._members[index]
             try:
-                sock = transport.connect(address, self._endpoint.token, self._timeout_s)
+                sock = transport.connect(peer.address, self._endpoint.token_of(peer.host), self._timeout_s)
             except (AddressError, AuthError) as error:
                 self.abort(f"member {index} cannot be reached: {error}")
                 return
@@ -240,15 +300,27 @@ class PeerLinks:
     def _attach(self, index: int, sock: socket.socket) -> None:
         if self._endpoint.is_closed:
             sock.close()
+        elif index < self.index:
+            self.choose(index, PeerConnection(self._endpoint, sock))
+        else:  # If the offer closes unused, the partner has chosen another connection, or the network has lost it.
+            retry = functools.partial(self.loop.call_after, DIRECT_S, functools.partial(self._find_route, index))
+            PeerConnection(self._endpoint, sock, retry).link.send(PeerHello(self.generation, self.index, is_offer=True))
+
+    def choose(self, index: int, connection: PeerConnection) -> None:
+        """Use the first connection with a partner of a lower index, and close any other."""
+        if index in self._chosen:
+            if connection.peers is None:  # A relayed connection is chosen before its offer arrives.
+                connection.link.close()
             return
-        connection = PeerConnection(self._endpoint, sock, self, index)
+        self._chosen.add(index)
+        connection.peers, connection.index = self, index
         self._connections.append(connection)
         connection.link.send(PeerHello(self.generation, self.index))
         if self.is_closed:
             self._close()
 
     def on_hello(self, index: int, connection: PeerConnection) -> None:
-        """Register an identified peer. One with a higher index has dialled, and needs a hello in reply."""
+        """Register an identified peer. One with a higher index has chosen this connection, and needs a reply."""
         if index > self.index:
             connection.link.send(PeerHello(self.generation, self.index))
             connection.peers, connection.index = self, index
