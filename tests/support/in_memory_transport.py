@@ -265,6 +265,7 @@ class Network:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(transport, "EventLoop", lambda *args: Loop(self, *args))
             patch.setattr(transport, "connect", self._connect)
+            patch.setattr(transport, "connect_to_server", self._connect)
             patch.setattr(transport, "own_host", lambda _: "")
             patch.setattr(transport, "host", lambda: "")  # so that nobody is seen at work, but for what he says
             patch.setattr(time, "monotonic", lambda: self.now_s)
