@@ -29,7 +29,7 @@ def watch(
     once: Switch = False,
     json_: Annotated[bool, Parameter(name="--json", negative=())] = False,
 ) -> None:
-    """Monitor a live or finished run, and name its bottleneck.
+    """Show a live or finished run's progress, metrics and memory, and name its bottleneck.
 
     Args:
         folder: The run folder, runs/NAME.

@@ -154,7 +154,7 @@ class BaseWorker(ABC):
         """
 
     def expect_steps(self, steps: int) -> None:
-        """State the length of the run, which `every="auto"` needs if the loop does not use `epochs` or `steps`.
+        """State the length of the run, for the time left and `every="auto"`, if the loop uses no `epochs` or `steps`.
 
         Args:
             steps: The number of optimizer steps that each worker will make.
@@ -432,7 +432,7 @@ class BaseWorker(ABC):
         A split worker records the mean over its ranks, weighted like their gradients.
 
         Args:
-            **values: Numbers or one-element tensors. The progress display and the curves show `loss`.
+            **values: Numbers or one-element tensors. The progress display shows `loss`, and `paceline watch` all.
         """
 
     @abstractmethod

@@ -16,6 +16,7 @@ from paceline.job import Job
 from paceline.model.serialization.huggingface import Pretrained
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.data.loader import EpochIterator
+from paceline.train.loop_progress import LoopProgress
 from paceline.train.resume.step_loops import StepLoops
 from paceline.train.resume.worker_state import WorkerState
 
@@ -46,6 +47,7 @@ class WorkerContext:
     """Removes those of the prepared model and optimizers, when the training stage ends or the worker leaves."""
     earlier_updates: int = 0
     """The number of updates in the training stages that have ended."""
+    progress: LoopProgress = field(default_factory=LoopProgress)
     loops: StepLoops = field(init=False)
 
     def __post_init__(self) -> None:

@@ -44,6 +44,12 @@ class LibraryLoop:
         """Return a small value of each process of this worker."""
         return [value]
 
+    def begin_batch(self, epoch: int, share: float | None) -> None:
+        """Report for the display that the next micro-batch completes a `share` of an epoch, if that has a length."""
+
+    def begin_step(self, number: int, total: int) -> None:
+        """Report for the display that the library's next step is `number`, counted from 1, of `total`."""
+
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         """Count a micro-batch before its backward pass. An epoch has `length` of them, or 0 if that is unknown."""
 
@@ -55,7 +61,7 @@ class RunLoop(LibraryLoop):
         super().__init__(context.cleanup)
         self.rank, self.world = rank, world
         self.state, self.loops = context.state, context.loops
-        self._in_flight, self._stepper = context.in_flight, stepper
+        self._in_flight, self._stepper, self._progress = context.in_flight, stepper, context.progress
         context.in_lockstep = True
 
     def begin_pass(self) -> bool:
@@ -68,6 +74,12 @@ class RunLoop(LibraryLoop):
 
     def from_all_ranks(self, value: Any) -> list[Any]:
         return self._in_flight.pool("a value of each rank", value)
+
+    def begin_batch(self, epoch: int, share: float | None) -> None:
+        self._progress.on_batch(epoch, share)
+
+    def begin_step(self, number: int, total: int) -> None:
+        self._progress.library_step = number, total
 
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         self._stepper.add_weight(weight)

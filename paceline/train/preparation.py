@@ -169,6 +169,7 @@ class Preparation:
         if context.job.max_workers > 1 and context.job.on_mismatch != "ignore":
             pairs = enumerate(zip(optimizers, stepper.windows, strict=True))
             stepper.recorders = [SettingsRecorder(context, model, each, i, window) for i, (each, window) in pairs]
+        stepper.optimizers = [] if getattr(model, "hides_learning_rate", False) is True else optimizers
         context.in_flight.watch([window.gradients for window in stepper.windows])
         stepper.clipper.watch(model, is_independent)
         buffers = [buffer.name for buffer in spec.buffers]
@@ -229,6 +230,7 @@ class Preparation:
             source, context.client, context.in_flight, context.meter, job.accumulate > 1, stepper.end_epoch, state
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
+        context.loader.on_progress = context.progress.on_batch
         checks = stepper.loader_check, stepper.padding_check, stepper.fetch_check
         context.loader.observers += [check.on_batch for check in checks]
         stepper.fetch_check.is_active = state.is_tracked

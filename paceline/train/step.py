@@ -8,7 +8,8 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from paceline.errors import ModelError, ScriptError, Stopped
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
@@ -61,6 +62,8 @@ class Stepper:
         self.is_due = True
         """False during a micro-batch that only accumulates."""
         self.windows: list[Window] = []
+        self.optimizers: list[Optimizer] = []
+        """The optimizers whose learning rates are logged."""
         self.clipper = Clipper(self.windows, self._job.accumulate > 1)
         self.scaler = LossScaler(self.windows) if self._job.precision == "fp16" else None
         self.stats_guard: RunningStatsGuard | None = None
@@ -201,7 +204,7 @@ class Stepper:
         )
 
     def _record(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
-        context = self._context
+        context, steps = self._context, self._context.exchange.steps
         self.windows[optimizer_index].clear(result.norm)
         self.clipper.is_immediate = False
         if self.schedule_checks:
@@ -221,6 +224,8 @@ class Stepper:
             traffic=context.client.traffic(),
             cpu_s=context.client.cpu_s(),
             optimizer_index=optimizer_index,
+            rates=_learning_rates(self.optimizers[optimizer_index]) if self.optimizers else (),
+            position=context.progress.after_step(max(*steps, steps[optimizer_index] + 1)),
         )
         self.padding_check.on_step()
         self.fetch_check.on_step()
@@ -341,6 +346,7 @@ class Stepper:
     def begin_stage(self) -> None:
         """Forget the optimizers and the loader of the training stage that has ended."""
         self.windows.clear()
+        self._context.progress.begin_stage()
         self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
         self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
 
@@ -353,3 +359,13 @@ class Stepper:
         self._context.exchange.skip_to(state["by_part"])
         if self.scaler is not None and "loss_scale" in state:
             self.scaler.load_state_dict(state["loss_scale"])
+
+
+def _learning_rates(optimizer: Optimizer) -> list[float]:
+    """Leave out a rate that is a tensor on an accelerator, because reading it would wait for the device."""
+    rates: list[Any] = [group.get("lr") for group in optimizer.param_groups]
+    return [float(lr) for lr in rates if isinstance(lr, float | int) or _is_host_scalar(lr)]
+
+
+def _is_host_scalar(value: object) -> bool:
+    return isinstance(value, Tensor) and value.is_cpu and value.numel() == 1 and not value.requires_grad

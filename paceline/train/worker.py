@@ -164,15 +164,17 @@ class Worker(BaseWorker):
 
     def epochs(self, *bounds: int) -> Iterator[int]:
         self._stepper.expected_epochs = len(range(*bounds))
-        for epoch in range(*bounds):
-            loops = self._context.loops
+        context, loops = self._context, self._context.loops
+        for epoch in context.progress.epochs(range(*bounds)):
             loops.on_epoch()
-            if self._context.loader is not None:
-                self._context.loader.between_epochs()
+            if context.loader is not None:
+                context.loader.between_epochs()
             if loops.loader is None or not loops.loader.skip_completed_epoch():
                 yield epoch
-        if self._context.loader is not None:
-            self._context.loader.between_epochs()
+                if not (self.stopped or context.state.is_replaying) and (position := context.progress.after_epoch()):
+                    context.log.write("progress", position=position)
+        if context.loader is not None:
+            context.loader.between_epochs()
 
     def steps(self, *bounds: int) -> Iterator[int]:
         self._context.prepared_model("steps")
@@ -181,12 +183,13 @@ class Worker(BaseWorker):
             self._context.loader.paces_schedulers = False  # every worker makes the same number of steps
         if not stepper.expected_steps:
             stepper.expected_steps = -(-len(steps) // self.job.accumulate) * (stepper.expected_epochs or 1)
-        return self._context.loops.run(steps, lambda: self.stopped)
+        return self._context.progress.steps(steps, self._context.loops.run(steps, lambda: self.stopped))
 
     def expect_steps(self, steps: int) -> None:
         if not steps >= 1:
             raise JobError(f"expect_steps({steps})", "give each worker's number of optimizer steps, 1 or more")
         self._stepper.expected_steps = int(steps)
+        self._context.progress.expect(int(steps))
 
     def keep(self, name: str, thing: Kept) -> Kept:
         self._context.state.keep(name, thing)

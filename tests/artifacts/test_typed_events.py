@@ -43,6 +43,9 @@ def test_the_logs_of_each_release_decode_and_give_its_metrics(archive: Path, tmp
     summary = summarise(tmp_path / "runs/finished")
     for key in ("status", "seconds", "updates", "examples", "examples_per_s"):
         assert getattr(summary, key) == stored[key]
+    shown = Monitor(tmp_path / "runs/finished").complete()
+    assert (shown.status, shown.figures["updates"]) == ("finished", stored["updates"])
+    assert all(chart.by_step.keys() == chart.series.keys() for chart in shown.charts)
 
 
 def test_a_replay_leaves_out_the_downtime_before_a_resume(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 import io
 import itertools
 import json
+import math
 import time
 
 import pytest
@@ -10,6 +11,7 @@ from rich.console import Console
 
 from benchmarks.watch import write_long_run
 from paceline import cli
+from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Notice
 from paceline.artifacts.events.resumed_runs import rewind
 from paceline.artifacts.watch import terminal
@@ -145,3 +147,78 @@ def test_the_command(tmp_path, capsys):
     assert json.loads(capsys.readouterr().out)["workers"][0]["status"] == "failed"
     assert cli.run(["watch", str(tmp_path), "--web", "--port", "99999"]) == 2
     assert "cannot listen on 127.0.0.1:99999" in capsys.readouterr().err
+
+
+def test_each_metric_has_a_chart_on_both_axes(tmp_path):
+    record(tmp_path, lambda rank, i: {"lr": 0.5 / (i + 1), "min_lr": 0.01}, steps=range(4))
+    for rank, step in itertools.product(range(2), (1, 2, 3)):
+        write(tmp_path, f"worker-{rank}", "log", 1000 + step, step=step, values={"loss": step + rank, "nan": None})
+    write(tmp_path, "worker-0", "log", 1004, step=4, values={"eval_loss": 7, "Loss": 1e308})
+    write(tmp_path, "server-0", "cut", 1003.5, cut=0)
+    run = Monitor(tmp_path).complete()
+    loss, other, rate, evaluation, nan = run.charts[:5]
+    assert (loss.by_step, loss.series) == ({"loss": [(1, 1.5), (2, 2.5), (3, 3.5)]},) * 2
+    assert (other.metric, evaluation.by_step) == ("Loss", {"eval_loss": [(4, 7)]})
+    assert [y for _, y in rate.by_step["highest group"]] == [0.5, 0.25, 0.5 / 3, 0.125]
+    assert rate.by_step["lowest group"][-1] == (4, 0.01)
+    assert (nan.series, nan.has_gaps) == ({}, True)
+    assert run.metrics == pytest.approx({"loss": 3.5, "Loss": 1e308, "eval_loss": 7, "nan": math.nan}, nan_ok=True)
+    assert (run.figures["learning_rate"], run.timeline[0].step) == (0.125, 3)
+    Console(file=io.StringIO()).print(terminal.render(run))
+
+
+def test_a_slow_workers_values_are_placed_at_the_runs_step(tmp_path):
+    for i in range(20):
+        write(tmp_path, "worker-0", "step", 1001 + i, step=i, compute_s=1)
+    for i in range(4):
+        write(tmp_path, "worker-1", "step", 1005 + 5 * i, step=i, compute_s=5)
+    write(tmp_path, "worker-1", "log", 1020, step=4, values={"loss": 1})
+    assert Monitor(tmp_path).complete().charts[0].by_step == {"loss": [(20, 1)]}
+
+
+def test_rare_metrics_and_one_nan_survive_the_thinning_of_a_long_run(tmp_path):
+    (tmp_path / "events").mkdir()
+    clock = itertools.count(1000)
+    log = EventLog(tmp_path / "events/worker-0.jsonl", clock.__next__)
+    for step in range(1, 30_001):
+        log.write("log", step=step, values={"loss": math.nan if step == 12_345 else 1 / step, "rank": step})
+        if step % 1000 == 0:
+            log.write("log", step=step, values={"layer1": 1})
+            log.write("log", step=step, values={"layer2": step})
+            log.write("memory", rank=step // 1000 % 2, resident_bytes=step)
+    log.close()
+    run = Monitor(tmp_path).complete()
+    charts = {chart.metric: chart for chart in run.charts}
+    assert charts["layer2"].by_step["layer2"] == [(step, step) for step in range(1000, 30_001, 1000)]
+    assert run.metrics == {"loss": 1 / 30_000, "rank": 30_000, "layer1": 1, "layer2": 30_000}
+    assert charts["loss"].has_gaps
+    assert [each.resident_bytes for each in run.memory] == [30_000, 29_000]
+    assert "estimated" in run.notes[0]
+
+
+def test_a_new_name_at_each_step_is_bounded_and_hides_no_loss(tmp_path):
+    for step in range(2500):
+        write(tmp_path, "worker-0", "log", 1000 + step, step=step, values={f"x{step}": 1, "loss": step})
+    run = Monitor(tmp_path).complete()
+    assert (len(run.metrics), run.metrics["loss"]) == (1000, 2499)
+    assert "Only the first 1,000 metrics are shown." in run.notes
+
+
+def test_the_stages_and_the_memory_of_machines_that_change_their_way(tmp_path):
+    record(tmp_path, steps=range(2))
+    for rank in range(3):
+        write(tmp_path, "worker-0", "memory", 1002, rank=rank, host=f"h{rank}", pid=7, devices=[["cuda:0", rank, 9]])
+    write(tmp_path, "server-0", "memory", 1002, host="h0", pid=7)  # It is a thread of the worker.
+    spans = [[2, 0, 0, "forward", 0, 1], [0, 1, 0, "forward", 1, 2], [0, 1, 0, "backward", 2, 4]]
+    stages = [[0, "h0", 1, "b.2", "b.2"], [2, "h2", 2, "b.0", "b.1"]]
+    write(tmp_path, "worker-0", "pipeline", 1002, step=1, spans=spans, stages=stages)
+    monitor = Monitor(tmp_path)
+    run = monitor.refresh()
+    shown = [(each.rank, each.host, each.blocks, each.idle) for each in run.pipelines[0].stages]
+    assert shown == [(2, "h2", "b.0 to b.1", 0.75), (0, "h0", "b.2", 0.25)]
+    assert run.pipelines[0].bubble == run.workers[0].bubble == 0.5  # Rank 1 has no stage.
+    assert [(each.host, each.devices[0].used_bytes) for each in run.memory] == [("h0", 0), ("h1", 1), ("h2", 2)]
+    record(tmp_path, steps=range(2, 30))
+    write(tmp_path, "worker-0", "pipeline", 1030, step=16, spans=[])
+    run = monitor.refresh()
+    assert (run.pipelines, [each.process for each in run.memory]) == ([], ["worker 0, rank 0"])

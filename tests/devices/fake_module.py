@@ -69,7 +69,7 @@ class DeviceModule:
         return stream or contextlib.nullcontext()
 
     def get_device_properties(self, device: Any = None) -> Any:
-        return SimpleNamespace(name="test device", uuid=f"fake-{self.index_of(device)}")
+        return SimpleNamespace(name="test device", uuid=f"fake-{self.index_of(device)}", total_memory=80 * 10**9)
 
     def get_device_name(self, device: Any = None) -> str:
         return "test device"

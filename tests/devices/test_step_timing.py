@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 import torch
 
+from paceline.artifacts.events.memory_use import MemorySampler
+from paceline.artifacts.watch.monitor import Monitor
 from paceline.runtime.launch.threads import launch_threads
 from tests.devices import fake_device
 from tests.support.raw_events import read_all
@@ -36,3 +38,26 @@ def test_queued_kernels_count_as_computation(tmp_path: Path, settings: dict[str,
     assert min(step["compute_s"] for step in steps) > 0.9 * KERNELS_S
     assert waits
     assert not [line for line in waits if "device_queue" in line]
+
+
+def test_monitoring_shows_the_device_and_never_waits_for_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    device, waits = fake_device.install(), []
+    monkeypatch.setattr(torch.get_device_module(device), "memory_reserved", lambda _: 3 * 10**9)
+
+    def train(worker: Any) -> None:
+        model = torch.nn.Linear(4, 1).to(device)
+        groups = [{"params": [model.weight]}, {"params": [model.bias], "lr": torch.tensor(0.5).to(device)}]
+        model, optimizer = worker.prepare(model, torch.optim.SGD(groups, lr=0.1))
+        with fake_device.counting() as counts:
+            for _ in worker.steps(3):
+                model(torch.ones(2, 4).to(device)).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            assert MemorySampler().sample([device])
+        waits.extend(counts.waits)
+
+    run = Monitor(launch_threads(train, workers=1, runs=tmp_path).folder).complete()
+    assert [(each.used_bytes, each.total_bytes) for each in run.memory[0].devices] == [(3 * 10**9, 80 * 10**9)]
+    assert run.figures["learning_rate"] == 0.1
+    assert waits
+    assert not [line for line in waits if "train/step.py" in line or "memory_use" in line]

@@ -47,7 +47,7 @@ def train(worker: Any) -> None:
         for x in loader:
             model(x).sum().backward()
             optimizer.step()
-        worker.log(loss=10 * worker.rank + epoch, **{"acc@1": math.nan})
+        worker.log(loss=10 * worker.rank + epoch + worker.args.get("offset", 0), **{"acc@1": math.nan})
     if worker.args.get("fail"):
         raise ValueError("a bug in the script")
 
@@ -97,10 +97,12 @@ def read_wandb(folder: Path) -> Series:
 def test_a_launched_run_and_its_resume_are_one_tracked_run(name: str, read: Any) -> None:
     run = paceline.launch(train, log_with=name, save_every=2, progress=False)
     assert read(run.folder)["loss/worker-1"] == [(2, 10), (4, 11)]
-    paceline.launch(train, resume=run.folder, args={"epochs": 3}, progress=False)
+    paceline.launch(train, resume=run.folder, args={"epochs": 3, "offset": 0.5}, progress=False)
     series = read(run.folder)
-    repeated = [(4, 1)] * (1 if name == "tensorboard" else 2)  # The resume repeats one epoch.
-    assert sorted(series["loss/worker-0"]) == [(2, 0), *repeated, (6, 2)]
+    # The resume repeats the end of one epoch. Only TensorBoard can delete a point. The others must still get the
+    # new value, and after the old one, because only that one belongs to the final weights.
+    undone = [] if name == "tensorboard" else [(4, 1)]
+    assert series["loss/worker-0"] == [(2, 0), *undone, (4, 1.5), (6, 2.5)]
     assert max(series["run/staleness"]) == (6, 0)
     assert math.isnan(series["acc_1/worker-0" if name == "mlflow" else "acc@1/worker-0"][0][1])
 

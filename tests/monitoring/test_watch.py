@@ -1,6 +1,10 @@
 """`paceline watch` on real runs, with the page in Chromium and /metrics in Prometheus's own parser."""
 
 import html
+import math
+import re
+import shutil
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,10 +17,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from torch.utils.data import DataLoader
 
 import paceline
-from benchmarks.watch import browse, fetch, watching
+from benchmarks.watch import browse, fetch, watching, write_long_run
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.federated import simulate
+from tests.machines.pool import Pool
 from tests.split_worker.test_tensor_and_timeline import train as train_gpt
 
 MARKUP = '<img src="x"> \\ & ε'
@@ -62,6 +67,10 @@ def test_a_live_run_and_its_page(tmp_path):
                 expected = {"updates": 12, "status running": 1, "worker_steps 1": 12, "loss": 0.25}
                 wait_until(lambda: scrape(url, "live").items() >= expected.items())
                 wait_until(lambda: Monitor(folder).complete().servers[0].bytes_in > 0)  # from a `load` event
+                live = scrape(url, "live")
+                assert (live["progress_ratio epoch"], live["learning_rate"], live["metric loss"]) == (0.6, 0.01, 0.25)
+                assert live["remaining_seconds epoch"] > 0
+                assert re.search("epoch 1</b>.*60% of this epoch.*left in this epoch", browse(url))
                 gate.touch()
                 wait_until(lambda: "status finished" in scrape(url, "live"))
                 return scrape(url, "live")
@@ -72,7 +81,10 @@ def test_a_live_run_and_its_page(tmp_path):
         attached = pool.submit(attach)
         metrics = paceline.launch(train, **settings).metrics
         found = attached.result(120)
-    assert found["updates"] == 20
+    assert (found["updates"], found["progress_ratio epoch"]) == (20, 1)
+    assert "remaining_seconds epoch" not in found
+    resident = found[f"memory_resident_bytes worker 1 {socket.gethostname()}"]
+    assert 50e6 < resident < found[f"memory_total_bytes worker 1 {socket.gethostname()}"]
     assert found["worker_sent_bytes 1"] == metrics["workers"][1]["bytes_out"]
     assert sum(v for key, v in found.items() if key.startswith("worker_time_ratio 0")) == pytest.approx(1)
 
@@ -124,6 +136,87 @@ def test_a_split_run_shows_its_bubble(tmp_path):
     run = paceline.launch(train_gpt, workers=1, parallel="pipeline=2,micro_batches=2", runs=tmp_path, progress=False)
     (worker,) = Monitor(run.folder).complete().workers
     assert (worker.steps, worker.bubble) == (20, run.metrics["pipelines"][0]["bubble"])
+    with watching(run.folder) as url:
+        found, page = scrape(url, run.folder.name), browse(url)
+    assert [found[f"stage_idle_ratio 0 {stage}"] for stage in range(2)] == run.metrics["pipelines"][0]["idle"]
+    assert f"bubble {worker.bubble:.0%} of" in page
+    assert page.count("<rect") == len(run.metrics["pipelines"][0]["spans"])
+    assert "<td>worker 0, rank 1</td>" in page
+
+
+def test_machines_without_the_run_folder_report_their_memory_and_stages(tmp_path):
+    with Pool(tmp_path, holds=[5]) as pool:
+        serving = pool.serve()
+        machines = [pool.join(disk) for disk in "ab"]
+        pool.wait_at(5)
+        monitor = Monitor(pool.folder)
+        wait_until(lambda: (found := monitor.refresh().progress) and found.ratio > 0.4)
+        run = monitor.refresh()
+        pool.release(5)
+        serving.wait()
+        assert [machine.wait(120) for machine in machines] == [0, 0]
+    assert (run.progress.number, run.progress.total, run.progress.ratio) == (1, 2, pytest.approx(5 / 12))
+    assert run.settings.endswith("1 worker of 2 machines")
+    assert [each.process for each in run.memory][:2] == ["worker 0, rank 0", "worker 0, rank 1"]
+    assert min(each.resident_bytes for each in run.memory) > 50e6
+    first, second = run.pipelines[0].stages
+    assert "blocks.3" in second.blocks
+    assert "blocks.3" not in first.blocks
+    assert 0 < run.pipelines[0].bubble == pytest.approx((first.idle + second.idle) / 2)
+
+
+def chart_titles(page):
+    return [html.unescape(title) for title in re.findall(r'<h2 title="[^"]*">(.*?)</h2>', page)]
+
+
+def assert_drawn(page):
+    assert [text for text in ("<img", "NaN", "Infinity", "∞", "undefined", "null") if text in page] == []
+    assert 'role="alert" hidden' in page  # An error in the script would show it.
+    heights = [float(pair.split(",")[1]) for line in re.findall('points="(.*?)"', page) for pair in line.split()]
+    assert 7.9 <= min(heights) <= max(heights) <= 102.1
+
+
+def test_unusual_values_and_names(tmp_path):
+    (tmp_path / "events").mkdir()
+    log = EventLog(tmp_path / "events/worker-0.jsonl")
+    series = {
+        "loss": [1, math.nan, math.inf],
+        MARKUP: [5],
+        "__proto__": [math.nan],
+        "": [0, 0],
+        "huge": [-1.7e308, 1.7e308],
+        "tiny": [5e-324, 1e-323],
+        "nearly\nconstant": [-1e9, -1e9 + 1e-6],
+    }
+    for name, values in series.items():
+        for step, value in enumerate(values):
+            log.write("log", step=step, values={name: value})
+    log.close()
+    with watching(tmp_path) as url:
+        found, pages = scrape(url, tmp_path.name), [browse(url), browse(f"{url}#time")]
+    expected = {f"metric {name}": math.nan if name == "loss" else values[-1] for name, values in series.items()}
+    assert {key: found[key] for key in expected} == pytest.approx(expected, nan_ok=True, abs=0)
+    for page in pages:
+        assert_drawn(page.replace(html.escape(MARKUP), "").replace(MARKUP, ""))
+        assert len(re.findall("<h2 title=", page)) == len(series)
+        assert f">{html.escape(MARKUP, quote=False)}</h2>" in page
+        assert page.count("not finite") == 2
+
+
+def test_a_million_steps_and_hundreds_of_metrics_on_both_axes(tmp_path):
+    write_long_run(tmp_path, 1_000_000)
+    log = EventLog(tmp_path / "events/worker-0.jsonl", lambda: 1.7e9 + 10_000)
+    log.write("log", step=1_000_000, values={f"layer{index}": index for index in range(500)})
+    log.close()
+    with watching(tmp_path) as url:
+        assert scrape(url, tmp_path.name)["metric layer499"] == 499
+        wait_until(lambda: '"scanning":false' in fetch(f"{url}state"))
+        by_step, by_time = browse(url), browse(f"{url}#time")
+    shutil.rmtree(tmp_path / "events")  # 600 MB
+    assert chart_titles(by_step)[:10] == ["Loss", *(f"layer{index}" for index in range(8)), "Throughput, examples/s"]
+    assert ("Show all 501" in by_step, ">800K</text>" in by_step, " min</text>" in by_step) == (True, True, False)
+    assert (">800K</text>" in by_time, ">150 min</text>" in by_time) == (False, True)
+    assert_drawn(by_step)
 
 
 def test_a_private_federation_with_stragglers(tmp_path):
@@ -133,5 +226,6 @@ def test_a_private_federation_with_stragglers(tmp_path):
     with watching(run.folder) as url:
         found, page = scrape(url, "dp"), browse(url)
     assert found.items() >= {"rounds": 4, "loss": 0.5, "epsilon": run.epsilon, "bottleneck straggler": 1}.items()
-    for text in (f"<strong>{run.epsilon:.4g}</strong>", "dropped out", f"<h2>{html.escape(MARKUP, quote=False)}</h2>"):
+    assert (found["progress_ratio run"], "<b>round 4 of 4</b>" in page) == (1, True)
+    for text in (f"<strong>{run.epsilon:.4g}</strong>", "dropped out", f">{html.escape(MARKUP, quote=False)}</h2>"):
         assert text in page

@@ -72,6 +72,24 @@ class End(Traffic):
     peak_bytes: int = 0
 
 
+class DeviceMemory(Struct, array_like=True):
+    name: str
+    used_bytes: int
+    total_bytes: int
+
+
+class Memory(_Tagged):
+    """The memory of a server or worker process. A split worker's leader also logs that of each other `rank`."""
+
+    rank: int = 0
+    host: str = ""
+    pid: int = 0
+    resident_bytes: int = 0
+    available_bytes: int = 0
+    total_bytes: int = 0
+    devices: list[DeviceMemory] = []
+
+
 # The launcher
 
 
@@ -81,6 +99,7 @@ class Job(_Tagged):
     every: int | str = 1
     codec: str = "none"
     autotune: bool = False
+    machines: int = 1
     lease_s: float | None = 0.0  # JSON stores infinity as None.
 
 
@@ -122,8 +141,37 @@ class Pretrained(_Tagged):
     training_stage: int = 0
 
 
+class Position(Struct, array_like=True, frozen=True):
+    """How far a loop has come.
+
+    Attributes:
+        unit: What the loop counts: "step", "epoch" or "round".
+        number: The current one, from 1.
+        total: Their number, or 0 if it is unknown.
+        share: The completed share of the current one, or None if its length is unknown.
+        is_common: Whether the workers draw from one epoch, so that the foremost one has the run's position.
+    """
+
+    unit: str
+    number: int
+    total: int
+    share: float | None = 1.0
+    is_common: bool = False
+
+    @property
+    def done(self) -> float:
+        """The number of completed units."""
+        return self.number - 1 + (self.share or 0.0)
+
+
+class Progress(_Tagged):
+    """The end of an iteration of `worker.epochs`."""
+
+    position: Position | None = None
+
+
 class Step(Traffic):
-    """A finished step of one optimizer group."""
+    """A finished step of one optimizer group. `lr` is the highest of its param groups, and `min_lr` any lower one."""
 
     step: int = 0
     epoch: int = 0
@@ -140,6 +188,9 @@ class Step(Traffic):
     dispatch_s: float = 0.0
     cpu_s: float = 0.0
     rows: float | None = msgspec.field(default=None, name="examples")
+    lr: float | None = None
+    min_lr: float | None = None
+    position: Position | None = None
 
     @property
     def seconds(self) -> float:
@@ -173,9 +224,22 @@ class StageSpan(Struct, array_like=True):
     end_s: float
 
 
+class StageBlocks(Struct, array_like=True):
+    """The host of a pipeline rank, and the number and the first and last names of its blocks."""
+
+    rank: int
+    host: str
+    count: int
+    first: str
+    last: str
+
+
 class Pipeline(_Tagged):
+    """A sampled step. It has no spans if `machines` have ceased to form a pipeline."""
+
     step: int = 0
     spans: list[StageSpan] = []
+    stages: list[StageBlocks] = []
 
 
 class Arrangement(_Tagged):
@@ -346,7 +410,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend),
+    | (TrainingStage | Backend | Memory | Progress),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.event_types import Position
 
 if TYPE_CHECKING:
+    import torch
+
     from paceline.model.replica.device_queue import DeviceQueue
 
 
@@ -32,6 +35,11 @@ class Meter:
         self._mark_s = time.perf_counter()
         self._released_s = 0.0
         self._spent = {"compute_s": 0.0, "send_s": 0.0, "wait_s": 0.0, "idle_s": 0.0}
+
+    @property
+    def devices(self) -> Sequence[torch.device]:
+        """The accelerators that hold the model."""
+        return () if self.queue is None else self.queue.devices
 
     def set_activity(self, activity: str, step: int) -> None:
         self.activity, self.step = activity, step
@@ -108,9 +116,12 @@ class Meter:
         cpu_s: float,
         optimizer_index: int = 0,
         examples: float | None = None,
+        rates: Sequence[float] = (),
+        position: Position | None = None,
     ) -> None:
         """Log the finished step. `sent_s` is the `time.perf_counter` time of the last byte sent. `traffic` (bytes in
         and out) and `cpu_s` are cumulative. The event's `others_s` is the share of the wait that preceded the release.
+        `rates` are the learning rates of the param groups.
         """
         if self.queue is not None:
             backlog_s = min(self.queue.backlog_s(), time.perf_counter() - self._mark_s)
@@ -136,6 +147,9 @@ class Meter:
             cpu_s=round(cpu_s, 6),
             **({"part": optimizer_index} if optimizer_index else {}),
             **({} if examples in (None, weight) else {"examples": examples}),
+            **({"lr": max(rates)} if rates else {}),
+            **({"min_lr": min(rates)} if rates and min(rates) < max(rates) else {}),
+            **({"position": position} if position else {}),
             **{key: round(value, 6) for key, value in self._spent.items()},
         )
         for key, value in self._spent.items():

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.time_left import LoopClock
 
 RECENT_S = 10.0
 STALLED_S = 5.0
@@ -69,6 +70,7 @@ class ProcessTotals:
     last_step: ev.Step | None = None
     spent_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(ev.ACTIVITIES.values(), 0.0))
     throughput: Throughput = field(default_factory=Throughput)
+    clock: LoopClock = field(default_factory=LoopClock)
     loss: float | None = None
     not_finite: int = 0
     doing: str = "starting"
@@ -77,8 +79,13 @@ class ProcessTotals:
     ends: list[ev.End] = field(default_factory=list)
     error: str | None = None
 
+    @property
+    def has_left(self) -> bool:
+        return self.doing in ("finished", "failed", "lost")
+
     def add(self, event: ev.TypedEvent) -> None:
         self.since_s = self.since_s or event.t
+        self.clock.add(event)
         match event:
             case ev.Step():
                 self.steps, self.last_step, self.since_s = self.steps + 1, event, event.t

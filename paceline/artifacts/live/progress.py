@@ -19,6 +19,7 @@ from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import LOST, UNRECORDED
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.events.reader import LogFollower, numbered
+from paceline.artifacts.events.time_left import estimate_run
 from paceline.artifacts.events.totals import ProcessTotals, RunTotals
 from paceline.artifacts.report.summary_tables import table
 from paceline.log import PREFIX, notice
@@ -127,8 +128,15 @@ class Progress:
         updates = self._count.format(self._totals.earlier_updates + sum(self._totals.versions.values()))
         return f"{time.monotonic() - self._began_s:.0f} s{separator} {updates}"
 
+    def _progress(self) -> str:
+        workers = numbered(self._totals.processes, "worker").values()
+        found = estimate_run([each.clock for each in workers if not each.has_left], [each.clock for each in workers])
+        return "" if found is None else f"; {found}"
+
     def _table(self) -> Table:
-        shown = table(self._headline(","), "worker", "epoch", "step", "loss", "examples/s", "activity")
+        title = self._headline(",") + self._progress()
+        shown = table(title, "worker", "epoch", "step", "loss", "examples/s", "activity")
+        shown.min_width = min(len(title), self._console.width)  # The title would wrap at the table's width.
         shown.columns[5].justify = "left"
         for rank, worker in numbered(self._totals.processes, "worker").items():
             epoch, steps = (step.epoch, step.step + 1) if (step := worker.last_step) else (0, 0)
@@ -144,7 +152,7 @@ class Progress:
         loss = f", loss {sum(losses) / len(losses):.4f}" if losses else ""
         rate = sum(map(_rate, workers.values()))
         doing = ", ".join(f"{rank} {_activity(worker)}" for rank, worker in workers.items())
-        return f"{self._headline(':')}, {rate:.0f} examples/s{loss}; workers: {doing or 'none yet'}"
+        return f"{self._headline(':')}, {rate:.0f} examples/s{loss}{self._progress()}; workers: {doing or 'none yet'}"
 
 
 def _new_events(follower: LogFollower) -> Iterator[ev.TypedEvent]:
@@ -160,7 +168,7 @@ def _activity(worker: ProcessTotals) -> str:
 
 
 def _rate(worker: ProcessTotals) -> float:
-    if worker.last_step is None or worker.doing in ("finished", "failed", "lost"):
+    if worker.last_step is None or worker.has_left:
         return 0.0
     return worker.throughput.recent(worker.throughput.seconds + time.time() - worker.last_step.t)
 

@@ -13,7 +13,7 @@ class Timeline(Struct):
     Attributes:
         seconds: The time from the start of the first span to the end of the last.
         idle: The share of that time in which each rank has no span.
-        bubble: The mean of `idle`.
+        bubble: The mean of `idle` over the ranks that have a span. Joined machines may leave one without a stage.
     """
 
     worker: int
@@ -48,7 +48,8 @@ def to_timeline(worker: int, event: Pipeline | None) -> Timeline | None:
     ranks = 1 + max(span.rank for span in spans)
     busy_s = [sum(span.end_s - span.start_s for span in spans if span.rank == rank) for rank in range(ranks)]
     idle = [max(0.0, 1 - time_s / seconds) for time_s in busy_s]
-    return Timeline(worker, event.step, seconds, idle, sum(idle) / ranks, spans)
+    used = sorted({span.rank for span in spans})
+    return Timeline(worker, event.step, seconds, idle, sum(idle[rank] for rank in used) / len(used), spans)
 
 
 def most_idle(timelines: list[Timeline], count: int = 4) -> list[Timeline]:

@@ -7,12 +7,13 @@ from collections.abc import Iterator, Sequence
 
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import E
-from paceline.artifacts.watch.curves import BINS, averaged
+from paceline.artifacts.events.time_left import LoopClock, estimate_run
+from paceline.artifacts.watch.curves import BINS, averaged, binned
 from paceline.artifacts.watch.diagnosis import diagnose_clients
+from paceline.artifacts.watch.metrics import metric_chart, ordered
 from paceline.artifacts.watch.sampled_log import SampledLog
-from paceline.artifacts.watch.snapshot import FIGURES, Chart, Mark, Points, Snapshot
+from paceline.artifacts.watch.snapshot import FIGURES, MAX_METRICS, Chart, Mark, Points, Snapshot
 
-MAX_METRICS = 6
 SILENT_S = 600.0
 
 
@@ -28,6 +29,14 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
         run.status = "failed" if run.error or end.reason == "failed" else "finished"
     elif log.tail and now_s - log.tail[-1].t > max(SILENT_S, 3 * last.seconds):
         run.status = "silent"
+    clock = LoopClock()
+    if planned and start is not None:
+        known = [*rounds, *([last] if last.round else [])]
+        for event in [*(e for e in known if e.t < start.t), start, *(e for e in known if e.t >= start.t)]:
+            clock.add(event)
+            if isinstance(event, ev.Round):
+                clock.advance(event.t, ev.Position("round", event.round, planned))
+    run.progress = estimate_run([clock] if run.status == "running" else [], [clock])
     run.figures = {
         "rounds": last.round,
         "sent_bytes": sum(e.bytes_up for e in rounds),
@@ -63,12 +72,13 @@ def _curve(events: list[ev.Round], key: str, scale: float = 1.0) -> Points:
 def _charts(rounds: list[ev.Round], evaluations: list[ev.Evaluation]) -> Iterator[Chart]:
     phases: dict[str, Sequence[ev.Outcome]] = {"training": rounds, "evaluation": evaluations}
     names = {name for e in (*rounds, *evaluations) for name in e.metrics}
-    for name in sorted(names, key=lambda name: (name != "loss", name))[:MAX_METRICS]:
-        series = {
-            phase: averaged([(e.round, y) for e in events if (y := e.metrics.get(name)) is not None])
-            for phase, events in phases.items()
-        }
-        yield Chart("Loss" if name == "loss" else name, series)
+    for name in ordered(names)[:MAX_METRICS]:
+        found = {phase: [e for e in events if name in e.metrics] for phase, events in phases.items()}
+        chart = metric_chart(name, (found["evaluation"] or found["training"])[-1].metrics[name])
+        for phase, events in found.items():
+            chart.series[phase] = binned([e.round for e in events], [e.metrics[name] for e in events])
+            chart.has_gaps |= any(e.metrics[name] is None for e in events)
+        yield chart
     yield Chart("Privacy spent, ε", {FIGURES[key]: _curve(rounds, key) for key in ev.EPSILONS})
     yield Chart("Clients", {key: _curve(rounds, key) for key in ("sampled", "updates", "dropouts", "rejected")})
     yield Chart("Round time, s", {"round": _curve(rounds, "seconds")})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from paceline.artifacts.watch.snapshot import FIGURES, Snapshot
+from paceline.artifacts.watch.snapshot import FIGURES, MemoryState, PipelineState, Snapshot
 
 
 def number(value: float | None) -> str:
@@ -60,4 +60,38 @@ def tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
         {"server": str(s.server), "busy": percent(s.busy), "sent": size(s.bytes_out), "received": size(s.bytes_in)}
         for s in run.servers
     ]
-    return {title: rows for title, rows in (("Workers", workers), ("Servers", servers)) if rows}
+    memory = [_memory_row(each, any(other.devices for other in run.memory)) for each in run.memory]
+    return {title: rows for title, rows in (("Workers", workers), ("Servers", servers), ("Memory", memory)) if rows}
+
+
+def _memory_row(state: MemoryState, has_devices: bool) -> dict[str, str]:
+    devices = ", ".join(f"{each.name} {size(each.used_bytes)} of {size(each.total_bytes)}" for each in state.devices)
+    return {
+        "process": state.process,
+        "host": state.host,
+        "resident": size(state.resident_bytes),
+        "available": f"{size(state.available_bytes)} of {size(state.total_bytes)}",
+        **({"device": devices or "-"} if has_devices else {}),
+    }
+
+
+def pipeline_tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
+    """Return the stages of each of `run.pipelines`, by title."""
+    return {_pipeline_title(each): _stage_rows(each) for each in run.pipelines}
+
+
+def _pipeline_title(state: PipelineState) -> str:
+    bubble = f"bubble {percent(state.bubble)} of {duration(state.seconds)}"
+    return f"Pipeline of worker {state.worker}, step {state.step:,}: {bubble}"
+
+
+def _stage_rows(state: PipelineState) -> list[dict[str, str]]:
+    return [
+        {
+            "stage": str(number),
+            "rank": str(stage.rank),
+            **({"host": stage.host, "blocks": stage.blocks} if any(each.host for each in state.stages) else {}),
+            "idle": percent(stage.idle),
+        }
+        for number, stage in enumerate(state.stages)
+    ]

@@ -9,7 +9,7 @@ from pathlib import Path
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.watch import federation, training
 from paceline.artifacts.watch.sampled_log import SampledLog
-from paceline.artifacts.watch.snapshot import Snapshot
+from paceline.artifacts.watch.snapshot import MAX_METRICS, Snapshot
 from paceline.errors import JobError
 from paceline.user_input import read_toml
 
@@ -61,9 +61,15 @@ class Monitor:
         run.name = self._folder.resolve().name.encode(errors="replace").decode()
         for chart in run.charts:
             chart.series = {name: points for name, points in chart.series.items() if points}
-        run.charts = [chart for chart in run.charts if chart.series]
+            chart.by_step = {name: points for name, points in chart.by_step.items() if points}
+        run.charts = [chart for chart in run.charts if chart.series or chart.has_gaps]
+        run.metrics = {c.metric: c.last for c in run.charts if c.kind == "metric" and c.last is not None}
+        if "loss" in run.metrics and run.axis != "round":
+            run.figures["loss"] = run.metrics["loss"]
+        if len(run.metrics) >= MAX_METRICS:
+            run.notes.append(f"Only the first {MAX_METRICS:,} metrics are shown.")
         if run.scanning:
-            run.notes.append("The logs are still being read, so the timeline and its counts are incomplete.")
+            run.notes.append("The logs are still being read, so the timeline and rare metrics are incomplete.")
         if run.status == "silent":
             run.error = "The run has stopped writing events without recording its end. It may have been killed."
         return run

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from pathlib import Path
@@ -17,11 +18,30 @@ KEPT_PER_KIND = 200
 RARE = pattern(
     *(ev.Job, ev.Start, ev.End, ev.Resume, ev.Again, ev.Error, ev.Join, ev.Leave, ev.Cut, ev.CutFailed, ev.Notice),
     *(ev.Pipeline, ev.Round, ev.Evaluation, ev.Finish, ev.Dropout, ev.Rejected, ev.Revoked, ev.Backend),
+    *(ev.Progress, ev.Arrangement),
 )
+SERIAL = re.compile(rb'\n\{"t":[^,]*, ?"kind": ?"(?:log|memory)".*')
+NUMBER = re.compile(rb'":(?<!"memory","rank":) ?[-\d][-+.\de]*')
+VALUES_PER_LOG = 40_000
+MIN_PER_SERIES, MAX_PER_SERIES = 64, 2000
+MAX_SERIES = 2000
+"""Further shapes share one series. This bounds the memory if a script logs a new name at each step."""
+
+
+class Series:
+    """Evenly spaced lines of one shape, and the newest one."""
+
+    def __init__(self) -> None:
+        self.count, self.stride = 0, 1
+        self.kept: list[bytes] = []
+        self.newest = b""
 
 
 class SampledLog:
-    """Three views of a log: evenly spaced samples, its tail, and the rare events that sampling would miss.
+    """Four views of a log: evenly spaced samples, its tail, the rare events that sampling would miss, and series.
+
+    A series consists of the `log` events with the same names, or of one rank's `memory` events. Each is thinned on its
+    own, so that a rare evaluation stays complete among a million losses.
 
     Attributes:
         tail: The newest events, without gaps.
@@ -37,14 +57,17 @@ class SampledLog:
         self.counts: Counter[type[ev.TypedEvent]] = Counter()
         self._rare: defaultdict[type[ev.TypedEvent], list[Any]] = defaultdict(list)
         self._blocks: dict[int, list[ev.TypedEvent]] = {}
-        self._losses: list[ev.TypedEvent] = []
-        self._loss_gap = self._next_loss = 0
+        self._series: dict[bytes, Series] = {}
+        self._width = 0
+        """The number of values in one line of each series together."""
+        self._decoded: dict[bytes, list[ev.TypedEvent]] = {}
+        self._serial: list[ev.TypedEvent] | None = None
         self._newest, self._scanner = LogFollower(self._path), LogFollower(self._path)
         self._stride = BLOCK_BYTES
 
     @property
     def is_sampled(self) -> bool:
-        return self._stride > BLOCK_BYTES
+        return self._stride > BLOCK_BYTES or any(series.stride > 1 for series in self._series.values())
 
     @property
     def is_scanning(self) -> bool:
@@ -52,10 +75,20 @@ class SampledLog:
 
     def history(self, kind: type[E]) -> list[E]:
         """Return the events of one type in order: all of them in a short log, and a sample in a long one."""
-        found = [event for block in (*self._blocks.values(), self.tail) for event in block if isinstance(event, kind)]
-        if self.is_sampled and (losses := [event for event in self._losses if isinstance(event, kind)]):
-            return sorted(found + losses, key=lambda event: event.t)
-        return found
+        blocks, scanned = [*self._blocks.values(), self.tail], list[E]()
+        if kind in (ev.Log, ev.Memory):
+            scanned = [event for event in self._serial_events() if isinstance(event, kind)]
+            if not self.is_scanning:
+                return scanned
+        found = [event for block in blocks for event in block if isinstance(event, kind)]
+        return scanned + [event for event in found if not scanned or event.t > scanned[-1].t]
+
+    def _serial_events(self) -> list[ev.TypedEvent]:
+        if self._serial is None:
+            lines = dict.fromkeys(line for series in self._series.values() for line in (*series.kept, series.newest))
+            self._decoded = {line: self._decoded.get(line) or self._decode([line]) for line in lines}
+            self._serial = sorted((e for each in self._decoded.values() for e in each), key=lambda event: event.t)
+        return self._serial
 
     def rare(self, kind: type[E]) -> list[E]:
         """Return the newest events of a rare type. All resumes, federated rounds and evaluations are kept."""
@@ -77,7 +110,7 @@ class SampledLog:
             while (at := self._scanner.offset) < until:
                 if not (data := self._scanner.read(at, min(until - at, CHUNK_BYTES))):
                     break
-                self._scan(at, data)
+                self._scan(data)
 
     def _decode(self, lines: Iterable[bytes]) -> list[ev.TypedEvent]:
         return list(ev.decode(self._path, lines))
@@ -98,7 +131,7 @@ class SampledLog:
                 for at in range(0, start, self._stride)
             }
 
-    def _scan(self, offset: int, data: bytes) -> None:
+    def _scan(self, data: bytes) -> None:
         for event in self._decode(_line_at(data, match.start()) for match in RARE.finditer(data)):
             if isinstance(event, ev.Evaluation):
                 event.fields.clear()  # They list every client's metrics.
@@ -106,12 +139,22 @@ class SampledLog:
             self._rare[type(event)].append(event)
             if not isinstance(event, ev.Outcome | ev.Resume):
                 del self._rare[type(event)][:-KEPT_PER_KIND]
-        # The blocks would miss a loss that is logged only once in thousands of steps.
-        if offset >= self._next_loss and (at := data.find(b'"loss":')) >= 0:
-            self._losses += [event for event in self._decode([_line_at(data, at)]) if isinstance(event, ev.Log)]
-            if len(self._losses) > KEPT_PER_KIND:
-                self._losses, self._loss_gap = self._losses[::2], 2 * offset // KEPT_PER_KIND
-            self._next_loss = offset + self._loss_gap
+        if lines := SERIAL.findall(b"\n" + data):
+            self._add_to_series(lines)
+
+    def _add_to_series(self, lines: list[bytes]) -> None:
+        """Group the lines by what remains without their numbers, which is much faster than decoding them."""
+        self._serial = None
+        limit = min(max(VALUES_PER_LOG // (self._width or 1), MIN_PER_SERIES), MAX_PER_SERIES)
+        for line, shape in zip(lines, NUMBER.sub(b"", b"".join(lines)).split(b"\n")[1:], strict=True):
+            if (series := self._series.get(shape)) is None:
+                series = self._series.setdefault(shape if len(self._series) < MAX_SERIES else b"", Series())
+                self._width += max(1, shape.count(b",") - 3)
+            if not series.count % series.stride:
+                series.kept.append(line)
+                if len(series.kept) > limit:
+                    series.kept, series.stride = series.kept[::2], 2 * series.stride
+            series.count, series.newest = series.count + 1, line
 
 
 def _line_at(data: bytes, at: int) -> bytes:

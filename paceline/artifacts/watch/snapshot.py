@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from paceline.artifacts.events.time_left import Estimate
+
 Points = list[tuple[float, float]]
+
+MAX_CURVES = 8
+MAX_METRICS = 1000
 
 
 class Finding(Struct):
@@ -40,19 +45,73 @@ class ServerState(Struct):
     bytes_out: int
 
 
+class DeviceState(Struct):
+    """An accelerator. `used_bytes` is what one process's allocator holds on it."""
+
+    name: str
+    used_bytes: int
+    total_bytes: int
+
+
+class MemoryState(Struct):
+    """A process's last sample. `available_bytes` is what it can still get of its host's `total_bytes`."""
+
+    process: str
+    host: str
+    resident_bytes: int
+    available_bytes: int
+    total_bytes: int
+    devices: list[DeviceState]
+
+
+class StageState(Struct):
+    """A pipeline rank. It is `idle` for a share of the step. A span has its kind, micro-batch, start and end."""
+
+    rank: int
+    idle: float
+    host: str = ""
+    blocks: str = ""
+    spans: list[tuple[str, int, float, float]] = []
+
+
+class PipelineState(Struct):
+    """A worker's last sampled `step`, whose passes took `seconds`. `bubble` is the mean idle share of its stages."""
+
+    worker: int
+    step: int
+    seconds: float
+    bubble: float
+    stages: list[StageState]
+
+
 class Chart(Struct):
-    """Named curves over seconds of training or, in a federation, over rounds."""
+    """Named curves.
+
+    Attributes:
+        series: The curves over seconds of training or, in a federation, over rounds.
+        by_step: The same curves over steps. A federation has none.
+        kind: "metric", "learning_rate" or "system".
+        metric: The name under which the script has logged a metric.
+        last: The latest value of a metric or the learning rate.
+        has_gaps: Whether a metric had values that are not finite, which the curves leave out.
+    """
 
     title: str
     series: dict[str, Points]
+    by_step: dict[str, Points] = {}
+    kind: str = "system"
+    metric: str = ""
+    last: float | None = None
+    has_gaps: bool = False
 
 
 class Mark(Struct):
-    """An entry of the timeline, on the charts' axis. `kind` is checkpoint, failure or info."""
+    """An entry of the timeline, `at` a point of the snapshot's `axis`. `kind` is checkpoint, failure or info."""
 
     at: float
     kind: str
     text: str
+    step: float | None = None
 
 
 class Snapshot(Struct):
@@ -63,11 +122,16 @@ class Snapshot(Struct):
     settings: str = ""
     error: str = ""
     axis: str = "seconds"
+    progress: Estimate | None = None
     figures: dict[str, float] = {}
+    metrics: dict[str, float] = {}
+    """The last value of each logged metric."""
     findings: list[Finding] = []
     verdict: str = "There is too little data for a diagnosis."
     workers: list[WorkerState] = []
     servers: list[ServerState] = []
+    memory: list[MemoryState] = []
+    pipelines: list[PipelineState] = []
     charts: list[Chart] = []
     timeline: list[Mark] = []
     notes: list[str] = []
@@ -83,6 +147,7 @@ FIGURES = {
     "updates": "Updates",
     "rounds": "Rounds",
     "loss": "Loss",
+    "learning_rate": "Learning rate",
     "examples_per_second": "Examples/s",
     "staleness": "Staleness",
     "sent_bytes": "Sent",

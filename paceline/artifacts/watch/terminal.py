@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from statistics import fmean
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -12,11 +11,15 @@ from rich.text import Text
 
 from paceline.artifacts.live.progress import CONTROL
 from paceline.artifacts.report.summary_tables import table
-from paceline.artifacts.watch.formatting import duration, headline, number, percent, tables
+from paceline.artifacts.watch.curves import mean
+from paceline.artifacts.watch.formatting import duration, headline, number, percent, pipeline_tables, tables
 from paceline.artifacts.watch.monitor import REFRESH_S, Monitor
-from paceline.artifacts.watch.snapshot import Points, Snapshot
+from paceline.artifacts.watch.snapshot import Chart, Snapshot
 
 BARS = "▁▂▃▄▅▆▇█"
+MAX_CHARTS = 8
+TITLE_WIDTH = 24
+PROGRESS_WIDTH = 20
 
 
 def follow(monitor: Monitor, console: Console) -> None:
@@ -33,6 +36,10 @@ def render(run: Snapshot) -> Group:
 
 def _sections(run: Snapshot) -> Iterator[RenderableType]:
     yield _plain(f"{run.name}: {run.status} ({run.settings})", "bold")
+    if run.progress is not None:
+        filled = int(PROGRESS_WIDTH * (run.progress.ratio or 0))
+        bar = "" if run.progress.ratio is None else "█" * filled + "░" * (PROGRESS_WIDTH - filled) + " "
+        yield _plain(f"{bar}{run.progress}")
     yield _plain(" | ".join(f"{label} {value}" for label, value in headline(run).items()))
     if run.error:
         yield _plain(run.error, "red")
@@ -42,12 +49,18 @@ def _sections(run: Snapshot) -> Iterator[RenderableType]:
     if run.verdict:
         yield _plain(run.verdict)
     yield ""
-    for chart in run.charts[:2]:
-        yield _plain(f"{chart.title:24}{_sparkline(next(iter(chart.series.values())))}")
+    learning = [chart for chart in run.charts if chart.kind != "system"]
+    for chart in learning[:MAX_CHARTS] + [chart for chart in run.charts if chart.kind == "system"][:1]:
+        name = _plain(chart.title)
+        name.truncate(TITLE_WIDTH, overflow="ellipsis", pad=True)
+        yield name + _plain(f" {_sparkline(chart)}")
+    if learning[MAX_CHARTS:]:
+        yield _plain(f"--web and --json show {len(learning) - MAX_CHARTS:,} more.", "dim")
     times = [{"worker": str(w.worker)} | {kind: percent(x) for kind, x in w.shares.items()} for w in run.workers]
-    for title, rows in {"Recent time": times, **tables(run)}.items():
+    for title, rows in {"Recent time": times, **tables(run), **pipeline_tables(run)}.items():
         if rows:
             shown = table(title, *rows[0])
+            shown.min_width = len(title)
             for row in rows:
                 shown.add_row(*map(_plain, row.values()))
             yield from ("", shown)
@@ -63,9 +76,11 @@ def _plain(text: str, style: str = "") -> Text:
     return Text.assemble((CONTROL.sub("", text.replace("\n", " ")), style))
 
 
-def _sparkline(points: Points) -> str:
-    width = 1 + len(points) // 34
-    values = [fmean(y for _, y in points[i : i + width]) for i in range(0, len(points), width)]
-    low, high = min(0, *values), max(values)
-    bars = "".join(BARS[round((value - low) / (high - low or 1) * 7)] for value in values)
-    return f"{number(points[0][1])} {bars} {number(points[-1][1])}"
+def _sparkline(chart: Chart) -> str:
+    if not (ys := [y for _, y in next(iter((chart.by_step or chart.series).values()), [])]):
+        return number(chart.last)
+    width = 1 + len(ys) // 34
+    halves = [mean(ys[i : i + width]) / 2 for i in range(0, len(ys), width)]  # Their differences cannot overflow.
+    low, high = min(halves if chart.kind == "metric" else [0, *halves]), max(halves)
+    bars = "".join(BARS[round((value - low) / (high - low or 1) * 7)] for value in halves)
+    return f"{number(ys[0])} {bars} {number(ys[-1] if chart.last is None else chart.last)}"

@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from statistics import fmean
 
 import msgspec
 
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import numbered
+from paceline.artifacts.events.time_left import LoopClock, estimate_run
 from paceline.artifacts.events.totals import Throughput
-from paceline.artifacts.report.pipeline_timeline import to_timeline
-from paceline.artifacts.watch.curves import averaged, slopes
+from paceline.artifacts.watch import machines, metrics
+from paceline.artifacts.watch.curves import Axes, averaged, slopes
 from paceline.artifacts.watch.diagnosis import diagnose
 from paceline.artifacts.watch.sampled_log import SampledLog
-from paceline.artifacts.watch.snapshot import Chart, Mark, Points, ServerState, Snapshot, WorkerState
+from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, Mark, Points, ServerState, Snapshot, WorkerState
 
 WINDOW_S = 60.0
 WINDOW_STEPS = 20
-MAX_CURVES = 8
-
-Clock = Callable[[float], float]
+LEFT = ("lost", "failed", "finished")
 
 
 def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
@@ -32,12 +31,12 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     if job.via == "auto":
         job = msgspec.structs.replace(job, via=chosen.via if (chosen := coordinator.last(ev.Backend)) else "servers")
     steps = {rank: log.history(ev.Step) for rank, log in workers.items()}
-    losses = {rank: [e for e in log.history(ev.Log) if "loss" in e.values] for rank, log in workers.items()}
+    logged = {rank: log.history(ev.Log) for rank, log in workers.items()}
     recent = {rank: _recent_steps(log) for rank, log in workers.items()}
-    clock = _clock(steps, coordinator.rare(ev.Resume), now_s)
-    updates, applied, examples = _applied(coordinator.history(ev.Update), clock)
+    axes = Axes(steps, coordinator.rare(ev.Resume), now_s)
+    updates, applied, examples = _applied(coordinator.history(ev.Update), axes)
     seconds = applied.seconds
-    run = Snapshot(settings=_settings(job, len(workers)), status="running" if any(steps.values()) else "starting")
+    run = Snapshot(settings=_settings(job, workers), status="running" if any(steps.values()) else "starting")
     newest_s = max((log.tail[-1].t for log in logs.values() if log.tail), default=now_s)
     if isinstance(end := launcher.last(ev.Job, ev.Resume, ev.End), ev.End):
         run.status, run.error = "finished" if end.status == "ok" else end.status, end.error or ""
@@ -45,40 +44,55 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
         run.status = "silent"
 
     run.workers = [
-        _worker(rank, log, recent[rank] or steps[rank][-1:], losses[rank], _status(rank, log, coordinator, run))
+        _worker(rank, log, recent[rank] or steps[rank][-1:], logged[rank], _status(rank, log, coordinator, run))
         for rank, log in workers.items()
     ]
     until_s = max((each[-1].t for each in recent.values() if each), default=0.0)
     active = {
         w.worker: each
         for w, each in zip(run.workers, recent.values(), strict=True)
-        if w.status not in ("lost", "failed", "finished") or (each and each[-1].t > until_s - WINDOW_S)
+        if w.status not in LEFT or (each and each[-1].t > until_s - WINDOW_S)
     }
     from_s = min((each[0].t for each in active.values() if each), default=0.0)
     run.servers = [_server(index, log, from_s, until_s, seconds) for index, log in servers.items() if log.tail]
     if (findings := diagnose(active, run.servers, job)) is not None:
         run.findings, run.verdict = findings, "" if findings else "No bottleneck was found in the recent steps."
 
-    run.timeline = sorted(_timeline(logs, clock), key=lambda mark: mark.at)
+    run.timeline = sorted(_timeline(logs, axes), key=lambda mark: mark.at)
+    for mark in run.timeline:
+        mark.step = axes.step(mark.at)
+    clocks = {rank: _loop_clock(log, steps[rank]) for rank, log in workers.items()}
+    training = [w.worker for w in run.workers if run.status == "running" and w.status not in LEFT]
+    run.progress = estimate_run([clocks[rank] for rank in training], clocks.values())
+    memory = machines.memory_history(workers, servers)
+    run.memory = [machines.memory_state(name, samples[-1]) for name, samples in memory.items()]
+    for worker in run.workers:
+        if pipeline := machines.pipeline_state(worker.worker, workers[worker.worker]):
+            worker.bubble = pipeline.bubble
+            run.pipelines.append(pipeline)
     run.figures = {
         "training_seconds": seconds,
         "updates": updates,
-        "examples_per_second": applied.mean() if run.is_over else applied.recent(clock(now_s)),
+        "examples_per_second": applied.mean() if run.is_over else applied.recent(axes.seconds(now_s)),
         "staleness": fmean([e.staleness for each in active.values() for e in each] or [0]),
         "sent_bytes": sum(w.bytes_out for w in run.workers),
         "received_bytes": sum(w.bytes_in for w in run.workers),
         "checkpoints": coordinator.counts[ev.Cut] - coordinator.counts[ev.CutFailed],
         "failures": sum(mark.kind == "failure" for mark in run.timeline),
     }
-    if last := [w.loss for w in run.workers if w.loss is not None and w.worker in active]:
-        run.figures["loss"] = sum(last) / len(last)
-    loss = [(clock(e.t), y) for each in losses.values() for e in each if (y := e.values["loss"]) is not None]
-    run.charts = [
-        Chart("Loss", {"loss": averaged(loss)}),
+    run.charts, rates = list(metrics.logged_charts(logged, active, axes)), metrics.learning_rate_chart(steps, axes)
+    if rates.last is not None:
+        run.figures["learning_rate"] = rates.last
+    run.charts.insert(sum("loss" in chart.metric.lower() for chart in run.charts[:2]), rates)
+    system = [
         Chart("Throughput, examples/s", {"all workers": slopes(examples)}),
-        *_worker_charts(run.workers, steps, clock),
-        Chart("Server load, %", {f"server {i}": _load(log, clock, seconds) for i, log in servers.items()}),
+        *machines.memory_charts(memory, axes, seconds),
+        *_worker_charts(run.workers, steps, axes),
+        Chart("Server load, %", {f"server {i}": _load(log, axes, seconds) for i, log in servers.items()}),
     ]
+    for chart in system:
+        chart.by_step = {name: axes.by_step(points) for name, points in chart.series.items()}
+    run.charts += system
     if any(log.is_sampled for log in logs.values()):
         run.notes.append("The curves of this long run are estimated from evenly spaced samples.")
     if len(workers) > MAX_CURVES:
@@ -86,22 +100,18 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     return run
 
 
-def _settings(job: ev.Job, workers: int) -> str:
+def _settings(job: ev.Job, workers: Mapping[int, SampledLog]) -> str:
     policy = "auto" if job.autotune else job.when.get("kind", "unknown policy")
-    return f"{policy} via {job.via}, {workers} worker{'s' * (workers != 1)}"
+    text = f"{policy} via {job.via}, {len(workers)} worker{'s' * (len(workers) != 1)}"
+    ways = dict.fromkeys(chosen.way for log in workers.values() if (chosen := log.last(ev.Arrangement)))
+    return text + (f" of {job.machines} machines" if job.machines > 1 else "") + "".join(f"; {way}" for way in ways)
 
 
-def _clock(steps: Mapping[int, list[ev.Step]], resumes: list[ev.Resume], now_s: float) -> Clock:
-    """Return a function from a Unix time to the time since the first step, without the downtime before resumes."""
-    start_s = min((each[0].t - each[0].seconds for each in steps.values() if each), default=now_s)
-    pauses = [(max(start_s, e.t - e.pause_s), e.t) for e in resumes]
-
-    def clock(time_s: float) -> float:
-        at_s = time_s - start_s
-        for from_s, until_s in pauses:
-            at_s -= max(0.0, min(time_s, until_s) - from_s)
-        return max(0.0, at_s)
-
+def _loop_clock(log: SampledLog, steps: list[ev.Step]) -> LoopClock:
+    clock, began = LoopClock(), log.last(ev.Start, ev.Resume)
+    ends = log.rare(ev.Progress) + [event for event in log.tail if isinstance(event, ev.Progress)]
+    for event in sorted([*steps, *ends, *([began] if began else [])], key=lambda event: event.t):
+        clock.add(event)
     return clock
 
 
@@ -134,9 +144,9 @@ def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) 
     return "loading data" if doing == "data" else doing
 
 
-def _worker(rank: int, log: SampledLog, steps: list[ev.Step], losses: list[ev.Log], status: str) -> WorkerState:
+def _worker(rank: int, log: SampledLog, steps: list[ev.Step], logged: list[ev.Log], status: str) -> WorkerState:
     state = WorkerState(rank, status, shares=dict.fromkeys(ev.ACTIVITIES, 0.0))
-    if losses:
+    if losses := [e for e in logged if "loss" in e.values]:
         state.loss = math.nan if (loss := losses[-1].values["loss"]) is None else loss
     if steps:
         steps = steps[1:] or steps  # A process's first step includes warm-up.
@@ -146,8 +156,6 @@ def _worker(rank: int, log: SampledLog, steps: list[ev.Step], losses: list[ev.Lo
         state.staleness = fmean([e.staleness for e in steps])
         totals = log.last(ev.Step, ev.End) or steps[-1]
         state.bytes_in, state.bytes_out = totals.bytes_in, totals.bytes_out
-    if timeline := to_timeline(rank, log.last(ev.Pipeline)):
-        state.bubble = timeline.bubble
     return state
 
 
@@ -165,25 +173,26 @@ def _server(index: int, log: SampledLog, from_s: float, until_s: float, seconds:
     return ServerState(index, fmean(shares) if shares else None, totals.bytes_in, totals.bytes_out)
 
 
-def _load(log: SampledLog, clock: Clock, seconds: float) -> Points:
-    return averaged([(at, 100 * e.busy) for e in log.history(ev.Load) if e.seconds <= (at := clock(e.t)) <= seconds])
+def _load(log: SampledLog, axes: Axes, seconds: float) -> Points:
+    loads = [(axes.seconds(e.t), e) for e in log.history(ev.Load)]
+    return averaged([(at, 100 * e.busy) for at, e in loads if e.seconds <= at <= seconds])
 
 
-def _applied(samples: list[ev.Update], clock: Clock) -> tuple[int, Throughput, Points]:
+def _applied(samples: list[ev.Update], axes: Axes) -> tuple[int, Throughput, Points]:
     """Return the number of updates, their throughput and its curve. Versions reveal the updates between samples."""
     versions, applied, curve = dict[int, int](), Throughput(), [(0.0, 0.0)]
     for e in samples:
         count, versions[e.optimizer_index] = max(1, e.version - versions.get(e.optimizer_index, e.version)), e.version
-        applied.add(clock(e.t), e.optimizer_index, count * sum(e.examples))
+        applied.add(axes.seconds(e.t), e.optimizer_index, count * sum(e.examples))
         curve.append((applied.seconds, applied.examples))
     return sum(versions.values()), applied, curve
 
 
-def _worker_charts(workers: list[WorkerState], steps: Mapping[int, list[ev.Step]], clock: Clock) -> list[Chart]:
+def _worker_charts(workers: list[WorkerState], steps: Mapping[int, list[ev.Step]], axes: Axes) -> list[Chart]:
     slowest = sorted(workers, key=lambda w: -w.step_s * w.shares["computing"])[:MAX_CURVES]
     compute, staleness, traffic = {}, {}, {}
     for rank in sorted(w.worker for w in slowest):
-        name, timed = f"worker {rank}", [(clock(e.t), e) for e in steps[rank][1:]]
+        name, timed = f"worker {rank}", [(axes.seconds(e.t), e) for e in steps[rank][1:]]
         compute[name] = averaged([(at, 1000 * e.compute_s) for at, e in timed])
         staleness[name] = averaged([(at, e.staleness) for at, e in timed])
         traffic[name] = slopes([(at, (e.bytes_in + e.bytes_out) / 1e6) for at, e in timed if e.bytes_out or e.bytes_in])
@@ -194,8 +203,8 @@ def _worker_charts(workers: list[WorkerState], steps: Mapping[int, list[ev.Step]
     ]
 
 
-def _timeline(logs: Mapping[str, SampledLog], clock: Clock) -> Iterator[Mark]:
-    rare = logs["server-0"].rare
+def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
+    rare, clock = logs["server-0"].rare, axes.seconds
     failed = {e.cut for e in rare(ev.CutFailed)}
     yield from (Mark(clock(e.t), "checkpoint", f"Checkpoint {e.cut}") for e in rare(ev.Cut) if e.cut not in failed)
     yield from (Mark(clock(e.t), "failure", e.text) for e in rare(ev.CutFailed))

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from paceline.artifacts.watch.formatting import headline, tables
+from paceline.artifacts.watch.formatting import headline, number, pipeline_tables, tables
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.artifacts.watch.snapshot import FIGURES, Snapshot
 from paceline.errors import JobError
@@ -68,9 +68,7 @@ class Handler(BaseHTTPRequestHandler):
             name, kind = ASSETS[path]
             self._send(files("paceline.artifacts.watch").joinpath(name).read_bytes(), f"text/{kind}; charset=utf-8")
         elif path == "/state":
-            run = self.server.monitor.latest()
-            state = {"run": run, "headline": headline(run), "tables": tables(run)}
-            self._send(msgspec.json.encode(state), "application/json")
+            self._send(msgspec.json.encode(_page_state(self.server.monitor.latest())), "application/json")
         elif path == "/metrics":
             run = self.server.monitor.latest()
             run = self.server.monitor.complete() if run.scanning else run
@@ -87,6 +85,18 @@ class Handler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: Any) -> None:
         """Stay quiet, because the page polls."""
+
+
+def _page_state(run: Snapshot) -> dict[str, object]:
+    """Return the snapshot with its figures as text, so that the page formats them as the terminal does."""
+    return {
+        "run": run,
+        "progress": run.progress.phrases() if run.progress else [],
+        "headline": headline(run),
+        "last": ["" if chart.last is None else number(chart.last) for chart in run.charts],
+        "tables": tables(run),
+        "pipelines": pipeline_tables(run),
+    }
 
 
 def _names_loopback(host: str) -> bool:
@@ -113,6 +123,11 @@ def _samples(run: Snapshot) -> Iterator[tuple[str, str, dict[str, object], float
     yield "status", "The run's status, in the label", {"status": run.status}, 1
     for key, value in run.figures.items():
         yield key, FIGURES[key], {}, value
+    if (progress := run.progress) is not None:
+        yield "progress_ratio", "Completed share of the run or the epoch", {"scope": progress.scope}, progress.ratio
+        yield "remaining_seconds", "Estimated time left", {"scope": progress.scope}, progress.seconds_left
+    for name, value in run.metrics.items():
+        yield "metric", "Last logged value", {"name": name}, value
     for kind in BOTTLENECKS:
         yield "bottleneck", "1 if diagnosed", {"kind": kind}, any(found.kind == kind for found in run.findings)
     for w in run.workers:
@@ -128,3 +143,16 @@ def _samples(run: Snapshot) -> Iterator[tuple[str, str, dict[str, object], float
             yield "worker_time_ratio", "Share of recent time", {**labels, "kind": kind}, share
     for s in run.servers:
         yield "server_busy_ratio", "Busy share of recent time", {"server": s.server}, s.busy
+    for each in run.memory:
+        labels = {"process": each.process, "host": each.host}
+        yield "memory_resident_bytes", "Resident memory of the process", labels, each.resident_bytes
+        yield "memory_available_bytes", "Host memory that the process can still get", labels, each.available_bytes
+        yield "memory_total_bytes", "Memory of the host", labels, each.total_bytes
+        for device in each.devices:
+            of_device = {**labels, "device": device.name}
+            yield "device_used_bytes", "Device memory that the process holds", of_device, device.used_bytes
+            yield "device_total_bytes", "Memory of the device", of_device, device.total_bytes
+    for pipeline in run.pipelines:
+        for index, stage in enumerate(pipeline.stages):
+            labels = {"worker": pipeline.worker, "stage": index}
+            yield "stage_idle_ratio", "Idle share of the last sampled step", labels, stage.idle

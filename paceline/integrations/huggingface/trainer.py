@@ -26,6 +26,7 @@ from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints
 T = TypeVar("T")
 
 OWN_CHECKPOINT = "the checkpoint of the run"
+LOGGED_AT_EACH_STEP = ("loss", "learning_rate")
 SEEDS_PER_ROUND = 1000
 """Trainer adds the epoch to the seed of its sampler."""
 
@@ -280,6 +281,9 @@ class LockstepCallback(transformers.TrainerCallback):
         self._lockstep.worker.expect_steps(state.max_steps)
         self._trainer.accelerator.start_training([kwargs["model"]], [kwargs["optimizer"]])
 
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._lockstep.loop.begin_step(state.global_step + 1, state.max_steps)
+
     def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._trainer.next_batch()
 
@@ -292,9 +296,12 @@ class LockstepCallback(transformers.TrainerCallback):
         self._lockstep.end_epoch()
         control.should_training_stop |= self._lockstep.worker.stopped
 
+    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        logs = {str(name): value for name, value in kwargs["logs"].items() if name not in LOGGED_AT_EACH_STEP}
+        if state.is_world_process_zero and (values := _numbers(logs)):
+            self._lockstep.worker.log(**values)
+
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if state.is_world_process_zero:
-            self._lockstep.worker.log(**_numbers(kwargs["metrics"]))
         control.should_training_stop |= self._lockstep.worker.stopped
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -46,6 +46,9 @@ def _frozen_ids(layer: Any) -> Iterator[int]:
 class Mirror(nn.Module):
     """Holds trainable weights as parameters, frozen layers as frozen parameters, and other weights as buffers."""
 
+    hides_learning_rate = True
+    """The mirror's optimizer only applies what the Keras optimizer has computed, so its rate means nothing."""
+
     def __init__(self, model: Any) -> None:
         super().__init__()
         self.variables = named_weights(model)

@@ -17,6 +17,7 @@ from lightning.pytorch.utilities import move_data_to_device
 from torchmetrics import Metric
 
 from paceline.errors import ScriptError
+from paceline.integrations.lightning.reporter import Reporter
 
 LOGGER_FIELDS = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics", "_first_loop_iter", "_current_fx")
 
@@ -34,7 +35,8 @@ class LightningProgress:
         return int(self._trainer.fit_loop._data_fetcher.length is None)
 
     def script_objects(self) -> dict[str, Any]:
-        return {"module": self._trainer.lightning_module} | {each.state_key: each for each in self._trainer.callbacks}
+        callbacks = [each for each in self._trainer.callbacks if not isinstance(each, Reporter)]
+        return {"module": self._trainer.lightning_module} | {each.state_key: each for each in callbacks}
 
     def _metrics(self) -> dict[str, Any]:
         return {name: each for name, each in self._trainer.lightning_module.named_modules() if isinstance(each, Metric)}

@@ -19,6 +19,7 @@ from torch.distributed.nn import all_gather as all_gather_with_gradients
 
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
+from paceline.integrations.lightning.reporter import Reporter
 from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.workers import lockstep_for
 from paceline.log import notice
@@ -92,7 +93,7 @@ class PacelineStrategy(Strategy):
         # A DistributedSampler would count some examples twice.
         trainer._accelerator_connector.use_distributed_sampler = False
         if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
-            trainer.callbacks[:0] = [LockstepCallback(self._lockstep), self._evaluation]
+            trainer.callbacks[:0] = [LockstepCallback(self._lockstep), self._evaluation, Reporter(self._lockstep)]
         for callback in trainer.callbacks if self.worker.job.parallel.ranks > 1 else ():
             if getattr(callback, "unfreeze_and_add_param_group", None) is BaseFinetuning.unfreeze_and_add_param_group:
                 callback.unfreeze_and_add_param_group = _unfreeze_by_identity
@@ -277,11 +278,6 @@ class LockstepCallback(Callback):
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         self._synchronize(trainer)
-
-    def on_validation_end(self, trainer: Any, module: Any) -> None:
-        if trainer.is_global_zero and not trainer.sanity_checking:
-            metrics = trainer.callback_metrics
-            self._lockstep.worker.log(**{name: value for name, value in metrics.items() if name != "loss"})
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self._synchronize(trainer)

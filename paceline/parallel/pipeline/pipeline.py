@@ -119,6 +119,11 @@ class Pipeline:
         blocks = self._placement.blocks[1:] if self._placement.has_tied_ends else self._placement.blocks
         return list({unit.module: None for unit in blocks if unit.rank == self._channel.rank})
 
+    @property
+    def local_block_names(self) -> list[str]:
+        """The names of the blocks that this rank runs, in order."""
+        return [unit.name for unit in self._placement.blocks if unit.rank == self._channel.rank]
+
     def holders(self, name: str) -> tuple[int, ...]:
         """Return the pipeline indices that hold a parameter or buffer: either one or all."""
         return self._placement.holders(name)

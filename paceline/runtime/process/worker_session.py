@@ -16,6 +16,7 @@ import torch
 
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.comm import transport
@@ -87,7 +88,7 @@ class Session:
         launched = math.inf if link is None else 0
         self._logs = LogLocations(f"{spec.folder}/log", job.servers.placement == "colocated", launched)
         self._output = follower_output(spec) if spec.rank else self._logs.of(("worker", rank))
-        self._meter = Meter()
+        self._meter, self._memory = Meter(), MemorySampler()
         self._signals = contextlib.ExitStack()
         self._parts = parts = WorkerParts()
         if mesh is not None:
@@ -156,6 +157,7 @@ class Session:
         """Leave the run; the last worker saves the final weights. After an `early` exit, others train on."""
         if self.worker.finish(early=early):
             self.worker.save(self._folder)
+        self._log_memory(MemorySampler())
         bytes_in, bytes_out = self._client.traffic()
         totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
         self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
@@ -203,8 +205,13 @@ class Session:
 
     def _heartbeat(self) -> None:
         self._log.write("now", doing=self._meter.activity, step=self._meter.step)
+        self._log_memory(self._memory)
         self._log.flush()
         self._folder.flush()
+
+    def _log_memory(self, sampler: MemorySampler) -> None:
+        if memory := sampler.sample(self._meter.devices):
+            self._log.write("memory", **memory)
 
     def _report_failure(self, error: PacelineError) -> None:
         """Notify the coordinator. If that ends the run, save this worker's weights, which are the newest."""

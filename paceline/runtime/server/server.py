@@ -19,6 +19,7 @@ from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes
 from paceline.artifacts.run import run_id
 from paceline.atomic_files import ARCHIVE
@@ -95,6 +96,7 @@ class Server:
         self._ticked_s = 0.0
         self._traffic = [0, 0]
         self._load_logged_s, self._logged_idle_s = time.perf_counter(), 0.0
+        self._memory = MemorySampler()
         self.interface: TrafficCounter | None = None
         """Counts traffic on an emulated host."""
         self._shard: ShardDriver | None = None
@@ -175,6 +177,8 @@ class Server:
         self._load_logged_s, self._logged_idle_s = now_s, idle_s
         bytes_in, bytes_out = self._total_traffic()
         self._log.write("load", seconds=round(seconds, 3), busy=round(busy, 4), bytes_in=bytes_in, bytes_out=bytes_out)
+        if memory := self._memory.sample():
+            self._log.write("memory", **memory)
 
     def _log_end(self) -> None:
         self._log_refused()

@@ -1,4 +1,4 @@
-"""One optimizer step of a split worker, and the timeline of its pipeline that `paceline show` displays."""
+"""One optimizer step of a split worker, and the timeline of its pipeline that `paceline show` and `watch` display."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import socket
 import time
 from typing import Any, NamedTuple
 
-from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.event_types import StageBlocks
+from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.exchange.interfaces import Contribution
-from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline import Span
+from paceline.parallel.pipeline import Pipeline, Span
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.agreement import ReplicatedTensors
@@ -49,6 +49,7 @@ class SplitStepper(Stepper):
         super().__init__(context)
         self._copies = ReplicatedTensors(context.job, context.rank)
         self.gradient_check = SplitGradientCheck(self)
+        self._memory, self._has_timeline = MemorySampler(), False
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         calls = self._in_flight.model_calls
@@ -68,14 +69,19 @@ class SplitStepper(Stepper):
         ]
         adaptive, ends_step = self.split.adaptive, optimizer_index == len(self.windows) - 1 and self.is_due
         own.append(adaptive.take_times() if adaptive is not None and ends_step else None)
-        inputs, skips, inspections, gradients, samples, times = zip(*self._in_flight.pool(place, own), strict=True)
+        own.append(None if self.split.mesh.is_leader else self._memory.sample(self._context.meter.devices))
+        pooled = zip(*self._in_flight.pool(place, own), strict=True)
+        inputs, skips, inspections, gradients, samples, times, memories = pooled
+        for rank, memory in enumerate(memories if self.split.mesh.is_leader else ()):
+            if memory:  # Only the leader's log reaches the run folder from every host.
+                self._context.log.write("memory", rank=rank, **memory)
         whole.learn_gradients(gradients)  # This saves `model.zero_grad()` a round trip in a pipeline.
         self._copies.compare(self.split, self.count, samples)
         exchange.inspections = () if inspection is None else inspections
         calls.on_step(inputs)
         self.split.finish_gradients()
         if self.split.pipeline is not None:
-            record_timeline(self.split.pipeline.take_spans(), self.split.mesh, self._context.log, self.count)
+            self._record_timeline(self.split.pipeline)
         super().step(optimizer_index, any(skips))
         if self.split.pipeline is not None:
             self.split.pipeline.buffers.after_step()
@@ -83,6 +89,21 @@ class SplitStepper(Stepper):
             whole.forget_gradients()
         if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
             adaptive.after_step(times)
+
+    def _record_timeline(self, pipeline: Pipeline) -> None:
+        """Log the leader's pipeline if this step is sampled. All ranks call this at the same step."""
+        spans, mesh = pipeline.take_spans(), self.split.mesh
+        if self.count.bit_count() > 1 and self.count % SAMPLE_EVERY:
+            return
+        mesh.barrier("the pipeline's timeline")
+        own = RankSpans(socket.gethostname(), time.time(), spans if 0 in mesh.ranks("pipeline") else [])
+        if names := pipeline.local_block_names:
+            own = own._replace(blocks=(len(names), names[0], names[-1]))
+        reports = mesh.all_gather("the pipeline's spans", own, RankSpans)
+        if mesh.is_leader and ((aligned := align(reports)) or self._has_timeline):
+            stages = [StageBlocks(each.spans[0].rank, each.host, *each.blocks) for each in reports if each.spans]
+            self._context.log.write("pipeline", step=self.count, spans=aligned, stages=stages)
+            self._has_timeline = bool(aligned)
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
         """Leave accumulated gradients in `.grad`, where the exchange reads them. A joint clip applies its own limit."""
@@ -95,23 +116,12 @@ class SplitStepper(Stepper):
 
 
 class RankSpans(NamedTuple):
-    """A rank's spans, and the reading of its clock on leaving a barrier."""
+    """A rank's spans, and the reading of its clock on leaving a barrier. `blocks` is as in `StageBlocks`."""
 
     host: str
     barrier_s: float
     spans: list[Span]
-
-
-def record_timeline(spans: list[Span], mesh: RankMesh, log: EventLog, step: int) -> None:
-    """Log the leader's pipeline if this step is sampled. All ranks call this with the same `step`."""
-    if step.bit_count() > 1 and step % SAMPLE_EVERY:
-        return
-    mesh.barrier("the pipeline's timeline")
-    is_shown = 0 in mesh.ranks("pipeline")
-    own = RankSpans(socket.gethostname(), time.time(), spans if is_shown else [])
-    aligned = align(mesh.all_gather("the pipeline's spans", own, RankSpans))
-    if mesh.is_leader and aligned:
-        log.write("pipeline", step=step, spans=aligned)
+    blocks: tuple[int, str, str] = 0, "", ""
 
 
 def align(reports: list[RankSpans]) -> list[Span]:

@@ -108,6 +108,10 @@ class BatchSource:
         """Return whether this worker's share is longer than `read` batches. Raises TypeError without a length."""
         return read < len(self)
 
+    def share_read(self, read: int, length: int) -> float:
+        """Return the share of an epoch of `length` unsharded batches that is covered after `read` of this worker's."""
+        return batches_read(read, self.position() or 1) / length
+
     def position(self) -> Any:
         """Return the plain data that `resume` needs."""
         return [1, self._offset] if self._offset else None

@@ -39,7 +39,9 @@ class DispatchedSource(BatchSource):
         self._order: Sequence[Any] = ()
         self._counted: int | None = None
         self._reassigned: m.Batch | None = None
-        self._prefetched: deque[tuple[int, int | None]] = deque()
+        self._prefetched: deque[tuple[int, int | None, int]] = deque()
+        """The grant, the examples and the end in the epoch's order of each batch that the loop has yet to receive."""
+        self._reached = 0
         self._has_processes = copy_loader(loader)[1].num_workers > 0
         self._granted: list[Ranges] = []
         self._replayed: list[Ranges] = []
@@ -55,7 +57,7 @@ class DispatchedSource(BatchSource):
             return iter(copy_loader(self.loader)[0])  # the loader itself is exhausted
         if epoch != self._epoch:
             self._epoch = epoch
-            self._granted = []
+            self._granted, self._reached = [], 0
             self._count_epoch()
         return iter(self.loader)
 
@@ -80,10 +82,18 @@ class DispatchedSource(BatchSource):
         return super().resume(epoch, read, None)
 
     def pop_grant(self) -> tuple[int | None, int | None]:
-        return self._prefetched.popleft() if self._prefetched else (None, None)
+        if not self._prefetched:
+            return None, None
+        grant, examples, end = self._prefetched.popleft()
+        self._reached = max(self._reached, end)  # A reassigned batch lies further back.
+        return grant, examples
+
+    def share_read(self, read: int, length: int) -> float:
+        """Batches are assigned in order, so the newest one tells how far all workers together have come."""
+        return self._reached / (len(self._order) or 1)
 
     def pop_unread_grants(self) -> tuple[int, ...]:
-        grants = tuple(grant for grant, _ in self._prefetched)
+        grants = tuple(grant for grant, *_ in self._prefetched)
         self._prefetched.clear()
         return grants
 
@@ -106,7 +116,8 @@ class DispatchedSource(BatchSource):
         while (granted := self._next_grant()) is not None:
             (items, is_filler), self.speed = self._items(granted.ranges), granted.speed
             count = len(items) if isinstance(items, list | tuple) else None
-            self._prefetched.append((granted.grant, 0 if is_filler else count))
+            end = max((stop for _, stop in granted.ranges), default=0)
+            self._prefetched.append((granted.grant, 0 if is_filler else count, end))
             yield items
 
     def _items(self, ranges: Ranges) -> tuple[Any, bool]:

@@ -58,6 +58,8 @@ class EpochIterator:
         """Called when all workers have finished an epoch in which this one had batches."""
         self.observers: list[Callable[[Any], None]] = []
         """Called with each training batch before the loop receives it."""
+        self.on_progress: Callable[[int, float | None, bool], None] = lambda *_: None
+        """Called then too, with the arguments of `LoopProgress.on_batch`."""
         self.is_evaluating = False
         """Whether the last pass was over the whole data."""
         self.loop_position: Callable[[bool], dict[str, Any]] = lambda _: {}
@@ -244,6 +246,9 @@ class EpochIterator:
     def _yield_batches(self) -> Iterator[Any]:
         """Record and yield each batch. Accumulation and prefetching need to read one batch ahead."""
         look_ahead = self._look_ahead or bool(self.prefetchers)
+        is_common, length = isinstance(self.source, DispatchedSource), 0
+        with contextlib.suppress(TypeError):  # no len()
+            length = self.source.unsharded_len()
         batches = self._draw()
         batch = self._resume(batches) if self._state.is_replaying else self._next(batches)
         while batch is not NOTHING and not self._in_flight.stopped:
@@ -254,6 +259,8 @@ class EpochIterator:
                 batch = self._in_flight.receive(batch, examples, grant, self.source.order_digest)
                 for observe in self.observers:
                     observe(batch)
+                share = self.source.share_read(self._read + 1, length) if length else None
+                self.on_progress(self.epoch, share, is_common)
                 if ahead is not NOTHING:
                     for prefetch in self.prefetchers:
                         prefetch(ahead)

@@ -40,12 +40,14 @@ PARTIAL_CLIPPING = (
 class BatchInfo:
     """The size of a micro-batch, and the `length` of its loader if that is known.
 
-    A filler, which repeats another worker's batch, has 0 `examples`.
+    A filler, which repeats another worker's batch, has 0 `examples`. `number` counts an `epoch`'s batches from 1.
     """
 
     examples: int = 1
     is_padded: bool = False
     length: int = 0
+    epoch: int = 0
+    number: int = 0
 
 
 class Lockstep(Peers):
@@ -165,6 +167,8 @@ class Lockstep(Peers):
         self.batch, self._is_counted, self.has_read_in_full = batch, False, False
         self.worker.is_filler = not batch.examples
         self._detector.on_batch()
+        if batch.number:
+            self.loop.begin_batch(batch.epoch, batch.number / batch.length if batch.length else None)
 
     def end_batch(self) -> None:
         """Record that the loop is no longer at a batch, which may have been a filler."""

@@ -119,7 +119,8 @@ class ShardedLoader(LoaderWrapper):
                 continue
             batch = self._lockstep.loop.align(batch)
             examples = count_examples(batch) if size is None else size
-            self.pending.append(BatchInfo(examples, index < CHECKED_BATCHES and has_padding(batch), length))
+            is_padded, number = index < CHECKED_BATCHES and has_padding(batch), index + self._first_batch + 1
+            self.pending.append(BatchInfo(examples, is_padded, length, self.epoch - len(self._peeks), number))
             yield batch
         self._window_spans_epochs = len(self.pending) <= index  # A pass that only read the data leaves all pending.
 
