@@ -35,8 +35,8 @@ class Member:
 
 
 class Ranks:
-    """Processes that sum, rank i at `addresses[i]`, in the network namespace `names[i]` if there are any. Sums by way
-    of "racks" know that it is in `racks[i]`."""
+    """Processes that run all-reduces. Rank i listens at `addresses[i]`, in the namespace `names[i]` and the rack
+    `racks[i]`."""
 
     def __init__(self, addresses: Sequence[str], store: str, names: Sequence[str] = (), racks: str = "") -> None:
         self._pairs: list[Pair] = []
@@ -61,7 +61,7 @@ class Ranks:
             pair.close()
 
     def case(self, way: str, numel: int, count: int = 1) -> Callable[[], float]:
-        """Seconds of a sum, the median of `count`, as the slowest rank sees it."""
+        """Return a case that measures the median time of `count` sums on the slowest rank."""
 
         def seconds() -> float:
             for pair in self._pairs:

@@ -33,18 +33,18 @@ CLOSED = {
     "randk:1%": costs.top_k(MATRIX, Share("1%"), index_bits=Count(0)),
     "powersgd:4": costs.low_rank(Count(ROWS), Count(COLUMNS), Count(4)),
 }
-"""The bytes of a matrix by the formulas that `paceline calc` has."""
+"""The encoded size of the matrix, by the formulas of `paceline calc`."""
 
 
 def through_top_k(gradient: Tensor, error: Tensor) -> None:
-    """The greatest 1% with error feedback, as it is written with `torch.topk`."""
+    """Select the largest 1% with error feedback, using `torch.topk`."""
     error += gradient
     places = error.abs().topk(ELEMENTS // 100, sorted=False).indices
     error[places] -= error[places]
 
 
 def through_torch(gradient: Tensor, error: Tensor) -> None:
-    """8 bits with error feedback, as it is written in torch operations."""
+    """Quantize to 8 bits with error feedback, using plain PyTorch operations."""
     error += gradient
     rows = error.view(-1, 250)
     scale = rows.abs().amax(1, keepdim=True) / 127
@@ -53,7 +53,7 @@ def through_torch(gradient: Tensor, error: Tensor) -> None:
 
 
 def train(worker: Any) -> None:
-    """Steps of a matrix, without computing."""
+    """Step one matrix with random gradients."""
     model = torch.nn.Linear(COLUMNS, ROWS, bias=False)
     model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     for _ in range(STEPS):
@@ -62,7 +62,7 @@ def train(worker: Any) -> None:
 
 
 def moved_bytes(way: str, **settings: str) -> int:
-    """What a worker sends or gets in such a run, by its own count."""
+    """Return the bytes that a worker reports as sent or received in one run."""
     with tempfile.TemporaryDirectory() as runs:
         run = launch_threads(train, workers=1, link="tcp", runs=runs, **settings)
         return int(read(run.folder / "events" / "worker-0.jsonl")[-1][way])

@@ -20,7 +20,7 @@ EVERY, STEP_S, STEPS = 16, 0.01, 200
 
 
 def train(worker: Any) -> None:
-    """Two epochs of steps that take so long, the second of which counts."""
+    """Train for two epochs, with a sleep in place of computing. Only the second is timed."""
     model = torch.nn.Linear(100, 100)
     data = TensorDataset(torch.randn(2 * STEPS, 100))
     loader: Any = DataLoader(data)
@@ -36,7 +36,7 @@ def train(worker: Any) -> None:
 
 
 def step_s(network: str) -> float:
-    """Seconds a step of a worker takes there."""
+    """Return a worker's step time on this network."""
     with tempfile.TemporaryDirectory() as runs:
         settings: dict[str, Any] = {"workers": 2, "threads": 1, "progress": False, "runs": runs}
         run = paceline.launch(train, every=EVERY, network=network, **settings)

@@ -134,7 +134,7 @@ def dense_shm(long: bool = False) -> Iterator[dict[str, Any]]:
 
 
 class Links(Peer):
-    """Our links alone: this process pushes a chunk to a helper, which answers with values."""
+    """The transport alone: this process pushes a chunk to a helper, which replies with weights."""
 
     def __init__(self, nbytes: int) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="ours-")
@@ -150,7 +150,7 @@ class Links(Peer):
         self._arrived += 1
 
     def p50(self, rounds: int) -> float:
-        """Seconds from the push until the values are here."""
+        """Return the median time from a push until its reply."""
 
         def exchange() -> None:
             count = self._arrived + 1
@@ -180,8 +180,7 @@ def _answering(pipe: Connection, _index: int, address: str, nbytes: int) -> None
 
 
 def small(long: bool = False) -> Iterator[dict[str, Any]]:
-    """The smallest push and pull (400 B), p50, over our links, against a socket ping-pong and RPC; and, for comparison,
-    the whole step: announced, staged, decided, updated by an optimizer, recorded."""
+    """A push and pull of 400 B, and a whole step of that size, against a socket ping-pong and RPC."""
     rounds = 1000 if long else 300
     with (
         Ours(train, {"numel": 100}, workers=1, link="shm") as ours,

@@ -22,7 +22,7 @@ SHARE = 1 + 1 + 1 / SLOWER
 
 
 def train(worker: Any) -> None:
-    """One pass over examples, one a step. Worker 2 is slow; worker 1 dies once, and another takes its place."""
+    """Make one pass in batches of one. Worker 2 is slow, and worker 1 dies once."""
     model = torch.nn.Linear(64, 64)
     data = TensorDataset(torch.randn(worker.args["examples"], 64))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)

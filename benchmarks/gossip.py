@@ -22,13 +22,13 @@ from tests.support.raw_events import read
 
 WORKERS = 4
 WIDTH, STEPS = 1400, 25
-"""Of a model of 7.8 MB, and how often it is sent; the first steps are not counted."""
+"""The width of a model of 7.8 MB, and its number of steps. The first five are not counted."""
 COMPUTE_S, SLOW_S, ONE_IN = 0.01, 0.05, 10
-"""A step, and how long one in ten takes, drawn by each worker alone."""
+"""The time of an ordinary and of a slow step. Each worker draws its slow steps independently."""
 
 
 def stall(worker: Any) -> None:
-    """How long a step takes on average."""
+    """Take steps that stall at random, and log their mean time."""
     model = nn.Linear(64, 64)
     steps = range(worker.args["steps"])
     model, opt, steps = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01), steps, shard=False)
@@ -41,7 +41,7 @@ def stall(worker: Any) -> None:
 
 
 def send(worker: Any) -> None:
-    """Steps with next to nothing to compute."""
+    """Take steps that compute almost nothing."""
     model = nn.Linear(WIDTH, WIDTH, bias=False)
     model, opt, steps = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.0), range(STEPS), shard=False)
     for _ in steps:
@@ -50,7 +50,7 @@ def send(worker: Any) -> None:
 
 
 def events(train: Callable[[Any], None], kind: str, **settings: Any) -> list[list[dict[str, Any]]]:
-    """Those of a kind of each worker of a run."""
+    """Run a job, and return each worker's events of one kind."""
     with tempfile.TemporaryDirectory() as runs:
         run = paceline.launch(train, workers=WORKERS, threads=1, runs=runs, progress=False, **settings)
         logs = [read(run.folder / "events" / f"worker-{rank}.jsonl") for rank in range(WORKERS)]
@@ -58,13 +58,13 @@ def events(train: Callable[[Any], None], kind: str, **settings: Any) -> list[lis
 
 
 def step_s(via: str, when: str, steps: int) -> float:
-    """Seconds of a step, the workers' mean."""
+    """Return the step time, averaged over the workers."""
     found = events(stall, "log", via=via, when=when, args={"steps": steps})
     return sum(log[-1]["values"]["step_s"] for log in found) / WORKERS
 
 
 def sent_bytes(graph: str, codec: str = "none") -> float:
-    """What has passed a worker's interface in a step, the mean."""
+    """Return the mean bytes per step on a worker's interface."""
     found = [steps[4:] for steps in events(send, "step", via=f"gossip:{graph}", codec=codec, network="1gbit")]
     return sum((steps[-1]["bytes_out"] - steps[0]["bytes_out"]) / (len(steps) - 1) for steps in found) / WORKERS
 

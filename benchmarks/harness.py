@@ -23,12 +23,11 @@ END_S = 10.0
 
 
 class Unavailable(Exception):
-    """This machine lacks what is to be measured, which is no pass."""
+    """This machine cannot run the benchmark, which therefore does not count as passed."""
 
 
 def interleave(cases: dict[str, Callable[[], float]], repetitions: int) -> dict[str, list[float]]:
-    """The seconds that each case returns, once per repetition; every other repetition goes through them backwards, so
-    that what drifts (heat, other load) falls on all alike."""
+    """Run each case once per repetition, and return its results. The order alternates, so drift affects all alike."""
     seen: dict[str, list[float]] = {name: [] for name in cases}
     for repetition in range(repetitions):
         for name in reversed(cases) if repetition % 2 else cases:
@@ -90,7 +89,7 @@ def free_port() -> int:
 
 
 def answer(pipe: Connection, **handlers: Callable[..., Any]) -> None:
-    """In a helper: say that it is ready, then answer requests by name until told to end or the other side is gone."""
+    """Run a helper's loop: report readiness, and then answer requests until the pipe closes."""
     handlers.setdefault("cpu_s", cpu_s)
     pipe.send((True, None))
     while True:
@@ -167,7 +166,7 @@ class Pair:
         return self._closing_receive([index])[0]
 
     def receive_all(self) -> list[Any]:
-        """The next reply of every helper; the first failure is raised at once, whoever still computes."""
+        """Return the next reply of every helper. The first failure is raised at once."""
         return self._closing_receive(list(range(len(self._pipes))))
 
     def ask(self, index: int, name: str, *arguments: Any) -> Any:
@@ -184,13 +183,13 @@ class Pair:
         return sum(self.ask_all("cpu_s"))
 
     def stop(self, stopped: bool) -> None:
-        """Stop the helpers' processes, or let them go on: some poll even when they have nothing to do."""
+        """Suspend or resume the helpers, because some poll while they are idle."""
         for process in self._processes:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGSTOP if stopped else signal.SIGCONT)
 
     def close(self) -> None:
-        """End every helper: asked first, then by signals to its own process id."""
+        """Ask every helper to end, and signal those that do not."""
         self.stop(False)
         for pipe in self._pipes:
             with contextlib.suppress(OSError):

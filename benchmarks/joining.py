@@ -30,7 +30,7 @@ from tests.support.raw_events import read  # noqa: E402
 WIDTH, LAYERS = 1000, 25
 BATCH = 256
 STEPS = 10
-"""So many steps the first worker makes before another comes, and both make after that."""
+"""The number of steps before the second worker joins, and after it has joined."""
 
 SOON_S = 5.0
 
@@ -49,8 +49,7 @@ def work() -> None:
 
 
 def joined(when: str) -> tuple[float, float, float]:
-    """Seconds from the second script's start, without importing PyTorch, to its first contribution; the longest time
-    between two updates meanwhile; and the usual one before."""
+    """Return the seconds until a joining worker contributes, and the longest and the usual gap between updates."""
     with (
         tempfile.TemporaryDirectory() as runs,
         paceline.serve(workers="1:2", when=when, threads=1, runs=runs, progress=False) as served,
@@ -88,7 +87,7 @@ def _pauses(times_s: list[float]) -> list[float]:
 
 
 def _wait_for(folder: Path, worker: int, steps: int) -> None:
-    """Until a worker has contributed to so many updates."""
+    """Wait until a worker has contributed to the given number of updates."""
     while sum(_has(update, worker) for update in _updates(folder)) < steps:
         time.sleep(0.2)
 

@@ -50,7 +50,7 @@ def train(worker: Any) -> None:
 
 
 def run(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Examples a second of two synchronous Keras workers against plain Keras on one core."""
+    """The throughput of two synchronous Keras workers against plain Keras on one core."""
     if len(cores := sorted(os.sched_getaffinity(0))) < 2:
         raise Unavailable("two workers need two cores")
     for name in MODELS:

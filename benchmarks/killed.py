@@ -15,7 +15,7 @@ LIMIT_S = 120.0
 
 
 def train(worker: Any) -> None:
-    """Slow until the file `args["killed"]` is there, and not through before."""
+    """Train slowly until the file `args["killed"]` exists, and do not finish before then."""
     generator = torch.Generator().manual_seed(3)
     data = TensorDataset(torch.randn(EXAMPLES, 6, generator=generator), torch.randn(EXAMPLES, 1, generator=generator))
     model = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Dropout(0.2), nn.Linear(16, 1))
@@ -35,7 +35,7 @@ def train(worker: Any) -> None:
 
 
 def wait(path: str, most_s: float) -> None:
-    """Until the file is there, but no longer than that."""
+    """Wait until the file exists, for at most `most_s` seconds."""
     until_s = time.monotonic() + most_s
     while not os.path.exists(path) and time.monotonic() < until_s:
         time.sleep(0.002)

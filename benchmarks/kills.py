@@ -28,17 +28,17 @@ SCRIPT = f"{killed.__file__}:train"
 
 VICTIMS = ("worker", "server", "server, replicas = 1", "everything")
 POLICIES = ("bsp", "bsp", "allreduce", "ssp:2", "asp", "quorum:1")
-"""All-reduce goes with bsp."""
+"""The entry "allreduce" runs under bsp."""
 
 MOST_UPDATES = killed.EPOCHS * killed.EXAMPLES // killed.BATCH // 4
-"""A process is killed when this many updates are known at the latest: every policy makes more before it waits."""
+"""The latest update at which a process is killed. Every policy reaches it before the workload waits."""
 
 SETTINGS = {"workers": 2, "servers": 2, "name": "run", "lease_s": 60}
 
 
 @dataclass(frozen=True)
 class Trial:
-    """What is killed once so many `updates` are known, and `delay_s` later; `which`: the worker's or server's index."""
+    """One kill: `victim` number `which` gets SIGKILL `delay_s` after the run has logged `updates` updates."""
 
     victim: str
     when: str
@@ -48,7 +48,7 @@ class Trial:
 
     @classmethod
     def of(cls, seed: int) -> Trial:
-        """Victims take turns; all else is drawn."""
+        """Draw a trial from its seed. The victims take turns."""
         chance = random.Random(seed)
         victim = VICTIMS[seed % len(VICTIMS)]
         when, updates = chance.choice(POLICIES), chance.randint(1, MOST_UPDATES)
@@ -56,21 +56,21 @@ class Trial:
 
     @property
     def is_exact(self) -> bool:
-        """Whether the weights must be those of a run that nobody disturbs, to the last bit."""
+        """Whether the weights must be bitwise those of a run without faults."""
         return self.when in ("bsp", "allreduce") and self.victim != "worker"
 
     def settings(self, place: Path) -> dict[str, Any]:
-        """Of the run, which is in `place`."""
+        """Return the settings of the trial's run, whose folder is in `place`."""
         saves = {"replicas": 1} if self.victim.endswith("1") else {"save_every": 7}
         return SETTINGS | saves | way(self.when) | {"on_failure": "restart", "runs": str(place)}
 
     def _is_time(self, run: Path) -> bool:
-        """Whether so much has happened; what is to be resumed must have a cut."""
+        """Return whether enough updates are logged, and a run that will be resumed has a checkpoint."""
         updates = sum(1 for _ in stream(run / "events" / "server-0.jsonl", "update"))
         return updates >= self.updates and (self.victim != "everything" or any(run.glob("cuts/*/manifest.json")))
 
     def kill(self, place: Path, launcher: int, is_alive: Callable[[], bool]) -> None:
-        """Wait for the moment, and kill. Raises AssertionError where it never comes."""
+        """Wait for the chosen update, and kill the victim. Raises AssertionError if the run never gets there."""
         events, until_s = place / "run" / "events", time.monotonic() + HANGS_S
         while not self._is_time(place / "run"):
             assert is_alive(), "it ended before anything was killed"
@@ -112,12 +112,12 @@ def run(long: bool = False) -> Iterator[dict[str, Any]]:
 
 
 def way(when: str) -> dict[str, str]:
-    """Settings of a job that updates in this way."""
+    """Return the job settings for an entry of `POLICIES`."""
     return {"via": when} if when == "allreduce" else {"when": when}
 
 
 def check(trial: Trial, place: Path) -> None:
-    """Make a trial in a folder of its own. Raises AssertionError, which says what was wrong."""
+    """Run a trial in its own folder. Raises AssertionError with what went wrong."""
     place.mkdir()
     settings = [f"{key}={value}" for key, value in trial.settings(place).items()]
     with started(place, SCRIPT, *settings, f"args.killed={place / 'killed'}") as launcher:
@@ -152,7 +152,7 @@ def expected() -> dict[int, Counter[int]]:
 
 @functools.cache
 def undisturbed(when: str) -> str:
-    """The weights of a run of which nobody is killed."""
+    """Return the hash of the weights after a run without faults."""
     with tempfile.TemporaryDirectory(prefix="paceline-kills-") as folder:
         place = Path(folder)
         (place / "killed").touch()
@@ -163,7 +163,7 @@ def undisturbed(when: str) -> str:
 
 
 def weights(run: Path) -> str:
-    """A hash of the final values."""
+    """Return a hash of the run's final weights."""
     from safetensors.numpy import load_file
 
     values = load_file(run / "model.safetensors")
@@ -175,7 +175,7 @@ def weights(run: Path) -> str:
 
 @contextlib.contextmanager
 def started(place: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """`paceline train` with these arguments, where a=b is a setting; what it says goes to a file."""
+    """Start `paceline train`, with its output in a file. An argument of the form a=b is a setting."""
     words = [word if "=" not in word else f"--set={word}" for word in arguments]
     with (place / "output").open("ab") as output:
         launcher = subprocess.Popen(

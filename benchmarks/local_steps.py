@@ -13,7 +13,7 @@ from tests.support.raw_events import read
 
 ARGS = {"megabytes": 0.5, "context": 64, "width": 128, "layers": 2, "heads": 4, "epochs": 1, "lr": 3e-3, "warmup": 50}
 EXAMPLES = 16
-"""Sequences in a step of all workers together."""
+"""The global batch size."""
 
 
 def held_out(workers: int, seed: int, every: int | str) -> tuple[float, int]:

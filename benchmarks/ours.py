@@ -55,7 +55,7 @@ class Ours:
             self._pipes[rank] = pipe
 
     def ask(self, name: str, *arguments: Any) -> list[Any]:
-        """Have every worker do something; their answers by rank."""
+        """Send a request to every worker, and return the answers in rank order."""
         for pipe in self._pipes.values():
             pipe.send((name, arguments))
         answers = []
@@ -102,7 +102,7 @@ class Ours:
 
 
 def answer(worker: Any, **handlers: Callable[..., Any]) -> None:
-    """In a train function: answer requests by name until the benchmark has done."""
+    """Answer the benchmark's requests from within a train function, until the benchmark ends."""
     with Client(worker.args["address"], "AF_UNIX", authkey=worker.args["key"].encode()) as pipe:
         pipe.send(worker.rank * worker.job.parallel.ranks + worker.process_rank)
         while True:

@@ -26,17 +26,17 @@ def build(name: str) -> tuple[nn.Module, tuple[torch.Tensor, torch.Tensor]]:
 
 
 def small() -> tuple[nn.Module, tuple[torch.Tensor, torch.Tensor], Any]:
-    """What `paceline bench --script` measures."""
+    """Return the model for `paceline bench --script`."""
     return *build("small"), nn.functional.cross_entropy
 
 
 def large() -> tuple[nn.Module, tuple[torch.Tensor, torch.Tensor], Any]:
-    """What `paceline bench --script` measures."""
+    """Return the model for `paceline bench --script`."""
     return *build("10 M"), nn.functional.cross_entropy
 
 
 def train(worker: Any) -> None:
-    """Steps for so many seconds, and so many steps at least."""
+    """Train for `args["seconds"]`, and for at least `STEPS` steps."""
     model, (x, y) = build(worker.args["model"])
     model, optimizer = worker.prepare(model, torch.optim.AdamW(model.parameters(), lr=1e-4))
     until_s, steps = time.perf_counter() + worker.args["seconds"], 0

@@ -65,8 +65,7 @@ def grid() -> Iterator[dict[str, Any]]:
 
 
 def covering() -> list[dict[str, Any]]:
-    """Cases of the grid in which each pair of two axes' values occurs that occurs in the grid; each time the case that
-    has most pairs that are missing yet, of those alike a random one."""
+    """Greedily choose cases until they cover every pair of values that occurs in the grid."""
     cases = list(grid())
     random.Random(0).shuffle(cases)
     missing, found = set[Any]().union(*map(_pairs, cases)), []
@@ -77,7 +76,7 @@ def covering() -> list[dict[str, Any]]:
 
 
 def _pairs(case: dict[str, Any]) -> set[Any]:
-    """Pairs of values; of a policy, its kind counts, and a link with its rate is one value."""
+    """Return a case's pairs of values. Only a policy's kind counts, and a link with its bandwidth is one value."""
     policy, rates = case["when"].partition(":")[0], ("link_bits_per_s", "network")
     link = (case["link"], *map(case.get, rates))
     values = {"model": case["model"], "workers": case["workers"], "when": policy, "servers": case["servers"]}
@@ -136,7 +135,7 @@ def _label(model: str, workers: int, link: str, link_bits_per_s: float = 0.0, **
 
 
 def _row(name: str, errors: Sequence[float], target: float | None, how: str = HOW) -> dict[str, Any]:
-    """A claim about relative errors, the largest of which counts. All must be from 0 to a target."""
+    """Return a row with the largest relative error. All errors must lie between 0 and the target."""
     return {
         "name": f"predictions: {name}",
         "ratio": round(max(errors, key=abs), 4),

@@ -1,4 +1,4 @@
-"""Step overhead of keeping an in-memory replica of the run after each update (`replicas = 1`)."""
+"""The step overhead of `replicas = 1`, which writes a checkpoint after each update."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.harness import interleave, row
 
 UPDATES, WORKERS, BATCH = 30, 2, 64
 WIDTHS = {"0.1 million": 180, "10 million": 1820}
-"""Of the layers, by how many parameters the model has."""
+"""The layer width for each model size."""
 
 
 def train(worker: Any) -> None:
@@ -32,7 +32,7 @@ def train(worker: Any) -> None:
 
 
 def step_s(width: int, replicas: int) -> float:
-    """Seconds an update."""
+    """Return the seconds per update."""
     import paceline
 
     with tempfile.TemporaryDirectory(prefix="paceline-replicas-") as runs:

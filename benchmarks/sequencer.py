@@ -27,7 +27,7 @@ encode = msgspec.msgpack.Encoder().encode
 
 
 class Watched:
-    """A coordinator that counts `messages`, and the CPU seconds in which it decodes and takes them."""
+    """A coordinator that counts its incoming messages, and the CPU time of decoding and handling them."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -47,7 +47,7 @@ class Watched:
 
 
 class Watching(Driver):
-    """Counts what the coordinator says, and the CPU seconds in which that is encoded."""
+    """Count the coordinator's outgoing messages, and the CPU time of encoding them."""
 
     def __init__(self, workers: int, steps: int) -> None:
         sgd = OptimizerSpec("torch.optim.sgd:SGD", ({},), elementwise=True)

@@ -78,7 +78,7 @@ def replaced() -> float:
 
 
 def train(worker: Any) -> None:
-    """Sixty short steps; with `marker`, worker 1 is killed once."""
+    """Take sixty short steps. With `marker`, worker 1 is killed once."""
     model = torch.nn.Linear(8, 1)
     data = TensorDataset(torch.ones(120 * worker.world, 8))
     loader = DataLoader(data, batch_size=1)

@@ -43,7 +43,7 @@ def train(worker: Any) -> None:
 
 
 def rates(when: str, **args: Any) -> tuple[float, float]:
-    """Updates and examples a second, between the first and the last update."""
+    """Return the updates and examples per second, between the first and the last update."""
     with tempfile.TemporaryDirectory() as runs:
         run = paceline.launch(train, workers=WORKERS, servers=2, when=when, runs=runs, args=args, progress=False)
         updates = [e for e in read(Path(run.folder) / "events" / "server-0.jsonl") if e["kind"] == "update"]

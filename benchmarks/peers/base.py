@@ -22,7 +22,7 @@ class Peer:
         self.close()
 
     def awake(self, body: Callable[[], float]) -> Callable[[], float]:
-        """`body`, for the length of which the helpers run; they are stopped from now on otherwise."""
+        """Suspend the helpers, and return a wrapper of `body` that resumes them while it runs."""
         self._pair.stop(True)
 
         def run() -> float:

@@ -59,7 +59,7 @@ def _process(pipe: Connection, index: int, port: int, tcp: bool, limit_s: float)
     gradients: dict[tuple[int, ...], torch.Tensor] = {}
 
     def ready(held: tuple[int, ...], shape: tuple[int, ...]) -> torch.Tensor:
-        """Before the clock starts: what the server needs is there, and so is the gradient."""
+        """Allocate the server's tensor and the gradient before timing starts."""
         rpc.rpc_sync("server", hold, args=(held,))
         if shape not in gradients:
             gradients[shape] = torch.full(shape, 1e-3)
