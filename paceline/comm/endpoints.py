@@ -33,6 +33,8 @@ def format_endpoints(endpoints: Iterable[Endpoint]) -> str:
 def read_endpoints(setting: str, text: str, default_port: int | None = None) -> list[Endpoint]:
     """Parse the value of a `setting` that tells clients where to connect. Raises JobError.
 
+    A server passes its own port as `default_port`, and may not tell others a wildcard address.
+
     >>> format_endpoints(read_endpoints("advertise", "gpu.example:9000, fd00::5", 7000))
     'gpu.example:9000,[fd00::5]:7000'
     """
@@ -44,7 +46,7 @@ def read_endpoints(setting: str, text: str, default_port: int | None = None) -> 
             form = "HOST:PORT" if default_port is None else "HOST or HOST:PORT"
             fix = f"write it as {form}, such as 10.0.0.5:7000, with commas between several"
             raise JobError(f"{setting} = {text!r}", fix)
-        if found["host"] in WILDCARD_HOSTS:
+        if found["host"] in WILDCARD_HOSTS and default_port is not None:
             raise JobError(f"{setting} = {text!r} names no host", "give an address or name that others can reach")
         endpoints.append(Endpoint(found["host"].strip("[]"), port))
     return endpoints

@@ -74,7 +74,7 @@ class Proxy:
     def _refusal(self, target: Endpoint, is_http: bool, code: int | None, text: str) -> AddressError:
         """Explain a negative reply. The text of an HTTP reply is left out, because it could repeat the request."""
         reply = f"HTTP status {code}" if is_http else text
-        if code == 407 or (not is_http and "authentication" in text.lower()):
+        if code in (401, 407) or (not is_http and "authentication" in text.lower()):
             fix = f"put a valid login in {self.variable}, as in http://USER:PASSWORD@HOST:PORT"
             return ProxyFailed(f"{self} requires another user name and password: {reply}", fix)
         if code is None:

@@ -23,6 +23,8 @@ MEASURE_S = 5.0
 
 PROBE_BYTES = (8_000, 64_000, 512_000, 4_000_000)
 
+NEW_INVITATION = "copy the whole output of `paceline invite` on the server; if it is the same, check the address"
+NEW_KEY = "ask for a key file of the running federation; if this is one, check the address"
 SAME_VERSION = "install the same paceline version on all machines"
 
 
@@ -38,8 +40,8 @@ def check_connection(address: str, token: bytes, is_federation: bool = False) ->
         step = dialer.decisive.step
         yield from _passed(dialer.decisive, address, failed=step)
         is_rejected = step == "token" or WRONG_CERTIFICATE in error.what
-        renew = "ask for a new key file" if is_federation else "`paceline invite` on the server prints the current one"
-        yield Finding(step, "failed", error.what, f"{error.fix} ({renew})" if is_rejected else error.fix)
+        renewal = NEW_KEY if is_federation else NEW_INVITATION
+        yield Finding(step, "failed", error.what, renewal if is_rejected else error.fix)
         return
     with sock:
         yield from _passed(dialer.decisive, address)
