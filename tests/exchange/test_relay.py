@@ -58,6 +58,10 @@ class Hub:
     def pair(self) -> list[socket.socket]:
         return [self.stack.enter_context(end.result(HANGS_S)) for end in [self.meet(0, 1), self.meet(1, 0)]]
 
+    def copied_bytes(self) -> int:
+        with self.server._loop._lock:
+            return self.server._connections.copied_bytes
+
     def silent_address(self) -> str:
         """Like a firewall that drops packets, this listener never answers."""
         listener, address = transport.bind("tcp:127.0.0.1:0")
@@ -133,10 +137,10 @@ def sums_between(hub: Hub, monkeypatch: pytest.MonkeyPatch, hide: Callable[[list
         return values
 
     for generation in range(100):
-        before = hub.server._connections.copied_bytes
+        before = hub.copied_bytes()
         for result in [hub.threads.submit(add, rank, generation) for rank in range(2)]:
             assert torch.equal(result.result(HANGS_S), given[0] + given[1])
-        yield hub.server._connections.copied_bytes - before > given[0].nbytes
+        yield hub.copied_bytes() - before > given[0].nbytes
 
 
 @pytest.mark.parametrize("hidden", [(), (0,), (1,)])
