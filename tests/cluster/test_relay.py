@@ -112,6 +112,19 @@ def test_workers_join_fail_and_return_behind_firewalls(network: Network) -> None
     assert network.notices() == [1, 1, 2]
 
 
+def test_a_route_that_vanishes_during_training_is_replaced_by_the_relay(network: Network) -> None:
+    (network.folder / "hold").touch()
+    processes = [network.serve("run", "--workers 2 --via allreduce"), network.join(1), network.join(2)]
+    wait_for((network.folder / "stepped-1").exists)
+    rule = f"type filter hook input priority 0; ip saddr {namespaces.address(2)} drop;"
+    network.configure(1, "nft", f"table inet wall {{ chain input {{ {rule} }}; }}")
+    wait_for(lambda: network.notices() == [1, 1, 1])
+    (network.folder / "stepped-1").unlink()
+    wait_for((network.folder / "stepped-1").exists)
+    (network.folder / "hold").unlink()
+    assert [process.wait(HANGS_S) for process in processes] == [0, 0, 0]
+
+
 @pytest.mark.parametrize("via", ["allreduce:torch", "gossip:ring"])
 def test_hosts_with_ipv6_alone_link_directly(network: Network, via: str) -> None:
     for host in range(3):

@@ -159,6 +159,7 @@ def test_silent_hosts_are_waited_for_only_once(hub: Hub, monkeypatch: pytest.Mon
     assert [next(sums) for _ in range(5)] == [True] * 5
     (notice,) = wait_for(lambda: [event for event in read(hub.events) if event["kind"] == "notice"])
     assert "worker 0 (127.0.0.1) and worker 1 (127.0.0.1) cannot reach each other, so server 0" in notice["text"]
+    assert notice["text"].endswith(connection_relay.TUNNEL_FIX)
 
 
 def test_an_address_that_leads_to_another_member_is_not_trusted(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

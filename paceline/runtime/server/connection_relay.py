@@ -33,6 +33,7 @@ PEER_FIX = (
     "For direct links, let these hosts accept TCP connections from each other on the ephemeral ports "
     "(32768-60999 on Linux), or join over a VPN."
 )
+TUNNEL_FIX = "A loopback address means a tunnel or a local proxy. For direct links, join over a VPN instead."
 
 
 class End(NamedTuple):
@@ -86,7 +87,9 @@ def _describe(pairs: list[tuple[End, End]]) -> str:
         fix = "Server 0 then carries that server's share too. For direct links, open that server's port."
         return f"{', '.join(named[:NAMED_PAIRS])}{more}, so server 0 relays the traffic. {fix}"
     others = "".join(f", nor can {each}" for each in named[1:NAMED_PAIRS])
-    return f"{named[0]} cannot reach each other{others}{more}, so server 0 relays the traffic. {COST} {PEER_FIX}"
+    hosts = (transport.host_of(end.address).strip("[]") for pair in pairs for end in pair)
+    fix = TUNNEL_FIX if any(map(transport.is_loopback, hosts)) else PEER_FIX
+    return f"{named[0]} cannot reach each other{others}{more}, so server 0 relays the traffic. {COST} {fix}"
 
 
 class ConnectionRelay:

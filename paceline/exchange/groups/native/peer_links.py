@@ -12,6 +12,7 @@ import hashlib
 import hmac
 import os
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
@@ -24,6 +25,9 @@ from paceline.errors import AddressError, AuthError, FrameError
 from paceline.exchange.client.routes import DIRECT_S, Router, Target
 from paceline.exchange.groups.base import GroupBroken
 from paceline.protocol import messages as m
+
+SILENCE_S = 20
+"""A link fails if the other host acknowledges nothing for this long. The next group then looks for another route."""
 
 
 class Member(Protocol):
@@ -174,6 +178,7 @@ class PeerConnection:
         self.peers: PeerLinks | None = None
         self.index = -1
         self._endpoint, self._on_unused = endpoint, on_unused
+        _limit_silence(sock)
         self.link = endpoint.loop.attach(sock, DECODER, self._on_message, self._on_closed, self._allocate)
 
     def _on_message(self, _link: transport.Link, message: Message, payload: memoryview | None) -> None:
@@ -193,6 +198,16 @@ class PeerConnection:
         if self.peers is None or self.peers.listener is None:
             raise FrameError(f"received {nbytes} bytes from an unidentified peer")
         return self.peers.listener.allocate(self.index, message, nbytes)
+
+
+def _limit_silence(sock: socket.socket) -> None:
+    """Let the kernel notice a lost route, and keep an idle link's entry in NAT tables. Peers send no heartbeats."""
+    if sys.platform == "linux" and sock.family != socket.AF_UNIX:
+        with contextlib.suppress(OSError):  # The first read reports a connection that was reset.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENCE_S // 2)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENCE_S // 10)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * SILENCE_S)
 
 
 class PeerLinks:
