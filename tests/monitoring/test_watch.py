@@ -22,6 +22,7 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.federated import simulate
 from tests.machines.pool import Pool
+from tests.monitoring.browser import opened
 from tests.split_worker.test_tensor_and_timeline import train as train_gpt
 
 MARKUP = '<img src="x"> \\ & ε'
@@ -229,3 +230,40 @@ def test_a_private_federation_with_stragglers(tmp_path):
     assert (found["progress_ratio run"], "<b>round 4 of 4</b>" in page) == (1, True)
     for text in (f"<strong>{run.epsilon:.4g}</strong>", "dropped out", f">{html.escape(MARKUP, quote=False)}</h2>"):
         assert text in page
+
+
+def test_the_controls_keep_their_state_while_the_run_goes_on(tmp_path):
+    (tmp_path / "events").mkdir()
+    log = EventLog(tmp_path / "events/worker-0.jsonl")
+
+    def log_step(step):
+        log.write("log", step=step, values={f"layer{index}": step * 1.5 for index in range(300)})
+        log.flush()
+
+    log_step(4)
+    with watching(tmp_path) as url, opened(url, tmp_path / "profile") as send:
+
+        def run(source):
+            return send("Runtime.evaluate", expression=source, returnByValue=True)["result"].get("value")
+
+        def texts(selector):
+            return run(f"[...document.querySelectorAll('{selector}')].map((node) => node.textContent)")
+
+        wait_until(lambda: len(texts(".chart") or ()) == 9)
+        run("document.querySelector('button').click()")
+        assert len(texts(".chart")) == 300
+        run("document.querySelector('input').focus()")
+        send("Input.insertText", text="LAYER299")
+        log_step(8)
+        log.close()
+        wait_until(lambda: texts(".chart .last") == ["12"])
+        assert (texts(".chart h2"), run("document.activeElement.id")) == (["layer299"], "filter")
+        box = run("document.querySelector('.chart svg').getBoundingClientRect().toJSON()")
+        send("Input.dispatchMouseEvent", type="mouseMoved", x=box["right"] - 20, y=box["top"] + 40)
+        wait_until(lambda: texts(".readout") == ["step 8", "12"])
+        assert texts("[aria-current=true]") == ["Steps"]
+        run("document.querySelector('#axes a:last-child').click()")
+        wait_until(lambda: texts("[aria-current=true]") == ["Time"])
+        assert "0 s" in texts(".chart text")
+        send("Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=1, mobile=False)
+        assert run("document.documentElement.scrollWidth") <= 360
