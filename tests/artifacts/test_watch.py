@@ -4,6 +4,8 @@ import io
 import itertools
 import json
 import math
+import subprocess
+import sys
 import time
 
 import pytest
@@ -222,3 +224,8 @@ def test_the_stages_and_the_memory_of_machines_that_change_their_way(tmp_path):
     write(tmp_path, "worker-0", "pipeline", 1030, step=16, spans=[])
     run = monitor.refresh()
     assert (run.pipelines, [each.process for each in run.memory]) == ([], ["worker 0, rank 0"])
+
+
+def test_watching_does_not_load_pytorch():
+    source = "import sys, paceline.cli.watch; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", source], timeout=200).returncode == 0

@@ -20,6 +20,8 @@ ACTIVITIES = {"computing": "compute_s", "sending": "send_s", "waiting": "wait_s"
 
 EPSILONS = ("epsilon", "example_epsilon")
 
+MEMORY_PERIOD_S = 5.0
+
 
 class TypedEvent(Struct):
     """An event at the Unix time `t`. One of an unknown kind, or with fields of other types, has only this class."""

@@ -13,9 +13,8 @@ from typing import Any
 import psutil
 import torch
 
+from paceline.artifacts.events.event_types import MEMORY_PERIOD_S
 from paceline.parallel.free_memory import free_bytes
-
-PERIOD_S = 5.0
 
 
 class MemorySampler:
@@ -29,7 +28,7 @@ class MemorySampler:
         """Return the fields of an event, or None if none is due. `devices` are accelerators that are already in use."""
         if (now_s := time.monotonic()) < self._due_s and devices == self._devices:
             return None
-        self._due_s, self._devices = now_s + PERIOD_S, devices
+        self._due_s, self._devices = now_s + MEMORY_PERIOD_S, devices
         try:
             return {
                 "host": socket.gethostname().encode(errors="replace").decode(),

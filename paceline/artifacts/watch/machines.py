@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.memory_use import PERIOD_S
 from paceline.artifacts.report.pipeline_timeline import to_timeline
 from paceline.artifacts.watch.curves import Axes, averaged
 from paceline.artifacts.watch.sampled_log import SampledLog
@@ -22,7 +21,8 @@ def memory_history(workers: Mapping[int, SampledLog], servers: Mapping[int, Samp
             by_rank[event.rank].append(event)
         steps = [event for event in log.tail if isinstance(event, ev.Step)][-2:]
         for rank, samples in sorted(by_rank.items()):
-            if not (rank and steps and samples[-1].t < steps[0].t - 2 * PERIOD_S):  # Otherwise it has left the worker.
+            has_left = rank and steps and samples[-1].t < steps[0].t - 2 * ev.MEMORY_PERIOD_S
+            if not has_left:
                 found[f"worker {index}" + (f", rank {rank}" if any(by_rank) else "")] = samples
     known = {(samples[-1].host, samples[-1].pid) for samples in found.values()}
     for index, log in servers.items():

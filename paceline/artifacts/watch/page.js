@@ -131,9 +131,9 @@ function metricCharts({ run, last }, axis) {
   ];
 }
 
-function bar(shares) {
+function bar(shares, classOf = (_, i) => colour(i)) {
   return html("div", "bar", Object.entries(shares).map(([kind, share], i) => {
-    const part = html("span", colour(i));
+    const part = html("span", classOf(kind, i));
     part.style.width = `${100 * share}%`;
     part.title = `${kind}: ${Math.round(100 * share)}%`;
     return part;
@@ -154,9 +154,10 @@ function table(title, rows, footer) {
 
 function memory(rows, states) {
   const shares = ({ resident_bytes: own, available_bytes: available, total_bytes: total }) => (
-    { "this process": own / total, "not available": Math.max(0, total - available - own) / total });
-  const kinds = legend([...Object.keys(shares(states[0])), "available"], (_, i) => (i < 2 ? colour(i) : "idle"));
-  return table("Memory", rows.map((row, i) => ({ ...row, "host memory": bar(shares(states[i])) })), kinds);
+    { "this process": own / total, "other use": Math.max(0, total - available - own) / total });
+  const classOf = (_, i) => ["c0", "c7", "idle"][i];
+  const kinds = legend([...Object.keys(shares(states[0])), "available"], classOf);
+  return table("Memory", rows.map((row, i) => ({ ...row, "host memory": bar(shares(states[i]), classOf) })), kinds);
 }
 
 function pipeline([title, rows], { seconds, stages }) {

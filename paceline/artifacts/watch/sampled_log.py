@@ -23,7 +23,9 @@ RARE = pattern(
 SERIAL = re.compile(rb'\n\{"t":[^,]*, ?"kind": ?"(?:log|memory)".*')
 NUMBER = re.compile(rb'":(?<!"memory","rank":) ?[-\d][-+.\de]*')
 VALUES_PER_LOG = 40_000
-MIN_PER_SERIES, MAX_PER_SERIES = 64, 2000
+MIN_PER_SERIES = 64
+LINES_PER_BLOCK = 16
+"""A series keeps at most this many lines for each block of the budget that all logs share."""
 MAX_SERIES = 2000
 """Further shapes share one series. This bounds the memory if a script logs a new name at each step."""
 
@@ -110,7 +112,7 @@ class SampledLog:
             while (at := self._scanner.offset) < until:
                 if not (data := self._scanner.read(at, min(until - at, CHUNK_BYTES))):
                     break
-                self._scan(data)
+                self._scan(data, blocks)
 
     def _decode(self, lines: Iterable[bytes]) -> list[ev.TypedEvent]:
         return list(ev.decode(self._path, lines))
@@ -131,7 +133,7 @@ class SampledLog:
                 for at in range(0, start, self._stride)
             }
 
-    def _scan(self, data: bytes) -> None:
+    def _scan(self, data: bytes, blocks: int) -> None:
         for event in self._decode(_line_at(data, match.start()) for match in RARE.finditer(data)):
             if isinstance(event, ev.Evaluation):
                 event.fields.clear()  # They list every client's metrics.
@@ -140,12 +142,12 @@ class SampledLog:
             if not isinstance(event, ev.Outcome | ev.Resume):
                 del self._rare[type(event)][:-KEPT_PER_KIND]
         if lines := SERIAL.findall(b"\n" + data):
-            self._add_to_series(lines)
+            self._add_to_series(lines, LINES_PER_BLOCK * blocks)
 
-    def _add_to_series(self, lines: list[bytes]) -> None:
+    def _add_to_series(self, lines: list[bytes], most: int) -> None:
         """Group the lines by what remains without their numbers, which is much faster than decoding them."""
         self._serial = None
-        limit = min(max(VALUES_PER_LOG // (self._width or 1), MIN_PER_SERIES), MAX_PER_SERIES)
+        limit = min(max(VALUES_PER_LOG // (self._width or 1), MIN_PER_SERIES), most)
         for line, shape in zip(lines, NUMBER.sub(b"", b"".join(lines)).split(b"\n")[1:], strict=True):
             if (series := self._series.get(shape)) is None:
                 series = self._series.setdefault(shape if len(self._series) < MAX_SERIES else b"", Series())
