@@ -11,8 +11,8 @@
 | 6 | a loss or gradient was not finite and `on_nan` is "stop" |
 | 7 | a network error: a bad address, token or frame |
 | 8 | the final weights could not be saved |
-| 75 | preempted by SIGTERM after saving a checkpoint; continue with `paceline train --resume RUN` |
-| 130, 143 | ended by Ctrl-C, or by SIGTERM without a checkpoint |
+| 75 | ended by SIGTERM or SIGHUP after saving a checkpoint; continue with `paceline train --resume RUN` |
+| 130, 143 | ended by Ctrl-C or `paceline stop`, or by SIGTERM without a checkpoint |
 """
 
 from __future__ import annotations
@@ -127,6 +127,12 @@ class Interrupted(PacelineError):
     """The run was ended by a signal."""
 
     exit_code = 143
+
+
+class StopRequested(Interrupted):
+    """`paceline stop` has ended the run. That counts as Ctrl-C, so schedulers do not requeue it."""
+
+    exit_code = 130
 
 
 class Suspended(PacelineError):

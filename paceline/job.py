@@ -37,6 +37,12 @@ _NAMES_WORKERS = "_names_workers"
 _NAMES_VIA = "_names_via"
 """The attribute that tells whether a job was given a backend, rather than none or "auto"."""
 
+_NAMES_SAVE_EVERY = "_names_save_every"
+"""The attribute that tells whether a job was given `save_every`, whose default depends on the command."""
+
+MIN_AUTO_SAVE_S = 60.0
+"""The shortest interval of `save_every = "auto"`."""
+
 _FIRST_RELEASE_ORDER = (
     "script when workers via servers assignment accumulate seed on_loss on_nan slow lease_s start_s piece_bytes link "
     "link_bits_per_s lanes overlap host port threads name runs args"
@@ -53,6 +59,7 @@ def _accepting_aliases(cls: Any) -> Any:
         order = _FIRST_RELEASE_ORDER.split() if is_first_release else values.field_types(cls)
         named, keys = dict(zip(order, positional, strict=False)), canonical_keys(keys)
         vars(self)[_NAMES_WORKERS] = "workers" in named | keys
+        vars(self)[_NAMES_SAVE_EVERY] = "save_every" in keys
         for given in (named, keys):
             if str(given.get("via")).strip().lower() == "auto":
                 del given["via"]
@@ -165,7 +172,8 @@ class Job:
     threads: int = 0
     """PyTorch threads per process; 0 divides the cores among the workers, and lets servers use those that are free."""
     save_every: int | str = 0
-    """The checkpoint interval, in updates (500) or as a time ("60s"). 0 saves only the final weights."""
+    """The checkpoint interval, in updates (500) or as a time ("60s"). 0 saves only the final weights. "auto", the
+    default of `serve`, saves once a minute, or as much less often as keeps the cost under 2% of the time."""
     keep: int = 2
     """The number of most recent checkpoints to keep."""
     replicas: Literal[0, 1] = 0
@@ -203,6 +211,9 @@ class Job:
     """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
     changes to gradients may not average as in one process. "auto" refuses a worker with other data, and warns of the
     rest. "stop" makes every finding an error, "warn" none, and "ignore" skips the checks."""
+    stop_s: float = 60.0
+    """After SIGTERM, SIGHUP or Ctrl-C, workers get this many seconds to reach their next batch, where the checkpoint is
+    taken. Twice the longest time between two updates so far is added. A worker that takes longer counts as hung."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
@@ -299,9 +310,19 @@ class Job:
     @property
     def saves(self) -> tuple[int, float, bool]:
         """The checkpoint interval in updates and in seconds (0 for never), and whether every update is replicated."""
-        every = self.save_every
+        every = f"{MIN_AUTO_SAVE_S}s" if self.saves_automatically else self.save_every
         updates, seconds = (every, 0.0) if isinstance(every, int) else (0, float(Seconds(every)))
         return updates, seconds, bool(self.replicas)
+
+    @property
+    def saves_automatically(self) -> bool:
+        """Whether `save_every` is "auto". A script that cannot be checkpointed then trains on with a warning."""
+        return self.save_every == "auto"
+
+    @property
+    def names_save_every(self) -> bool:
+        """Whether `save_every` was given, rather than left to the command's default."""
+        return bool(vars(self)[_NAMES_SAVE_EVERY])
 
     @property
     def over_tcp(self) -> bool:
@@ -397,7 +418,8 @@ def job(base: Job | None = None, **changes: Any) -> Job:
             known = [DOCUMENTED_NAMES.get(name, name) for name in (*names, *values.field_types(Parallel))]
             raise JobError(f"unknown setting {key!r}", nearest(key, known))
     base = base or Job()
-    kept = {name: getattr(base, name) for name in names if name != "workers" or vars(base)[_NAMES_WORKERS]}
+    was_named = {"workers": vars(base)[_NAMES_WORKERS], "save_every": base.names_save_every}
+    kept = {name: getattr(base, name) for name in names if was_named.get(name, True)}
     return type(base)(**kept | ({"via": "auto"} if base.chooses_backend else {}) | changes)
 
 

@@ -139,6 +139,15 @@ def complete(run: Path, number: int, keep: int) -> None:
     _prune(run, number, keep)
 
 
+def adopt(run: Path, verified: Path, number: int, keep: int) -> None:
+    """Move a verified copy of checkpoint `number` into a mirror. It replaces later ones, which the run has undone."""
+    for later in [each for each in _numbers(run) if each >= number]:
+        remove(run, later)
+    verified.rename(folder_of(run, number))
+    _sync(folder_of(run, number), run / "cuts")
+    _prune(run, number, keep)
+
+
 def _prune(run: Path, newest_number: int, keep: int) -> None:
     there = [number for number in committed(run) if number <= newest_number]
     synced = [number for number in there if not (folder_of(run, number) / UNSYNCED).exists()]

@@ -39,6 +39,20 @@ def locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
+def holder(folder: Path) -> str:
+    """Describe the process that holds a run folder's lock, or return "" if none does."""
+    try:
+        with (folder / FILE).open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return _holder(folder / FILE)
+    except FileNotFoundError:
+        return ""
+    except OSError:  # Without locks, the file itself is the best evidence.
+        return _holder(folder / FILE)
+    return ""
+
+
 def _try_lock(path: Path) -> int | None:
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     import numpy as np
     import torch
 
+MIRROR_MARK = "mirror"
+"""Holds the run's id in a mirror of its folder. Resuming removes it, so that no mirror overwrites the new progress."""
+
 
 class Run:
     """The results of a run. `launch` returns one, and `Run("runs/NAME")` opens an existing folder.
@@ -105,8 +108,11 @@ class Run:
         return load_table(self.folder / "tables", name)
 
 
-def make_folder(job: Job) -> Path:
-    """Create `runs/NAME`, named by time and method by default. Raises JobError if it exists or cannot be created."""
+def make_folder(job: Job, stem: str = "") -> Path:
+    """Create `runs/NAME`. Without a name in `job`, use `stem` or the time and method, with a number if that is taken.
+
+    Raises JobError if the named folder exists, or if none can be created.
+    """
     to_utf8(to_table(job))  # Reject invalid text before creating anything.
     base = Path(job.runs)
     try:
@@ -115,7 +121,7 @@ def make_folder(job: Job) -> Path:
             folder = base / job.name
             folder.mkdir()
         else:
-            folder = _make_timestamped(base, job)
+            folder = _make_numbered(base, stem or _time_and_method(job))
         _populate(folder, job)
     except FileExistsError as error:
         what = f"the run folder {error.filename!r} exists"
@@ -145,6 +151,7 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
         folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )
     checkpoint_folder.remove_newer(folder, checkpoint)
+    (folder / MIRROR_MARK).unlink(missing_ok=True)
     if (weights := folder / "model.safetensors").exists():
         weights.replace(folder / "model.before.safetensors")
     with atomic_write(folder / "job.toml") as temporary:
@@ -195,17 +202,20 @@ def _populate(folder: Path, job: Job) -> None:
         raise
 
 
-def _make_timestamped(base: Path, job: Job) -> Path:
-    stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
+def _time_and_method(job: Job) -> str:
     kind = "auto" if job.autotune else label(job.when).replace(":", "-").replace(",", "-")
+    return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{kind}"
+
+
+def _make_numbered(base: Path, stem: str) -> Path:
     for n in range(1000):
-        folder = base / (f"{stamp}-{kind}" + (f"-{n + 1}" if n else ""))
+        folder = base / (stem + (f"-{n + 1}" if n else ""))
         try:
             folder.mkdir()
         except FileExistsError:
             continue
         return folder
-    raise FileExistsError(None, None, str(base / stamp))
+    raise FileExistsError(None, None, str(base / stem))
 
 
 def environment() -> dict[str, Any]:

@@ -17,15 +17,18 @@ from rich.console import Console
 from rich.text import Text
 
 from paceline.cli.commands import app
-from paceline.errors import JobError, PacelineError, SettingWarning, Suspended
+from paceline.errors import JobError, PacelineError, SettingWarning, StopRequested, Suspended
 from paceline.user_input import canonical
 
 OWN_FLAGS = {
     "train": ["--set", "--resume", "--json", "--help", "-h"],
-    "serve": ["--set", "--resume", "--new-invitation", "--json", "--help", "-h"],
+    "serve": ["--set", "--resume", "--new-invitation", "--detach", "--json", "--help", "-h"],
     "check": ["--set", "--steps", "--json", "--help", "-h"],
     "compare": ["--set", "--json", "--when", "--preset", "--grid", "--baseline", "--seeds", "--target", "--help", "-h"],
 }
+
+SWITCHES = ("--json", "--help", "--baseline", "--new-invitation", "--detach")
+"""The commands' own flags that take no value."""
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -39,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # An unprintable character must not end a run.
-    if is_supported and set(argv[:1]) & OWN_FLAGS.keys() and not {"--help", "-h"} & set(argv):
+    if is_supported and set(argv[:1]) & OWN_FLAGS.keys() and not {"--help", "-h", "--detach"} & set(argv):
         from paceline.runtime.cluster import launcher_environment
         from paceline.runtime.process import fork_client
 
@@ -64,7 +67,7 @@ def run(argv: Sequence[str]) -> int:
 
             Console().print(settings_help.shown())
         return result if isinstance(result, int) else 0
-    except Suspended as saved:
+    except (Suspended, StopRequested) as saved:
         Console(stderr=True).print(Text(f"paceline: {saved}"), soft_wrap=True)
         return saved.exit_code
     except PacelineError as error:
@@ -134,7 +137,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         flag, equals, value = word.partition("=")
         if not flag.startswith("--") or flag in own:
             out.append(word)
-            if flag in own and flag not in ("--json", "--help", "--baseline", "--new-invitation") and not equals:
+            if flag in own and flag not in SWITCHES and not equals:
                 out.extend([value] if (value := next(rest, "")) else [])
             continue
         path = flag[2:].replace("-", "_")

@@ -28,6 +28,7 @@ GROUPS = {
         "on_mismatch",
         "save_every",
         "keep",
+        "stop_s",
         "replicas",
         "lease_s",
         "reconnect_s",

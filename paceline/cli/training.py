@@ -1,4 +1,4 @@
-"""The commands that run a job: `train`, `serve`, `join`, `invite`, `check` and `compare`."""
+"""The commands that run a job: `train`, `serve`, `join`, `invite`, `stop`, `check` and `compare`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from paceline.errors import JobError
 if TYPE_CHECKING:
     from paceline.artifacts.run import Run
     from paceline.job import Job
+
+Detach = Annotated[bool, Parameter(negative=(), help="Continue in the background, with the output in a log file.")]
 
 
 def train(target: str = "", /, *, resume: Resume = "", set_: Sets = None, json_: Json = False) -> int:
@@ -33,15 +35,17 @@ def serve(
     *,
     resume: Resume = "",
     new_invitation: Annotated[bool, Parameter(negative=(), help="With --resume, revoke the old invitation.")] = False,
+    detach: Detach = False,
     set_: Sets = None,
     json_: Json = False,
 ) -> int:
     """Start the servers of a run, and wait for workers to join.
 
     TARGET is as for `train`, and can be omitted if workers bring their own script. To admit other machines, add
-    --listen 0.0.0.0:7000.
+    --listen 0.0.0.0:7000. The run saves checkpoints unless you give --save-every 0.
     """
     from paceline import job as jobs
+    from paceline.cli import background
     from paceline.runtime.api import serve as serving
 
     job = (
@@ -49,9 +53,11 @@ def serve(
         if target or resume
         else jobs.job(**jobs.with_sets({}, tuple(set_ or ())))
     )
-    launcher = serving.server_launcher(
-        job, on_ready=serving.print_join_command, resume=resume, new_invitation=new_invitation
-    )
+    if detach:
+        flags = {"resume": resume, "new-invitation": new_invitation, "json": json_}
+        return background.serve(target, flags, set_ or [], Path(resume, "log") if resume else Path(job.runs))
+    on_ready = background.serve_announcer()
+    launcher = serving.server_launcher(job, on_ready=on_ready, resume=resume, new_invitation=new_invitation)
     _show(launcher.run(), json_)
     return 0
 
@@ -70,18 +76,25 @@ def join(
     stage_folder: Annotated[
         str, Parameter(help="With machines: where to save this stage; default: runs/.stages.")
     ] = "",
+    mirror: Annotated[str, Parameter(help="Copy each checkpoint to this folder, for `serve --resume` here.")] = "",
+    detach: Detach = False,
 ) -> int:
     """Join a served run as a worker: `paceline join HOST:PORT script.py:train`.
 
     The invitation is read from PACELINE_INVITATION or a prompt. HOST:PORT can be omitted, or replaced by a file that
     holds the invitation. The script defaults to the job's. Arguments after `--` go to the script.
     """
-    from paceline.runtime.api import join as joining
-
     flags = {"parallel": parallel, "fsdp": fsdp, "pipeline": pipeline, "micro_batches": micro_batches}
     split = {key: value for key, value in flags.items() if value is not None}
+    if detach:
+        from paceline.cli import background
+
+        own: dict[str, object] = {"rank": rank, "memory": memory, "stage-folder": stage_folder, "mirror": mirror}
+        return background.join([word for word in (where, target, *argv) if word], own | split)
+    from paceline.runtime.api import join as joining
+
     options = joining.MachineOptions.parse(memory, stage_folder)
-    return joining.run([word for word in (where, target, *argv) if word], rank, split, options)
+    return joining.run([word for word in (where, target, *argv) if word], rank, split, options, mirror)
 
 
 def invite(folder: str = "", /) -> int:
@@ -92,6 +105,27 @@ def invite(folder: str = "", /) -> int:
     from paceline.runtime.cluster import invitation
 
     print(invitation.of_run(folder))
+    return 0
+
+
+def stop(
+    folder: str = "",
+    /,
+    *,
+    wait_s: Annotated[float, Parameter(help="How many seconds to wait for the run to end.")] = 600.0,
+) -> int:
+    """End a run as Ctrl-C does: it saves a checkpoint and its weights, and its workers exit.
+
+    FOLDER is runs/NAME, by default the only run that is training.
+    """
+    from paceline.runtime.launch import stop_request
+
+    if not wait_s >= 0:
+        raise JobError(f"--wait-s {wait_s}", "give 0 or more seconds")
+    run = stop_request.running(folder)
+    with Console(stderr=True).status("saving and stopping"):
+        outcome = stop_request.stop(run, wait_s)
+    print(outcome)
     return 0
 
 

@@ -35,13 +35,13 @@ def _check_ranges(job: Any) -> None:
         if not low <= (value := getattr(job, key)) <= high:
             bound = f"{low} or more" if value < low else f"{low} to {high:,}"
             raise JobError(f"{key} = {value}", f"{key} must be {bound}")
-    for key in ("lease_s", "start_s"):
+    for key in ("lease_s", "start_s", "stop_s"):
         if not (value := getattr(job, key)) > 0:
             raise JobError(f"{key} = {value}", f"{key} must be more than 0 seconds")
     if not job.reconnect_s >= 0:
         raise JobError(f"reconnect_s = {job.reconnect_s}", "reconnect_s must be 0 or more seconds")
     if job.saves[0] < 0:
-        raise JobError(f"save_every = {job.save_every}", 'give a number of updates, or a time such as "60s"')
+        raise JobError(f"save_every = {job.save_every}", 'give a number of updates, a time such as "60s", or "auto"')
     for rank, factor in job.slow.items():
         if not 0 <= rank < job.max_workers:
             raise JobError(f"slow names worker {rank}", f"workers are 0 to {job.max_workers - 1}")

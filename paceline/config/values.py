@@ -89,7 +89,7 @@ def _from_text(name: str, kind: Any, text: str) -> Any:
         return round(unit(text)) if kind is int else float(unit(text))
     if name in ("every", "save_every"):
         count = re.fullmatch(r"\s*(\d{1,18})\s*(steps?|updates?)?\s*", text.lower())
-        if name == "save_every" and not count:
+        if name == "save_every" and not count and text.strip().lower() != "auto":
             Seconds(text.lower())  # Raise here, so that the error names the setting.
         return int(count[1]) if count else text.strip().lower()
     if name == "via":

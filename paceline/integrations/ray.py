@@ -46,6 +46,7 @@ def launch(
     *,
     resources: Mapping[str, float] | None = None,
     progress: bool = True,
+    resume: str | os.PathLike[str] = "",
     **settings: Any,
 ) -> Run:
     """Train with workers on the connected Ray cluster, or on the one that `ray.init()` finds or starts.
@@ -56,6 +57,7 @@ def launch(
         resources: The Ray resources of each worker, such as `{"GPU": 1, "CPU": 4}`. The default is one CPU. With
             `parallel`, each rank gets them, and a worker's ranks are placed on as few nodes as possible.
         progress: Show the live progress display.
+        resume: A run folder on this host to resume from its newest checkpoint. Its settings are the default `job`.
         **settings: Fields of `Job`. With `workers="2:8"`, the run starts with two workers and grows as Ray adds more.
 
     Returns:
@@ -67,6 +69,8 @@ def launch(
         PacelineError: Any error of `paceline.launch`.
     """
     ray = _ray()
+    if resume and job is None:
+        job = jobs.job(Run(resume).job, listen="")  # The address may belong to an earlier cluster.
     resolved = jobs.job(job, **({"start_s": START_S} if job is None else {}) | settings)
     if not ray.is_initialized():
         ray.init()
@@ -80,9 +84,10 @@ def launch(
         retry_exceptions=[RestartRequired],
     )(_work)
     address = resolved.listen or f"{ray.util.get_node_ip_address()}:0"
+    resolved = jobs.job(resolved, listen=address, save_every=resolved.save_every)  # not the default of `serve`
     with (
         _placements(resolved, {"CPU": 1, **(resources or {})}) as placements,
-        serve(resolved, listen=address, progress=progress, wait_s=resolved.start_s) as served,
+        serve(resolved, progress=progress, wait_s=resolved.start_s, resume=resume) as served,
     ):
         function = ray.put(train)
         tasks = []

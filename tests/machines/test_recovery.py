@@ -119,7 +119,7 @@ def test_a_suspended_run_exports_and_resumes_under_any_split(tmp_path):
 
 def test_losing_a_machine_without_checkpoints_says_how_to_survive_it(tmp_path):
     with Pool(tmp_path, holds=[2]) as pool:
-        pool.serve(reconnect_s=1, lease_s=4)
+        pool.serve(reconnect_s=1, lease_s=4, save_every=0)
         near, far = pool.join("near", is_far=False), pool.join("far")
         pool.wait_at(2)
         far.kill()

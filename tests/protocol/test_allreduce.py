@@ -15,6 +15,7 @@ from paceline.protocol.actions import EndRun, SendTo
 from paceline.protocol.backends.allreduce_group import GroupState
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.coordinator.state import RunState
+from paceline.protocol.membership.admission import Admission
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from tests.support.allreduce_world import World
 from tests.support.protocol_world import SPEC
@@ -108,6 +109,21 @@ def test_a_sole_worker_that_rejoins_after_ctrl_c_keeps_the_model(incarnation, ke
     outs += run.receive(worker, incarnation, m.Finished(), 1.0)
     assert (SendTo(worker, m.Goodbye(True, (1,))) in outs) == keeps_model
     assert any(isinstance(out, EndRun) and "held the model" in out.what for out in outs) != keeps_model
+
+
+def test_a_failed_worker_is_not_asked_to_join_the_step_under_way():
+    """It would wait for the next group instead of exiting."""
+    state = RunState(
+        2, 1, BSP(), "fixed", 10.0, 60.0, "continue", 4, complete="summed", admission=Admission(0, 2, 60.0)
+    )
+    run = Coordinator(state)
+    run.connect(("server", 0), 0, 0.0)
+    for rank in range(2):
+        run.connect(("worker", rank), 0, 0.0)
+        run.receive(("worker", rank), 0, m.Register(SPEC, m.DataSpec()), 0.0)
+    run.receive(("worker", 0), 0, m.AllReduceStarted(0, 0), 0.0)
+    outs = run.receive(("worker", 1), 0, m.Failed("TrainError", "a bug", ""), 0.0)
+    assert [type(out.message) for out in outs if isinstance(out, SendTo) and out.member == ("worker", 1)] == [m.Goodbye]
 
 
 def member(rank: int) -> m.GroupMember:

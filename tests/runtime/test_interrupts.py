@@ -24,10 +24,10 @@ from tests.support.raw_events import read
 LAUNCHER = """
 import signal, sys
 from paceline.cli import main
-from paceline.runtime.launch import launcher
+from paceline.runtime.launch import interruption
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore SIGINT.
-    launcher.IDLE_S = 4.0
+    interruption.IDLE_S = 4.0
     main(sys.argv[1:])
 """
 

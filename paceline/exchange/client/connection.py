@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -12,6 +13,8 @@ import msgspec
 from paceline.exchange.client.server_links import ServerLinks
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Await, Command, Coroutine, LeaseExpired, Reconnect, Send
+
+logger = logging.getLogger(__name__)
 
 MAX_SPANS = 64
 
@@ -170,6 +173,26 @@ class Client(ServerLinks):
         """Ask the coordinator to write a checkpoint and end the run."""
         if self.is_connected:
             self.send(m.Suspend())
+
+    def request_checkpoint(self, done: Callable[[], object]) -> None:
+        """Ask the coordinator for a checkpoint. Call `done` when it has answered, or when the link is replaced."""
+
+        def on_done(_: int, message: m.CheckpointDone, __: memoryview) -> None:
+            if message.outcome:
+                logger.info(message.outcome)
+            done()
+
+        if not self.is_connected:
+            done()
+            return
+        self.call(self.route, m.CheckpointDone, on_done, done)
+        self.send(m.RequestCheckpoint())
+
+    def refuse_checkpoints(self, reason: str) -> None:
+        """Turn the run's automatic checkpoints off. A server that exits is then gone for good."""
+        if self.reconnector is not None:
+            self.reconnector.can_resume = False
+        self.send(m.CannotCheckpoint(reason))
 
     def poll(self, *kinds: type[m.Message]) -> Any:
         """Return the next message of these kinds, or None if none has arrived."""

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType
 from typing import Any, TypeVar
+
+logger = logging.getLogger(__name__)
+
+SAVING = "saving a checkpoint before stopping; press Ctrl-C again to skip it"
 
 PACKAGE = __name__.partition(".")[0]
 
@@ -25,7 +30,8 @@ def runs_script(function: Function) -> Function:
 class Interrupts:
     """A worker's interrupt state. `was_received` stays set; `is_pending` is cleared once the script is interrupted.
 
-    `on_first` is called at the first interrupt, and `on_suspend` to checkpoint and end the run.
+    `on_first` is called at the first interrupt, and `on_suspend` to checkpoint and end the run. `request_checkpoint`
+    asks for a checkpoint, and calls its argument once the run has answered.
     """
 
     def __init__(self) -> None:
@@ -36,6 +42,10 @@ class Interrupts:
         """Whether interrupts come from the leader of a split worker, instead of from signals."""
         self.on_first: Callable[[], object] = lambda: None
         self.on_suspend: Callable[[], object] = lambda: None
+        self.request_checkpoint: Callable[[Callable[[], object]], object] = lambda done: done()
+        self.saves_first: Callable[[], bool] = lambda: False
+        """Whether the first Ctrl-C waits for a checkpoint. A launcher does that itself, before it interrupts."""
+        self._is_saving = False
 
     @contextlib.contextmanager
     def handling(self) -> Iterator[None]:
@@ -67,10 +77,21 @@ class Interrupts:
             raise KeyboardInterrupt
 
     def _on_signal(self, _number: int, frame: FrameType | None) -> None:
-        if not self.was_received:
-            self.was_received = self.is_pending = True
+        if not (self.was_received or self._is_saving) and self.saves_first():
+            self._is_saving = True  # The interrupted code may hold a lock that the request needs.
+            threading.Thread(target=self._save, name="paceline-interrupt", daemon=True).start()
+            return
+        self._receive()
         if not self.only_at_safe_points and _is_in_script(frame):
             self.raise_pending()
+
+    def _save(self) -> None:
+        logger.info(SAVING)
+        self.request_checkpoint(self._receive)
+
+    def _receive(self) -> None:
+        if not self.was_received:
+            self.was_received = self.is_pending = True
 
 
 def _is_in_script(frame: FrameType | None) -> bool:

@@ -40,6 +40,10 @@ class RankTaken(RestartRequired):
     """Another worker took this worker's rank while it was disconnected. Other ranks are free."""
 
 
+class LeftOffline(Interrupted):
+    """A signal has ended this worker while it was waiting for its run."""
+
+
 class Backoff:
     """Spaces out attempts for `limit_s` seconds."""
 
@@ -69,7 +73,7 @@ class Reconnector:
         self.is_terminated = False
         """Set after SIGTERM, when the worker must exit instead of waiting."""
         self.has_peers = job.exchange.kind in ("allreduce", "gossip")
-        self._can_resume = any(job.saves)
+        self.can_resume = any(job.saves)
         self._interrupts = interrupts
         self._backoff: Backoff | None = None
 
@@ -94,18 +98,18 @@ class Reconnector:
                     logger.warning("%s; if the run has a new invitation, join again with that", error.what)
                 self.reason = error.what
             refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in self.reason else math.inf
-            if not self._can_resume and time.monotonic() - refused_since_s > REFUSED_S:
+            if not self.can_resume and time.monotonic() - refused_since_s > REFUSED_S:
                 raise ServerLost(f"the run has ended: {self.reason}", "see its outcome on the serving machine")
 
     def _wait_for_attempt(self) -> None:
         if self.is_terminated:
-            raise Interrupted("this worker was ended by SIGTERM while it was disconnected", RESTART_FIX)
+            raise LeftOffline("this worker was ended by SIGTERM while it was disconnected", RESTART_FIX)
         if self._backoff is None:
             self._backoff = Backoff(self.limit_s)
             if self.reason:
                 logger.warning("%s; reconnecting for up to %g s (reconnect_s)", self.reason, self.limit_s)
         elif self._interrupts.was_received:
-            interrupted = Interrupted("this worker was interrupted while it was disconnected", RESTART_FIX)
+            interrupted = LeftOffline("this worker was interrupted while it was disconnected", RESTART_FIX)
             interrupted.exit_code = 130
             raise interrupted
         elif not self._backoff.sleep():

@@ -242,9 +242,8 @@ class Accelerator(WorkerAccelerator):
         """Also save the objects in paceline's checkpoints."""
         first = len(self._custom_objects)
         super().register_for_checkpointing(*objects)
-        if any(self.worker.job.saves) or self._checkpoints.saved is not None:
-            for index, each in enumerate(objects, first):
-                self.worker.keep(f"accelerate {index}", each)
+        for index, each in enumerate(objects, first):
+            self._checkpoints.keep(f"accelerate {index}", each)
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """Save as accelerate does, and also the training loader's position."""

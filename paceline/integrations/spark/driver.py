@@ -87,7 +87,8 @@ def launch(
         # Unlike a job's result, an accumulator delivers each task's outcome as soon as that task ends.
         outcomes = context.accumulator({}, task.Outcomes())
         listen = resolved.listen or f"{context.getConf().get('spark.driver.host')}:0"
-        with serve(resolved, listen=listen, progress=progress, wait_s=resolved.start_s, resume=resume) as served:
+        own: dict[str, Any] = {"listen": listen, "save_every": resolved.save_every}
+        with serve(resolved, progress=progress, wait_s=resolved.start_s, resume=resume, **own) as served:
             tasks = rows.mapInArrow(functools.partial(task.run, served.invitation, function, outcomes), "rank int")
             return _run(served, tasks, outcomes)
 

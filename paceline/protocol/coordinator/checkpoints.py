@@ -7,18 +7,58 @@ asynchronous policy, an update does not invalidate a capture, so a worker's stat
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
 import msgspec
 
-from paceline.model.spec import ModelSpec
+from paceline.model.spec import FROZEN, ModelSpec
 from paceline.protocol import messages as m
 from paceline.protocol.manifest import FORMAT, STAGE_PREFIX, STAGES_FORMAT, DataPosition, Manifest
 from paceline.protocol.membership.leases import Member
 
 MAX_RETRIES = 3
 """After this many immediate retries in a row, a failed checkpoint waits for the next interval."""
+
+RECENT_S = 10.0
+
+MAX_COST = 0.0175
+"""The share of the time that automatic checkpoints may take."""
+
+ASSUMED_PARAMETERS_PER_S = 8e6
+"""The speed of saving until it has been measured: 100 MB/s of float32 weights with two Adam moments each."""
+
+MAX_FIRST_INTERVAL_S = 1800.0
+
+
+@dataclass(slots=True)
+class AutomaticInterval:
+    """Spaces checkpoints by their cost. That is the slowest worker's time to capture, and all the time from then until
+    the commit. `copy_s` is added, the time that stage files or mirrors then need on the link. Training overlaps most of
+    this, so it is an upper bound."""
+
+    cost_s: float | None = None
+    copy_s: float = 0.0
+    _capture_s: dict[int, float] = field(default_factory=dict)
+    _began_s: float = 0.0
+
+    def seconds(self, spec: ModelSpec | None) -> float:
+        """Return the shortest interval that keeps the cost within `MAX_COST`."""
+        if self.cost_s is not None:
+            return (self.cost_s + self.copy_s) / MAX_COST
+        trained = sum(tensor.numel for tensor in (spec.tensors if spec else ()) if tensor.group != FROZEN)
+        return min(MAX_FIRST_INTERVAL_S, trained / ASSUMED_PARAMETERS_PER_S / MAX_COST)
+
+    def on_captured(self, worker: int, seconds: float) -> None:
+        self._capture_s[worker] = self._capture_s.get(worker, 0.0) + seconds
+
+    def on_saving(self, now_s: float) -> None:
+        self._began_s = now_s - max(self._capture_s.values(), default=0.0)
+        self._capture_s.clear()
+
+    def on_committed(self, now_s: float) -> None:
+        self.cost_s = max(0.0, now_s - self._began_s)
 
 
 @dataclass(slots=True)
@@ -37,6 +77,12 @@ class CheckpointTracker:
     may_save_alone: bool = False
     """Whether the shards write the final checkpoint if no worker is left. It then lacks the workers' schedulers and
     counters, unless they have sent progress reports."""
+    automatic: AutomaticInterval | None = None
+    """Set with `save_every = "auto"`. `every_s` is then the shortest interval."""
+    stop_s: float = 60.0
+    """The job's setting of that name."""
+    is_refused: bool = False
+    """Whether a worker has turned automatic checkpoints off, because it cannot save its state."""
     spec: ModelSpec | None = None
     shards: int = 0
     number: int = 0
@@ -56,7 +102,12 @@ class CheckpointTracker:
     training_stage: int = 0
     is_paused: bool = False
     """Whether a worker has ended the training stage, so that its state belongs to no step of it."""
+    longest_pause_s: float = 0.0
+    """The longest time between two updates."""
+    _updated_s: float | None = None
+    _committed_s: float = -math.inf
     _last_periodic: tuple[int, float] | None = None
+    _interval_s: float = 0.0
 
     def begin_stage(self, training_stage: int) -> None:
         """Count updates from 0 again. A checkpoint that is due is taken in the new stage."""
@@ -67,16 +118,45 @@ class CheckpointTracker:
         """Record update number `updates`, and return whether it made a checkpoint due."""
         if self.in_step:
             self.captured.clear()
+        if self._updated_s is not None:
+            self.longest_pause_s = max(self.longest_pause_s, self.now_s - self._updated_s)
+        self._updated_s = self.now_s
         if self._last_periodic is None:
             self._last_periodic = updates - 1, self.now_s
+            self._choose_interval()
         since, since_s = updates - self._last_periodic[0], self.now_s - self._last_periodic[1]
-        is_time = 0 < self.every_updates <= since or 0 < self.every_s <= since_s
-        if not (is_time or self.every_update) or self.is_due or self.saving is not None:
+        is_time = 0 < self.every_updates <= since or 0 < self._interval_s <= since_s
+        if not (is_time or self.every_update) or self.is_due or self.saving is not None or self.is_refused:
+            return False
+        if self.automatic is not None and self.is_committing and not self.every_update:  # Its cost is not known yet.
             return False
         if is_time:
             self._last_periodic = updates, self.now_s
         self.is_due, self.needs_fsync = True, is_time
         return True
+
+    def _choose_interval(self) -> None:
+        self._interval_s = max(self.every_s, self.automatic.seconds(self.spec) if self.automatic else 0.0)
+
+    def on_committed(self) -> None:
+        """Record a successful commit."""
+        self.retries, self._committed_s = 0, self.now_s
+        if self.automatic is not None:
+            self.automatic.on_committed(self.now_s)
+            self._choose_interval()
+
+    def on_copied(self, seconds: float) -> None:
+        """Record how long a committed checkpoint took to reach another machine."""
+        if self.automatic is not None:
+            self.automatic.copy_s = seconds
+            self._choose_interval()
+
+    def refuse(self) -> None:
+        """Take no more checkpoints. One that is already being written is completed."""
+        self.is_refused, self.is_due = True, False
+        self.captured.clear()
+        if self.last == self.number:
+            self.last = None
 
     def suspend(self) -> bool:
         """Make a final checkpoint due now. Return False if that was already done."""
@@ -88,6 +168,8 @@ class CheckpointTracker:
     def on_captured(self, worker: int, message: m.StateCaptured) -> None:
         if self.is_due and message.cut == self.number:
             self.captured[worker] = message.edits
+            if self.automatic is not None:
+                self.automatic.on_captured(worker, message.seconds)
 
     def is_ready(self, workers: Collection[int]) -> bool:
         """Return whether all `workers` have captured, with equal edits."""
@@ -116,6 +198,8 @@ class CheckpointTracker:
         self.missing |= {("worker", rank) for rank in self.captured}
         self.is_due, self.number, self.saved_updates = False, self.number + 1, sum(versions)
         self.captured.clear()
+        if self.automatic is not None:
+            self.automatic.on_saving(self.now_s)
         return m.SaveCheckpoint(self.saving.number, newest)
 
     def on_saved(self, member: Member, message: m.CheckpointSaved) -> bool:
@@ -149,7 +233,7 @@ class CheckpointTracker:
 
     def retry(self, number: int) -> bool:
         """Make a replacement for a failed checkpoint due. Return False if one is under way, or too many have failed."""
-        if self.is_due or self.number > number + 1 or self.retries >= MAX_RETRIES:
+        if self.is_due or self.number > number + 1 or self.retries >= MAX_RETRIES or self.is_refused:
             return False
         self.is_due, self.retries = True, self.retries + 1
         if self.last == number:
@@ -164,8 +248,14 @@ class CheckpointTracker:
         return manifest
 
     @property
+    def is_recent(self) -> bool:
+        """Whether training ended soon after the last commit. Its few later updates are then worth less than the exact
+        resume that a checkpoint without the workers' state would give up."""
+        return self._updated_s is None or self._updated_s - self._committed_s < RECENT_S + 2 * self.longest_pause_s
+
+    @property
     def is_enabled(self) -> bool:
-        return bool(self.every_updates or self.every_s or self.every_update)
+        return bool(self.every_updates or self.every_s or self.every_update) and not self.is_refused
 
     @property
     def blocks_updates(self) -> bool:

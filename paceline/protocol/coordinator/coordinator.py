@@ -23,7 +23,7 @@ class Coordinator:
         self.run = run
         self.startup = Startup(run)
         self.shutdown = Shutdown(run)
-        self.preemption = Preemption(run)
+        self.preemption = Preemption(run, self.shutdown)
         self.departures = Departures(run, self.startup, self.shutdown)
         self.stages = TrainingStages(run, self.startup)
 
@@ -83,6 +83,7 @@ class Coordinator:
             self.startup.check_timeout(now_s)
             or self.departures.check_missing(now_s)
             or self.departures.check_timeout(now_s)
+            or self.preemption.check_timeout(now_s)
         )
 
     def checkpoint_committed(self, number: int, problem: str) -> list[Action]:
@@ -118,6 +119,10 @@ class Coordinator:
                     return self.preemption.suspend_worker(index, incarnation)
                 case m.Suspend():
                     return self.preemption.suspend_run()
+                case m.RequestCheckpoint():
+                    return self.preemption.request(member)
+                case m.CannotCheckpoint(reason):
+                    return self.preemption.refuse(reason)
                 case m.Failed(error, what, fix):
                     what = what if what.startswith(name(member)) else f"{name(member)}: {what}"
                     return self.departures.on_error(member, incarnation, m.Failed(error, what, fix), now_s)

@@ -32,6 +32,8 @@ class Departures:
         self.shutdown = shutdown
         self.timed_out: dict[int, int] = {}
         self._has_any_finished = False
+        self._last_error: m.Failed | None = None
+        """The error of the last worker that left while it was training, if it had one."""
 
     def on_finished(self, rank: int, incarnation: int, early: bool, now_s: float) -> list[Action]:
         """Handle the end of a script: its worker saves the final weights, goes on standby, or exits."""
@@ -68,7 +70,7 @@ class Departures:
         role, index = member
         was_training = role == "worker" and run.phase == "running" and index in run.registered
         if role == "worker" and run.is_optional(index) and (run.unfinished - {index} or not was_training):
-            return [*self.remove_optional(index, incarnation, failure.what, now_s), self._goodbye(index)]
+            return [*self.remove_optional(index, incarnation, failure.what, now_s, failure), self._goodbye(index)]
         if was_training and any(run.versions):
             return self.shutdown.save_then_abort(index, failure)
         return run.abort(failure.error, failure.what, failure.fix)
@@ -194,8 +196,9 @@ class Departures:
 
     def refuse(self, rank: int, error: PacelineError, now_s: float) -> list[Action]:
         """Send an optional worker away with an error, and continue without it."""
-        abort = SendTo(("worker", rank), m.Abort(type(error).__name__, error.what, error.fix))
-        return [*self.remove_optional(rank, self.run.membership.incarnations["worker", rank], error.what, now_s), abort]
+        failure = m.Failed(type(error).__name__, error.what, error.fix)
+        out = self.remove_optional(rank, self.run.membership.incarnations["worker", rank], error.what, now_s, failure)
+        return [*out, SendTo(("worker", rank), m.Abort(failure.error, failure.what, failure.fix))]
 
     def refuse_early_guests(self, rank: int, register: m.Register, now_s: float) -> list[Action]:
         """Compare the optional workers that came first with a launched one, which defines the run."""
@@ -208,14 +211,23 @@ class Departures:
                     out += self.refuse(guest, error, now_s)
         return out
 
-    def remove_optional(self, rank: int, incarnation: int, reason: str, now_s: float) -> list[Action]:
-        """Remove an optional worker, and hand its duties in start-up or shutdown to another worker."""
+    def remove_optional(
+        self, rank: int, incarnation: int, reason: str, now_s: float, failure: m.Failed | None = None
+    ) -> list[Action]:
+        """Remove an optional worker, and hand its duties in start-up or shutdown to another worker.
+
+        If the last workers leave with errors, the run ends, because their replacements would meet the same ones.
+        """
         run, out = self.run, list[Action]()
         if ended := self._end_lockstep(rank, reason):
             return ended
         if run.phase != "saving" and rank not in run.registered and rank not in run.standby:
             out.append(notice(f"worker {rank} left before it started training: {reason}"))
+        if run.training is not None and rank in run.training.updates.workers:
+            self._last_error = failure
         out += run.remove(rank, incarnation, reason)
+        if failure and self._last_error and run.phase == "running" and not (run.unfinished or run.standby):
+            return out + self.shutdown.fail_without_workers(self._last_error)
         out += self.startup.await_replacement(rank, reason)
         if run.phase == "initialising" and rank == self.startup.provider:
             out += self.startup.restart()

@@ -42,6 +42,8 @@ def _problem(message: m.Message, versions: Sequence[int]) -> str:
             return f"weight {message.weight}"
         case m.Announce() if not 0 <= (message.examples or 0) < math.inf:
             return f"{message.examples} examples"
+        case m.StateCaptured(seconds=seconds) if not 0 <= seconds < math.inf:
+            return f"{seconds} s"
         case m.CheckpointSaved(parts=parts) if not all(FILE_NAME.fullmatch(part.file) for part in parts):
             return "files outside the checkpoint folder"
         case m.Announce() | m.AwaitingRelease() if message.version > versions[message.optimizer_index]:

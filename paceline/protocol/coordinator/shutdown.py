@@ -6,8 +6,13 @@ import contextlib
 
 from paceline.errors import WorkerLost
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, EndRun, SendTo, broadcast, notice
+from paceline.protocol.actions import Action, EndRun, LogEvent, SendTo, broadcast, notice
 from paceline.protocol.coordinator.state import RunState
+
+RANK_ZERO_MISSING = (
+    "rank 0 left before the end of its script, so the later code under `if worker.rank == 0:` has not run on any "
+    "worker. The run folder has the final weights, in model.safetensors"
+)
 
 
 class Shutdown:
@@ -28,7 +33,8 @@ class Shutdown:
             return run.training.receive(min(run.unfinished), 0, m.Stop())
         if run.standby:
             return self.end_without_workers("", "")
-        if run.training is not None and run.phase == "running":  # only the shards have the weights
+        is_saved = run.checkpoints.number > 0 and run.checkpoints.is_recent
+        if run.training is not None and run.phase == "running" and not is_saved:  # only the shards have the weights
             return run.training.suspend() + run.training.end_turn()
         return run.abort("Interrupted", "the run was interrupted on its server")
 
@@ -39,6 +45,14 @@ class Shutdown:
         if not self.run.standby or self.run.training is None:
             return self.run.abort("WorkerLost", what, fix)
         return self.start_save(self.run.training.backend.choose_saver(min(self.run.standby)))
+
+    def fail_without_workers(self, failure: m.Failed) -> list[Action]:
+        """End the run with the last worker's error, after a checkpoint of any progress that only the shards have."""
+        run = self.run
+        run.failure = failure
+        if run.training is None or not run.can_save_alone():
+            return run.abort()
+        return run.training.suspend() + run.training.end_turn()
 
     def save_then_abort(self, rank: int, failure: m.Failed) -> list[Action]:
         """Abort the other workers, and let the worker whose script raised save the weights before the run fails."""
@@ -58,6 +72,8 @@ class Shutdown:
         out = run.retire(rank, "finished") + run.training.backend.finish()
         out += self._dismiss(sorted(run.standby - {rank}), m.Goodbye(False, run.versions))
         self.saver, run.phase = rank, "saving"
+        if run.has_lost_rank_zero and run.failure is None and not run.interrupted:
+            out.append(LogEvent("rank_zero_missing", {"text": RANK_ZERO_MISSING}))
         if not any(run.versions):
             out.append(notice("no optimizer step was applied: the saved weights are the initial weights"))
         out += run.training.backend.send_weights([rank], run.versions, everything=True)

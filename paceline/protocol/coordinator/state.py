@@ -23,6 +23,8 @@ from paceline.protocol.messages.gather import OUT_OF_BATCHES
 
 UNPREPARED = "it returned before prepare()"
 
+RANK_ZERO_LEFT = "until a worker with rank 0 joins again, code under `if worker.rank == 0:` runs nowhere"
+
 
 @dataclass(slots=True)
 class RunState:
@@ -64,6 +66,7 @@ class RunState:
     empty_since_s: float | None = None  # when the last training worker failed
     named_loading: set[int] = field(default_factory=set)  # workers whose slow start the user has been told of
     interrupted: bool = False
+    has_lost_rank_zero: bool = False  # whether it left during training, and no replacement has finished
     failure: m.Failed | None = None  # a script's error, held back while its worker saves the weights
 
     def __post_init__(self) -> None:
@@ -103,6 +106,13 @@ class RunState:
         """Return whether this is an external worker that may leave or fail in any phase without ending the run."""
         return self.admission.is_external(rank) and self.on_loss != "stop"
 
+    def can_save_alone(self) -> bool:
+        """Return whether the shards and the workers' reports make a better checkpoint than the last one."""
+        checkpoints = self.checkpoints
+        if any(register.data.in_lockstep for register in self.registered.values()) or checkpoints.is_paused:
+            return False
+        return checkpoints.may_save_alone and bool(checkpoints.shards) and not checkpoints.is_recent
+
     def complete_gather(self) -> list[Action]:
         """Answer an all-gather once every expected and registered worker has entered it.
 
@@ -140,6 +150,8 @@ class RunState:
 
     def retire(self, rank: int, reason: str) -> list[Action]:
         """Take a worker out of training, but keep it connected."""
+        if rank == 0 and rank in self.registered and reason == "finished":
+            self.has_lost_rank_zero = False
         self.expected.discard(rank)
         self.registered.pop(rank, None)
         self.initial.left(rank)
@@ -154,7 +166,13 @@ class RunState:
         is_unfinished = self.phase != "saving" and (rank in self.expected or rank in self.registered)
         if is_unfinished and reason not in ("finished", UNPREPARED):
             self.missing.reasons[rank] = reason
+        is_rank_zero = rank == 0 and rank in self.registered and self.phase == "running" and reason != "finished"
         out = self.review_missing() + self.retire(rank, reason)
+        out = [action for action in out if not _asks_for_zeros(action, rank)]  # It would wait for the next group.
+        if is_rank_zero:
+            self.has_lost_rank_zero = True
+            is_restarted = self.on_loss == "restart" and not self.admission.is_external(rank)
+            out += [notice(RANK_ZERO_LEFT)] if self.registered and not (is_restarted or self.interrupted) else []
         if self.training is None or self.phase != "running":
             return out
         try:
@@ -169,3 +187,11 @@ class RunState:
             error, what, fix = self.failure.error, self.failure.what, self.failure.fix
         abort = m.Abort(error, what, fix)
         return [*[SendTo(member, abort) for member in sorted(self.membership.seen_s)], EndRun(error, what, fix)]
+
+
+def _asks_for_zeros(action: Action, rank: int) -> bool:
+    return (
+        isinstance(action, SendTo)
+        and action.member == ("worker", rank)
+        and isinstance(action.message, m.ContributeZeros)
+    )

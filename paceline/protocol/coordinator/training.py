@@ -258,7 +258,7 @@ class Training:
     def checkpoint_committed(self, number: int, problem: str) -> list[Action]:
         """Handle the result of a commit. A failure is retried, since a changing group can leave a slice unsaved."""
         if not problem:
-            self.checkpoints.retries = 0
+            self.checkpoints.on_committed()
         out = self._retry_checkpoint(number) if problem and self.updates.workers else []
         return out + self._end_checkpoint(number, problem)
 

@@ -12,6 +12,7 @@ from paceline.protocol.messages.connection import *
 from paceline.protocol.messages.from_worker import *
 from paceline.protocol.messages.gather import *
 from paceline.protocol.messages.machines import *
+from paceline.protocol.messages.mirror import *
 from paceline.protocol.messages.progress import *
 from paceline.protocol.messages.relay import *
 from paceline.protocol.messages.shard_control import *
@@ -28,6 +29,7 @@ MESSAGES = (
     | FlushStaged | DropGradient | SendWeights | ResolveEdit | SendOptimizerState | ForgetWorker | SaveTables
     | TablesSaved | Shutdown | LeaseExpired | Interrupted | AllReduceStarted | Group | ContributeZeros | GroupBroken
     | Welcome | WriteFile | FileWritten | CaughtUp | StateCaptured | Suspend | ReadFile | FileData | CheckpointDue
+    | CannotCheckpoint | RequestCheckpoint | CheckpointDone | NextCheckpoint | CheckpointOffer | ReadOffered
     | SaveCheckpoint | CheckpointSaved | AwaitingRelease | AverageModels | Halt | Halted | SnapshotTaken | WriteArchive
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard

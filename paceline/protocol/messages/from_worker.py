@@ -188,10 +188,21 @@ class CaughtUp(Message, frozen=True, tag="CaughtUp"):
 
 class StateCaptured(Message, frozen=True, tag="Taken"):
     """The worker has captured its state, as of just before its current batch, for checkpoint number `cut`. `edits` is a
-    digest of the script's edits to this worker's replica."""
+    digest of the script's edits to this worker's replica, and `seconds` the time that the capture took."""
 
     cut: int
     edits: float = 0.0
+    seconds: float = 0.0
+
+
+class CannotCheckpoint(Message, frozen=True, tag="CannotCut"):
+    """The script's state cannot be saved, so a run with `save_every = "auto"` continues without checkpoints."""
+
+    reason: str
+
+
+class RequestCheckpoint(Message, frozen=True, tag="CutNow"):
+    """Take a checkpoint now, because the user has pressed Ctrl-C. The reply is `CheckpointDone`."""
 
 
 class Halted(Message, frozen=True, tag="Halted"):

@@ -123,10 +123,16 @@ class EpochOver(Message, frozen=True, tag="Over"):
 
 class CheckpointDue(Message, frozen=True, tag="CutDue"):
     """Capture worker state at every batch and reply with `StateCaptured`, until `SaveCheckpoint` arrives. The run exits
-    after the `last` checkpoint, so pending local updates must be sent first."""
+    after the `last` checkpoint, so pending local updates must be sent first. A `cut` of -1 cancels the request."""
 
     cut: int
     last: bool = False
+
+
+class CheckpointDone(Message, frozen=True, tag="CutDone"):
+    """The reply to `RequestCheckpoint`. `outcome` says which checkpoint was saved, or why none was."""
+
+    outcome: str = ""
 
 
 class Halt(Message, frozen=True, tag="Halt"):

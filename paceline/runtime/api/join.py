@@ -26,7 +26,13 @@ logger = logging.getLogger(__name__)
 
 
 def join(
-    where: str = "", *, rank: int = -1, memory: int | str | None = None, stage_folder: str = "", **settings: Any
+    where: str = "",
+    *,
+    rank: int = -1,
+    memory: int | str | None = None,
+    stage_folder: str = "",
+    mirror: str | os.PathLike[str] = "",
+    **settings: Any,
 ) -> Joined:
     """Make this process a worker of a served run, or of a run under torchrun, srun or mpirun.
 
@@ -40,6 +46,7 @@ def join(
         rank: The rank to take, replacing any worker that holds it. By default, any free rank.
         memory: With `machines`, the memory that the model may use here, such as "8GB". By default, what is free.
         stage_folder: With `machines`, where this machine saves its stage. The default is `runs/.stages`.
+        mirror: A folder that gets a copy of each checkpoint, from which this machine can resume the run.
         **settings: Fields of `Job`, such as `when="ssp:3"`. A served run accepts only `parallel` and its keys, such as
             `fsdp=2`, which split this worker's model. Without a launcher, each further rank reruns the script.
 
@@ -58,18 +65,26 @@ def join(
         and invitation.VARIABLE not in os.environ
         and (ranks := launcher_environment.find(os.environ)) is not None
     ):
+        if mirror:
+            raise JobError(
+                "mirror was given for a run that its launcher starts", "put `runs` on shared storage instead"
+            )
         return external_launcher.join(ranks, jobs.job(**settings))
     if others := [key for key in jobs.canonical_keys(settings) if key != "parallel" and not jobs.is_parallel_key(key)]:
         what = f"join() got {', '.join(others)} for a run that is served elsewhere"
         raise JobError(what, f"pass settings to `paceline serve`, or {invitation.TORCHRUN_HINT}")
-    joining = RestartableJoin(where, rank, settings, MachineOptions.parse(memory, stage_folder))
+    joining = RestartableJoin(where, rank, settings, MachineOptions.parse(memory, stage_folder), os.fspath(mirror))
     joining.restart_at_exit()
     _announce(joining.joined.slot.spec)
     return begin(joining.joined, on_exit_error=joining.restart_after)
 
 
 def run(
-    words: Sequence[str], rank: int = -1, split: Mapping[str, Any] | None = None, options: MachineOptions | None = None
+    words: Sequence[str],
+    rank: int = -1,
+    split: Mapping[str, Any] | None = None,
+    options: MachineOptions | None = None,
+    mirror: str = "",
 ) -> int:
     """Run `paceline join [WHERE] [SCRIPT:FUNCTION] [ARGUMENT...]`, and return its exit code."""
     rest = list(words)
@@ -78,7 +93,7 @@ def run(
     script = parse(target) if target else None
     if script is not None:
         verify(script)
-    joining = RestartableJoin(where, rank, split or {}, options or MachineOptions())
+    joining = RestartableJoin(where, rank, split or {}, options or MachineOptions(), mirror)
     spec = joining.joined.slot.spec
     _announce(spec)
     job = spec.to_job()

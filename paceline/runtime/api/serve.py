@@ -16,10 +16,11 @@ from typing import Any
 
 from paceline import job as jobs
 from paceline.artifacts.run import Run
-from paceline.errors import ScriptError
+from paceline.errors import JobError, ScriptError
 from paceline.job import Job
 from paceline.runtime.cluster.invitation import VARIABLE
 from paceline.runtime.launch.launcher import Launcher
+from paceline.runtime.process.setup import is_hangup_ours, on_hangup
 from paceline.runtime.script.loading import Script, parse, stop_loading
 
 LISTEN = "127.0.0.1:0"
@@ -41,6 +42,8 @@ class Serving:
         if any(launcher.job.saves) and threading.current_thread() is threading.main_thread():
             self._pid = os.getpid()
             self._previous_handler = signal.signal(signal.SIGTERM, self._on_sigterm) or signal.SIG_DFL
+            if is_hangup_ours():
+                signal.signal(signal.SIGHUP, on_hangup)
 
     def _on_sigterm(self, *_: object) -> None:
         """Suspend the run, whose thread cannot handle signals. After the run, the previous handler applies."""
@@ -79,7 +82,7 @@ class Serving:
         return self._outcome.result()
 
     def stop(self) -> None:
-        """Stop the run after the current steps, and save the weights."""
+        """Stop the run after the current steps, and save a checkpoint and the weights."""
         self._launcher.stop()
         self._outcome.exception()
         if (
@@ -87,6 +90,8 @@ class Serving:
             and signal.getsignal(signal.SIGTERM) == self._on_sigterm
         ):
             signal.signal(signal.SIGTERM, self._previous_handler)
+            if signal.getsignal(signal.SIGHUP) == on_hangup:
+                signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
     def __enter__(self) -> Serving:
         return self
@@ -114,7 +119,8 @@ def serve(
         resume: A run folder to resume from its newest checkpoint. Its saved settings are the default `job`.
         new_invitation: With `resume`, revoke the earlier invitation. By default it stays valid.
         **settings: Fields of `Job` that override `job`, such as `workers="2:8"` or `listen="0.0.0.0:7000"`. Training
-            starts once `workers` have joined. Without `listen`, only this host can join.
+            starts once `workers` have joined. Without `listen`, only this host can join. `save_every` is "auto"
+            unless it is given.
 
     Returns:
         A handle with the run's `invitation` and `folder`.
@@ -128,6 +134,11 @@ def serve(
 
 def print_join_command(launcher: Launcher) -> None:
     """Show how to join. The invitation is printed only to a terminal, to keep it out of logs."""
+    launcher.say(join_instructions(launcher, shows_invitation=sys.stderr.isatty()))
+
+
+def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
+    """Return what the run waits for, and the command with which a machine joins it."""
     job = launcher.job
     count = (
         f"{job.workers} workers" if job.max_workers == job.workers else f"{job.workers} to {job.max_workers} workers"
@@ -136,12 +147,12 @@ def print_join_command(launcher: Launcher) -> None:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
     script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
     command = f"paceline join {script}:{launcher.script.name or 'train'}"
-    if sys.stderr.isatty():
+    if shows_invitation:
         invited = shlex.quote(launcher.invitation) if "[" in launcher.invitation else launcher.invitation
         how = f"run this in the script's folder:\n\n    {VARIABLE}={invited} {command}\n"
     else:
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
-    launcher.say(f"{launcher.folder} waits for {count}. On each machine {how}")
+    return f"{launcher.folder} waits for {count}. On each machine {how}"
 
 
 def server_launcher(
@@ -159,6 +170,9 @@ def server_launcher(
     base = job if isinstance(job, Job) or job is None else jobs.load(job)
     resolved = jobs.job(base, **settings)
     resolved = jobs.job(resolved, listen=resolved.listen or LISTEN)
+    if not resolved.names_save_every:
+        with contextlib.suppress(JobError):  # Gossip has no checkpoints.
+            resolved = jobs.job(resolved, save_every="auto")
     script = Script()
     if resolved.script:
         with contextlib.suppress(ScriptError):  # Usually only the workers need the script.

@@ -135,7 +135,7 @@ def compare_methods(
             )
         methods = {**methods, BASELINE_LABEL: first}
     is_same_batch = True
-    outer = make_folder(dataclasses.replace(first, name=first.name or time.strftime("compare-%Y%m%d-%H%M%S")))
+    outer = make_folder(first, time.strftime("compare-%Y%m%d-%H%M%S"))
     for part in ("events", "log"):
         (outer / part).rmdir()
     exit_code, began_s = 0, time.monotonic()

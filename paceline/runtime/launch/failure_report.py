@@ -62,6 +62,8 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
     """Add the location of the saved weights, or the command to resume, to an error."""
     if (folder / "model.safetensors").exists():
         hint = f"the weights so far are in {folder / 'model.safetensors'}"
+        if checkpoint_folder.any_saved(folder) and not _is_past_first_stage(folder):
+            hint += f"; continue from the last checkpoint with --resume {folder}"
     elif _is_past_first_stage(folder):
         hint = f"a later training stage cannot resume; write its saved weights with `paceline export {folder} OUT`"
         if isinstance(error, Suspended):

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import IO, Any, cast
 
 import msgspec
 from rich.console import Console
@@ -22,6 +22,7 @@ from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.reader import last
+from paceline.artifacts.live.closed_terminal import BestEffortStderr
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report.summary import write_metrics
 from paceline.artifacts.report.summary_tables import print_text
@@ -30,11 +31,14 @@ from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
 from paceline.config.cpu_count import cores
 from paceline.errors import Interrupted, JobError, PacelineError, ServerLost, Suspended
+from paceline.exchange.client.interrupts import SAVING
 from paceline.job import Job
 from paceline.protocol.membership.admission import Admission
 from paceline.runtime.cluster import credentials, invitation, requeue
+from paceline.runtime.launch import stop_request
 from paceline.runtime.launch.emulated_hosts import hosts_of
 from paceline.runtime.launch.failure_report import add_recovery_hint, run_error
+from paceline.runtime.launch.interruption import Interruption
 from paceline.runtime.launch.server_recovery import ServerRecovery
 from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.process import control_socket
@@ -49,9 +53,6 @@ from paceline.simulate.prediction import prediction_log
 
 GRACE_S = 5.0
 """The time that the remaining processes get to exit after a server or the last worker exits."""
-
-IDLE_S = 20.0
-"""After Ctrl-C, workers are killed once all have been idle for this long."""
 
 MAX_WORKERS_PER_CORE = 8
 """More workers cause a warning, because the job was probably meant for several hosts."""
@@ -103,7 +104,7 @@ class Launcher:
         self._keeps_credentials = job.is_open and token is None
         self._earlier = credentials.load(resume) if resume and self._keeps_credentials and not new_invitation else None
         self._token = self._earlier.token if self._earlier else token or secrets.token_bytes(32)
-        self._console = Console(stderr=True, quiet=not progress)
+        self._console = Console(file=cast(IO[str], BestEffortStderr()), quiet=not progress)
         self._deadline_s: float | None = None
         self._is_interrupted = self._is_preempted = self._is_suspending = False
 
@@ -123,6 +124,7 @@ class Launcher:
             self._hosts.listeners(self._earlier) as (listeners, addresses),
             socket_folder() if self.job.parallel.ranks > 1 else contextlib.nullcontext() as self._rank_sockets,
             requeue.open_folder(self.job, self._resume, self._attempt, is_served) as (self.folder, checkpoint),
+            stop_request.accepting(self.folder),
             tracking(self.job.log_with, self.folder / "job.toml"),
         ):
             folder, self._addresses, self._sockets = self.folder, addresses, listeners
@@ -144,7 +146,7 @@ class Launcher:
                         self._invite(invited)
                         self._supervise()
                     except (KeyboardInterrupt, Interrupted):
-                        self._interrupt()
+                        self._interrupt(self._is_preempted and not any(self.job.saves))
                         raise
                 error = self._outcome()
                 status = STATUS.get(type(error), "failed") if error else "ok"
@@ -280,6 +282,7 @@ class Launcher:
             self._suspend_if_preempted()
             if self._stop_requested.is_set():
                 raise Interrupted("the run was stopped on the server")
+            stop_request.raise_if_made(self.folder)
 
     def _recover(self) -> bool:
         """Restart all processes from the last checkpoint if a server failed. Return whether they were restarted."""
@@ -305,9 +308,9 @@ class Launcher:
             self._processes.stop(grace_s=0.5)
 
     def _on_sigterm(self) -> None:
+        self._is_preempted = True
         if not any(self.job.saves) or self._is_interrupted:
             raise Interrupted("the run was ended by SIGTERM")
-        self._is_preempted = True
 
     def _suspend_if_preempted(self) -> None:
         """Ask the run to checkpoint and stop once any process has received SIGTERM. The request is repeated during
@@ -330,30 +333,17 @@ class Launcher:
             return Suspended(f"{error.what}, and keeps its earlier checkpoint")
         return error
 
-    def _interrupt(self) -> None:
-        """Raise KeyboardInterrupt in each worker's script, and wait for the weights to be saved. Once all workers are
-        idle, kill those that hang in their script. A second signal aborts the wait."""
+    def _interrupt(self, is_sigterm: bool) -> None:
+        """Save a checkpoint if the run has them, and then the weights. A further signal skips the current step."""
+        interruption = Interruption(self._processes, self.folder, self._poll)
+        if any(self.job.saves) and self._has_begun():
+            self.say(SAVING)
+            interruption.save_checkpoint()
         self._is_interrupted = True
-        probes = {
-            p: transport.LivenessProbe(p.child.pid, transport.host()) for p in self._leaders if p.spec.role == "worker"
-        }
-        others = [process for process in self._processes.alive if process.name == "server-0" and self.job.is_open]
-        for process in (*probes, *others):
-            process.send(control_socket.INTERRUPT)
-        seen_s = time.monotonic()
-        while any(process in probes for process in self._processes.alive):
-            self._poll()
-            seen_s = max(probes[process].seen_s(seen_s) for process in probes)
-            if time.monotonic() - seen_s > IDLE_S:
-                idle = [process for process in self._processes.alive if process in probes]
-                self._processes.kill([process for process in idle if not self._script_finished(process)] or idle)
-                seen_s = time.monotonic()
-        while self._processes.alive and (self._deadline_s is not None or self.job.is_open):
-            self._poll()
-
-    def _script_finished(self, process: Process) -> bool:
-        now = last(self.folder / "events" / f"{process.name}.jsonl", ev.Now)
-        return now is not None and now.doing == "finished"
+        if is_sigterm:
+            interruption.limit(self.job.stop_s)
+        interruption.interrupt_scripts(self.job.is_open)
+        interruption.wait_for_exit(lambda: self._deadline_s is not None or self.job.is_open)
 
     def _on_exit(self, process: Process) -> None:
         self._log.write("exit", name=process.name, code=process.code)

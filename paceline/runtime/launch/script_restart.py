@@ -19,10 +19,11 @@ from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
 from paceline.runtime.cluster import invitation, launcher_environment
-from paceline.runtime.launch import joined_ranks
+from paceline.runtime.launch import detach, joined_ranks
 from paceline.runtime.launch.follower_processes import FollowerProcesses, follow_parent, runs_from_file
 from paceline.runtime.launch.joined_machine import MachineOptions, join_machine
 from paceline.runtime.launch.joined_worker import JoinedRank, MachinesRequired, Slot, acquire_slot
+from paceline.runtime.launch.mirror import Mirror
 from paceline.split_worker.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
@@ -36,14 +37,18 @@ REJOINING = "PACELINE_AGAIN"
 class RestartableJoin:
     """Joins a run, and remembers how this process was started. `split` holds the worker's own `parallel` settings."""
 
-    def __init__(self, where: str, rank: int, split: Mapping[str, Any], options: MachineOptions) -> None:
-        self._options = options
+    def __init__(
+        self, where: str, rank: int, split: Mapping[str, Any], options: MachineOptions, mirror: str = ""
+    ) -> None:
+        self._options, self._mirror = options, mirror
+        self._ready = detach.ReadySignal()
         wait_s = float(os.environ.pop(REJOINING, 0))
         self._environment, self._folder, self._pid = dict(os.environ), os.getcwd(), os.getpid()
         self._has_fixed_rank = rank >= 0
         self._invitation = ""
         """Stays empty in a follower that its leader starts and restarts."""
         self.joined = follow_parent() or self._join(where, rank, split, wait_s)
+        self._ready.send()
         if isinstance(self.joined.group, MachineGroup) and runs_from_file():
             self.joined.group.before_exit = self.restart_after
 
@@ -55,6 +60,8 @@ class RestartableJoin:
             return slot._replace(spec=msgspec.structs.replace(slot.spec, job=jobs.to_table(job))) if split else slot
 
         place = launcher_environment.find(os.environ)
+        if self._mirror and (place is None or not place.local_rank):
+            _retry(Mirror(self._mirror, invitation.Invitation.read(invited)).start, wait_s)
         if split or place is not None or self._options != MachineOptions():
             job = _retry(lambda: joined_ranks.served_job(invited), wait_s)
             if job.machines > 1:
@@ -90,6 +97,7 @@ class RestartableJoin:
             welcome = _retry(ask, wait_s)
             if backoff is None:
                 logger.info("waiting for %d machines to form a worker", welcome.job["machines"])
+                self._ready.send()
             try:
                 return join_machine(self._invitation, welcome, self._options)
             except (RestartRequired, *UNREACHABLE):

@@ -15,8 +15,11 @@ RANK_LOST = b"rank-lost "
 PREEMPTED = b"preempted "
 """Reports that the process has received SIGTERM, and stays for the final checkpoint."""
 
-INTERRUPT, SUSPEND, EXIT = b"\3", b"\4", b"\5"
-"""Commands from the launcher: handle Ctrl-C, checkpoint and stop, or exit at once."""
+ANSWERED = b"answered "
+"""Reports that the checkpoint which `CHECKPOINT` asked for is saved, or will not be."""
+
+INTERRUPT, SUSPEND, EXIT, CHECKPOINT = b"\3", b"\4", b"\5", b"\6"
+"""Commands from the launcher: handle Ctrl-C, checkpoint and stop, exit at once, or checkpoint and continue."""
 
 MAX_FILES = 4
 MESSAGE_BYTES = 1 << 20

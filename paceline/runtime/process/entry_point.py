@@ -69,9 +69,7 @@ def main(control: socket.socket) -> int:
 
     log = follower_log(spec) if spec.rank else EventLog(Path(spec.folder) / "events" / f"{spec.name}.jsonl")
 
-    def report(message: bytes) -> None:
-        with contextlib.suppress(OSError):
-            control.send(message)
+    report = functools.partial(_report, control)
 
     def report_error(error: PacelineError) -> None:
         report(control_socket.RANK_LOST if isinstance(error, RankLost) and not spec.rank else control_socket.RAISED)
@@ -103,6 +101,11 @@ def main(control: socket.socket) -> int:
     return 0
 
 
+def _report(control: socket.socket, message: bytes) -> None:
+    with contextlib.suppress(OSError):
+        control.send(message)
+
+
 def _watch_launcher(control: socket.socket, interrupts: Interrupts, has_script: bool) -> None:
     """Forward the launcher's commands, and exit when it is gone."""
     with contextlib.suppress(OSError):
@@ -115,6 +118,8 @@ def _watch_launcher(control: socket.socket, interrupts: Interrupts, has_script: 
                 interrupts.interrupt_main_thread()
             elif message == control_socket.SUSPEND:
                 interrupts.on_suspend()
+            elif message == control_socket.CHECKPOINT:
+                interrupts.request_checkpoint(functools.partial(_report, control, control_socket.ANSWERED))
             elif message == control_socket.EXIT:
                 os._exit(143)
             else:

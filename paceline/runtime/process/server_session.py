@@ -36,6 +36,7 @@ def run_server(spec: ProcessSpec, listener: socket.socket, log: EventLog, interr
         server.interface = namespaces.TrafficCounter()
     if interrupts is not None:
         interrupts.on_first, interrupts.on_suspend = server.interrupt, server.suspend
+        interrupts.request_checkpoint = server.request_checkpoint
         if interrupts.was_received:
             interrupts.on_first()
     try:

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
+from paceline.artifacts.live.closed_terminal import discard_closed_output
 from paceline.config.cpu_count import cores
 from paceline.model.allocator import keep_freed_memory
 from paceline.runtime.cluster.cpu_binding import threads_per_worker
@@ -77,8 +78,22 @@ def fast_exit(code: int) -> NoReturn:
 
 @contextlib.contextmanager
 def on_sigterm(handler: Callable[[], object] | None) -> Iterator[None]:
-    """Handle SIGTERM during the block. Does nothing without a handler, or outside the main thread."""
+    """Handle SIGTERM and SIGHUP during the block. Does nothing without a handler, or outside the main thread."""
     with contextlib.ExitStack() as stack:
         if handler is not None and threading.current_thread() is threading.main_thread():
             stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: handler()))
+            if is_hangup_ours():
+                stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, on_hangup))
         yield
+
+
+def is_hangup_ours() -> bool:
+    """Return whether paceline may handle SIGHUP. It may not under `nohup`, or if the script has its own handler."""
+    return signal.getsignal(signal.SIGHUP) in (signal.SIG_DFL, on_hangup)
+
+
+def on_hangup(*_: object) -> None:
+    """Treat a closed terminal as one SIGTERM, although both the shell and the kernel may report it."""
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    discard_closed_output()
+    signal.raise_signal(signal.SIGTERM)

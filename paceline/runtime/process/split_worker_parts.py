@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from paceline.artifacts.events.event_log import EventLog
@@ -35,13 +36,18 @@ class SplitWorkerParts(WorkerParts):
         return client
 
     def exchange(self, job: Job, client: Client, meter: Meter) -> Exchange:
-        return SplitExchange(job, client, meter, self._commands)
+        self._exchange = SplitExchange(job, client, meter, self._commands)
+        return self._exchange
 
     def state(self, *args: Any) -> WorkerState:
         return SplitWorkerState(*args)
 
     def worker_class(self, kind: type[Worker]) -> type[Worker]:
         return SplitWorker if kind is Worker else JoinedSplitWorker
+
+    def save_own_weights(self, worker: Worker, path: Path) -> str:
+        held, total = self._exchange.save_own_weights(path)
+        return "" if not held else "the weights" if held == total else f"this stage's {held} of the {total} tensors"
 
     def fail_ranks(self, error: PacelineError) -> PacelineError:
         self._commands.is_abandoned = True  # The other ranks may be in any collective, or gone.

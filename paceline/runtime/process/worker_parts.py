@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from paceline.artifacts.events.time_breakdown import Meter
@@ -28,6 +29,11 @@ class WorkerParts:
 
     def worker_class(self, kind: type[Worker]) -> type[Worker]:
         return kind
+
+    def save_own_weights(self, worker: Worker, path: Path) -> str:
+        """Write what this process holds without any other's help. Describe it, or return "" if it is of no use."""
+        worker._write_weights(path)
+        return "the weights"
 
     def fail_ranks(self, error: PacelineError) -> PacelineError | None:
         """Fail a split worker, and return the first error of any rank. None means that the caller must report it."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
 import socket
+import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -31,7 +33,8 @@ from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.runtime.cluster import launcher_environment
 from paceline.runtime.process.interpreter import LAUNCHED
-from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
+from paceline.runtime.process.preemption import deferring_sigterm, exit_if_hung, use_exit_codes
+from paceline.runtime.process.rescue import has_lost_server, rescue_weights
 from paceline.runtime.process.setup import share_cores
 from paceline.runtime.process.spec import ProcessSpec, follower_output
 from paceline.runtime.process.worker_parts import WorkerParts
@@ -118,6 +121,7 @@ class Session:
         self._exchange = parts.exchange(job, self._client, self._meter)
         checkpoint = checkpoint_folder.load(Path(spec.checkpoint)) if spec.checkpoint else None
         self._state = state = parts.state(rank, self._client, log, folder, any(job.saves), checkpoint)
+        state.is_optional = job.saves_automatically and not job.replicas
         self.worker = parts.worker_class(kind)(rank, job, self._client, self._exchange, log, self._meter, state)
         self.worker.new_exchange = self._replace_exchange
         place = None if LAUNCHED in os.environ else launcher_environment.find(os.environ)
@@ -126,8 +130,15 @@ class Session:
         elif spec.local_rank >= 0 and mesh is None:
             self.worker.local_rank = spec.local_rank
         self._mesh = mesh
+        self._is_joined, self._run_name = link is not None, Path(spec.folder).name
+        self._is_closed, self._is_terminated = threading.Event(), False
+        self._is_prepared = False
+        self._may_rescue = is_guest or (spec.rank > 0 and LAUNCHED not in os.environ and job.is_open)
+        interrupts.request_checkpoint = self._client.request_checkpoint
+        if self._is_joined and any(job.saves):
+            interrupts.saves_first = lambda: self._is_online and self._is_prepared
         if not self.is_guest:
-            interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._client.suspend
+            interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._suspend_run
 
     def begin(self, in_script: bool = False) -> None:
         """Connect, assign the device, and seed all workers alike. With `in_script`, an earlier manual seed is kept."""
@@ -147,6 +158,7 @@ class Session:
         reseed = _per_rank_seeder(self.worker.data_rank)
 
         def prepared(joined: JoinResult) -> None:
+            self._is_prepared = True
             reseed()
             if self._threads:
                 share_cores(joined.hosts.get(transport.host(), 1), self._threads)
@@ -176,14 +188,18 @@ class Session:
             where = f"{device_fix}; {where}" if device_fix else where
             mine = TrainError(f"worker {rank}: {type(error).__name__}: {error}", where)
             mine.__cause__ = error
-        if (cause := self._parts.fail_ranks(mine)) is not None:
-            return cause
-        if not self._client.aborted:
+        if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:
             self._log.write_error(mine, text)
             self._report_failure(mine)
-        return mine
+        if self._may_rescue and self._is_prepared and self.worker.version and has_lost_server(cause or mine):
+            stem = f"{self._run_name}.worker-{self.worker.rank}"
+            stem += "" if self._mesh is None else f".rank-{self._mesh.rank}"
+            save = functools.partial(self._parts.save_own_weights, self.worker)
+            rescue_weights(save, stem, self.worker.version, cause or mine)
+        return cause or mine
 
     def close(self) -> None:
+        self._is_closed.set()
         self.worker.close()
         self._log.flush()
         self._folder.close()
@@ -195,13 +211,28 @@ class Session:
         self._exchange = self._parts.exchange(self._job, self._client, self._meter)
         return self._exchange
 
+    @property
+    def _is_online(self) -> bool:
+        return self._client.is_connected and not self._client.protocol.timed_out
+
+    def _suspend_run(self) -> None:
+        self._client.suspend()
+        self._watch_for_hang()
+
     def _suspend_alone(self) -> None:
-        """Ask to leave after a checkpoint. A guest that has lost its connection has nothing to wait for."""
-        if not self._client.is_connected and not self._client.aborted:
+        """Ask to leave after a checkpoint. A guest without a connection or a model has nothing to wait for."""
+        if not (self._client.is_connected or self._client.aborted or self._is_prepared):
             os._exit(143)
         if self._client.reconnector is not None:  # The link may have dropped unnoticed.
             self._client.reconnector.is_terminated = True
         self._client.send(m.Suspend(alone=True))
+        self._watch_for_hang()
+
+    def _watch_for_hang(self) -> None:
+        """A launcher ends its own processes, so only a joined one needs this."""
+        if self._is_joined and not self._is_terminated:
+            self._is_terminated = True
+            threading.Thread(target=exit_if_hung, args=(self._client, self._is_closed), daemon=True).start()
 
     def _heartbeat(self) -> None:
         self._log.write("now", doing=self._meter.activity, step=self._meter.step)

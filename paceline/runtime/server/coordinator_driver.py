@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import threading
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -17,18 +18,22 @@ from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, CommitCheckpoint, DiscardCheckpoint, EndRun, LogEvent, SendTo, SetTimer
-from paceline.protocol.coordinator.checkpoints import CheckpointTracker
+from paceline.protocol.coordinator.checkpoints import AutomaticInterval, CheckpointTracker
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.membership.log_locations import LogLocations
+from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.stage_copies import StageCopies
 
 logger = logging.getLogger(__name__)
 
 COMMIT_GRACE_S = 2.0
 """How long a run that has ended waits for a commit. The launcher kills a server that takes much longer to exit."""
+
+WARNINGS = ("missing_data", "rank_zero_missing")
+"""Events that, unlike notices, are shown without the progress display too."""
 
 
 class CoordinatorDriver:
@@ -52,8 +57,11 @@ class CoordinatorDriver:
         folder: Path,
         checkpoint: Checkpoint | None,
         copies: StageCopies,
+        mirrors: MirrorFeed,
     ) -> None:
-        self._copies = copies
+        self._copies, self._mirrors = copies, mirrors
+        mirrors.on_copied = self._on_copied
+        self._committed_s: dict[int, float] = {}
         copies.complete = lambda number: self._in_background(functools.partial(self._complete, number))
         self._folder = folder
         self._keep = job.keep
@@ -79,7 +87,13 @@ class CoordinatorDriver:
             autotune=job.assignment if job.autotune else None,
             logs=logs,
             admission=admission,
-            checkpoints=CheckpointTracker(*job.saves, in_step=job.when.in_step, may_save_alone=job.sends_reports),
+            checkpoints=CheckpointTracker(
+                *job.saves,
+                in_step=job.when.in_step,
+                may_save_alone=job.sends_reports,
+                automatic=AutomaticInterval() if job.saves_automatically else None,
+                stop_s=job.stop_s,
+            ),
             resumed=None if checkpoint is None else checkpoint.manifest,
         )
         self._coordinator = Coordinator(state)
@@ -127,7 +141,7 @@ class CoordinatorDriver:
                     self._log.write(kind, **fields)
                     if kind == "join":  # The launcher reads this event to learn that training has started.
                         self._log.flush()
-                    elif kind == "missing_data":  # Unlike a notice, this is shown without the progress display too.
+                    elif kind in WARNINGS:
                         logger.warning(fields["text"])
                     elif kind == "mismatch":
                         notice(fields["text"])
@@ -179,10 +193,33 @@ class CoordinatorDriver:
         """A pending checkpoint counts as saved, unless machines are going to exit after it."""
         coordinator = self._coordinator
         is_last, is_awaited = number == coordinator.run.checkpoints.last, coordinator.preemption.awaits(number)
+        if coordinator.run.checkpoints.automatic is not None:
+            self._committed_s[number] = time.monotonic()
         if not is_complete:
             self._copies.on_saved(number, is_urgent=is_last or (is_awaited and not self._copies.is_hurrying))
-        if is_complete or not (is_last or is_awaited):
-            self._execute(coordinator.checkpoint_committed(number, problem))
+        if is_complete:
+            self._report_when_mirrored(number, problem)
+        elif not (is_last or is_awaited):
+            self._report(number, problem)
+
+    def _report_when_mirrored(self, number: int, problem: str) -> None:
+        """Mirrors run inside workers, so they must have a checkpoint before the workers exit after it."""
+        self._mirrors.announce()
+        coordinator = self._coordinator
+        preemption, is_last = coordinator.preemption, number == coordinator.run.checkpoints.last
+        if not problem and (is_last or preemption.awaits(number) or preemption.is_requested(number)):
+            self._mirrors.after_copying(number, functools.partial(self._soon, lambda: self._report(number, problem)))
+        else:
+            self._report(number, problem)
+
+    def _report(self, number: int, problem: str) -> None:
+        self.receive(("server", 0), 0, m.Heartbeat(), time.monotonic())  # The commit's time is part of its cost.
+        self._execute(self._coordinator.checkpoint_committed(number, problem))
+
+    def _on_copied(self, number: int) -> None:
+        """Count the time for which a checkpoint has occupied a link after its commit."""
+        if number in self._committed_s:
+            self._coordinator.run.checkpoints.on_copied(time.monotonic() - self._committed_s[number])
 
     def _complete(self, number: int) -> None:
         """Commit a pending checkpoint whose stage files have been copied. Runs in a background thread."""
@@ -195,8 +232,11 @@ class CoordinatorDriver:
             checkpoint_folder.remove(self._folder, number)
 
         def report() -> None:
+            self._on_copied(number)
             if self._copies.on_completed(number):
-                self._execute(self._coordinator.checkpoint_committed(number, problem))
+                self._report_when_mirrored(number, problem)
+            else:
+                self._mirrors.announce()
 
         self._soon(report)
 

@@ -40,6 +40,7 @@ from paceline.runtime.server.allreduce_relay import Relay
 from paceline.runtime.server.connection_relay import ConnectionRelay, answer_request
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.machine_hub import MachineHub
+from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.peer_state import Peer
 from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
 from paceline.runtime.server.stage_copies import StageCopies
@@ -49,6 +50,9 @@ logger = logging.getLogger(__name__)
 
 UPLOAD_GRACE_S = 4.0
 """How long to wait for the last events of workers that joined, which the launcher's summary needs."""
+
+MAX_TICK_S = 2.5
+"""Other timeouts must not wait for a long lease."""
 
 FOR_SERVER = m.Relay | m.WriteFile | m.ReadFile | m.OfferSegment | FromWorker
 """Messages of workers that are not for the coordinator."""
@@ -93,6 +97,7 @@ class Server:
         self._primary: Link | None = None
         self._primary_access = "", b""
         self._is_over = False
+        self._on_checkpoint_done: Callable[[], object] = lambda: None
         self._ticked_s = 0.0
         self._traffic = [0, 0]
         self._load_logged_s, self._logged_idle_s = time.perf_counter(), 0.0
@@ -108,10 +113,12 @@ class Server:
         self._writers: set[Link] = set()
         self._leaders: dict[str, m.Leader] = {}
         self._hub: MachineHub | None = None
+        self._mirrors: MirrorFeed | None = None
         if index == 0:
             copies = StageCopies(folder, checkpoint, self._loop, self._uploads)
             if checkpoint is not None and checkpoint.manifest.archived:
                 link_file(checkpoint.folder / ARCHIVE, folder / ARCHIVE)
+            self._mirrors = MirrorFeed(folder, self._session, any(job.saves), self._loop)
             self._coordinator = CoordinatorDriver(
                 job,
                 self._logs,
@@ -125,6 +132,7 @@ class Server:
                 folder,
                 checkpoint,
                 copies,
+                self._mirrors,
             )
             if job.machines > 1:
                 self._hub = MachineHub(
@@ -144,7 +152,7 @@ class Server:
             self._primary.peer, self._primary_access = transport.LivenessProbe(), (primary, token)
             self._primary.send(self._hello())
         self._loop.call_steadily(self.job.lease_s / 4, self._heartbeat)
-        self._loop.call_every(self.job.lease_s / 4, self._tick)
+        self._loop.call_every(min(self.job.lease_s / 4, MAX_TICK_S), self._tick)
         self._loop.call_every(1.0, self._log_load)
         self._loop.call_every(0.25, self._log.flush)
         try:
@@ -168,6 +176,11 @@ class Server:
         """Checkpoint and stop the run. Thread-safe."""
         if self._coordinator is not None:
             self._soon(self._coordinator.receive, ("server", 0), 0, m.Suspend(), time.monotonic())
+
+    def request_checkpoint(self, done: Callable[[], object]) -> None:
+        """Take a checkpoint, and call `done` once it is saved or given up. Thread-safe."""
+        self._on_checkpoint_done = done
+        self._notify(m.RequestCheckpoint())
 
     def _log_load(self) -> None:
         """Log the share of time since the last call that the event loop did not spend waiting."""
@@ -243,6 +256,8 @@ class Server:
                 )
             case m.RelayRequest() if self.index == 0:
                 self._connections.receive(link, message)
+            case m.NextCheckpoint() | m.ReadOffered() if self._mirrors is not None:
+                self._mirrors.receive(link, message)
             case m.FindLeader(key):
                 link.send(self._leaders.get(key) or m.Leader(key, "", -1, jobs.to_table(self.job)))
             case m.Version():
@@ -370,6 +385,8 @@ class Server:
         self._writers.discard(link)
         if self._hub is not None:
             self._hub.on_closed(link)
+        if self._mirrors is not None:
+            self._mirrors.on_closed(link)
         self._stop_if_deserted()
         peer: Peer | None = link.peer
         if peer is None:
@@ -425,6 +442,10 @@ class Server:
                 self._stop(by_name(error)(what, fix))
             case m.Shutdown():
                 self._stop(None)
+            case m.CheckpointDone(outcome):
+                if outcome:
+                    logger.info(outcome)
+                self._on_checkpoint_done()
             case _ if self._shard is not None:
                 self._shard.on_command(message)
 

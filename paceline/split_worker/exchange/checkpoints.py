@@ -18,6 +18,7 @@ from paceline.model.layout import Chunk, Slice, lay_out
 from paceline.model.serialization import tensor_writer
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.serialization.optimizer_state import State
+from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.weights_file import bare_names, encode_header, save_weights
 from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import as_bytes
@@ -105,15 +106,33 @@ class WeightsFile:
 
     def write(self, path: Path, version: int, archived: Mapping[str, str], upload: bool) -> None:
         """See `save_weights`, which takes over on a file-backed state dict whenever streaming is not enough."""
-        split = self._split
-        names = {id(shard.handle): shard.name for shard in split.shards}
-        names |= {id(split.model.get_buffer(buffer.name)): buffer.name for buffer in split.buffers}
+        split, names = self._split, self._names()
         bare, state = bare_names(split.model), split.model.state_dict(keep_vars=True)
         if not (archived or upload) and all(id(value) in names for value in state.values()):
             with contextlib.suppress(SaveError):  # `save_weights` also tries another folder
                 self._stream(path, version, {bare[key]: names[id(value)] for key, value in state.items()})
                 return
         self._save_state_dict(str(path), version, archived, upload)
+
+    def write_own(self, path: Path, version: int) -> tuple[int, int]:
+        """Write the tensors that this rank holds, without the other ranks. Return their number and the model's.
+
+        Slices of tensors make no state dict, so an FSDP or tensor-parallel rank writes nothing.
+        """
+        model, names = self._split.model, self._names()
+        bare, state = bare_names(model), model.state_dict(keep_vars=True)
+        shards = {bare[key]: self._whole.shard(names[id(value)]) for key, value in state.items() if id(value) in names}
+        if any(shard.is_split for shard in shards.values()):
+            return 0, len(shards)
+        held = {key: shard.value.detach().view(shard.shape) for key, shard in shards.items() if shard.is_held}
+        write_tensors(held, path, encode_header({"version": version, "aliases": {}, "plain": {}, "complex128": []}))
+        return len(held), len(shards)
+
+    def _names(self) -> dict[int, str]:
+        """Return the names in the model's spec, by the ids of the script's parameters and buffers."""
+        split = self._split
+        names = {id(shard.handle): shard.name for shard in split.shards}
+        return names | {id(split.model.get_buffer(buffer.name)): buffer.name for buffer in split.buffers}
 
     def _stream(self, path: Path, version: int, sources: Mapping[str, str]) -> None:
         specs, first = self._whole.specs, dict[str, str]()

@@ -217,6 +217,10 @@ class SplitExchange(Exchange):
         """Write the whole model to the leader's `path`, like `weights_file.save_weights`."""
         self._commands.lead(lambda: self._file.write(path, self.version, archived or {}, upload), None, "save")
 
+    def save_own_weights(self, path: Path) -> tuple[int, int]:
+        """See `WeightsFile.write_own`."""
+        return self._file.write_own(path, self.version)
+
     def close(self) -> None:
         scratch.is_offloading = False
         if self._is_attached:

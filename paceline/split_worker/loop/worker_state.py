@@ -9,6 +9,7 @@ import torch
 
 from paceline.artifacts.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
+from paceline.errors import SaveError
 from paceline.exchange.client.run_files import RunFolder
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
@@ -61,9 +62,14 @@ class SplitWorkerState(WorkerState):
 
     def _state_dict(self, position: Any) -> dict[str, Any]:
         """Add the followers' states to the leader's."""
-        mesh, state = self._mesh, super()._state_dict(position)
-        data = b"" if mesh.is_leader else EncodedState(state, "state").to_bytes()
-        sizes = mesh.all_gather("a snapshot of the worker state", len(data))
+        mesh, state, data, problem = self._mesh, super()._state_dict(position), b"", []
+        try:
+            data = b"" if mesh.is_leader else EncodedState(state, "state").to_bytes()
+        except SaveError as error:  # All ranks raise it, so that they stay in step if checkpoints are optional.
+            problem = [error.what, error.fix]
+        sizes, problems = zip(*mesh.all_gather("a snapshot of the worker state", [len(data), problem]), strict=True)
+        if any(problems):
+            raise SaveError(*next(filter(None, problems)))
         if not mesh.is_leader:
             mesh.send(from_bytes(data, torch.uint8, [len(data)]), 0)
             return {}

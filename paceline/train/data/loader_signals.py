@@ -23,9 +23,9 @@ def protected(context: BaseContext | None) -> BaseContext | None:
 
 class _SpawnProcess(SpawnProcess):
     def start(self) -> None:
-        """Start with SIGTERM blocked, which covers the slow imports and any threads that they create."""
+        """Start with SIGTERM and SIGHUP blocked, which covers the slow imports and any threads that they create."""
         resource_tracker.ensure_running()  # Its first start unblocks the signal.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGHUP])
         try:
             super().start()
         finally:

@@ -95,6 +95,12 @@ class LoopCheckpoints:
         self.loader.skip_epoch()
         return True
 
+    def keep(self, name: str, thing: Any) -> None:
+        """Add an object of the library to the checkpoints, if the run saves or restores any."""
+        if self._saves or self.saved is not None:
+            with self._state.needed_by_checkpoints():
+                self._state.keep(name, thing)
+
     def watch_variables(self) -> None:
         """Record the initial values of the script's variables, if the run saves or restores them."""
         if self._lockstep.is_prepared and (self._saves or self.saved is not None):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -12,7 +13,7 @@ import torch
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
-from paceline.errors import DataError, ModelError
+from paceline.errors import DataError, ModelError, SaveError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange
@@ -103,6 +104,10 @@ class WorkerState:
     ) -> None:
         self._due: m.CheckpointDue | None = None
         self._saves = saves
+        self.is_optional = False
+        """Whether the checkpoints are automatic, so that a script that does not allow them trains without."""
+        self._has_refused = False
+        self._capture_began_s = 0.0
         self.position: Any = None
         """The loop position at which this worker enters the run."""
         self.sends_reports = False
@@ -288,8 +293,23 @@ class WorkerState:
     # Snapshots --------------------------------------------------------------------------------------------------------
 
     def snapshot(self, position: Any) -> EncodedState:
-        """Copy the current state. Raises SaveError if it cannot be serialized."""
-        return EncodedState(self._state_dict(position), "state")
+        """Copy the current state. Raises SaveError if it cannot be serialized, unless checkpoints are optional."""
+        self._capture_began_s = time.monotonic()
+        with self.needed_by_checkpoints():
+            return EncodedState(self._state_dict(position), "state")
+        return EncodedState({}, "state")
+
+    @contextlib.contextmanager
+    def needed_by_checkpoints(self) -> Iterator[None]:
+        """Run a block that only checkpoints need. If they are optional, its error turns them off instead."""
+        try:
+            yield
+        except (DataError, ModelError, SaveError) as error:
+            if not self.is_optional or self.is_replaying:
+                raise
+            if not self._has_refused:
+                self._has_refused = True
+                self._client.refuse_checkpoints(str(error))
 
     def _state_dict(self, position: Any) -> dict[str, Any]:
         components = {name: thing.state_dict() for name, thing in self._components().items()}
@@ -308,7 +328,7 @@ class WorkerState:
 
     def submit(self, state: EncodedState) -> None:
         """Offer a snapshot for the due checkpoint. A later one may replace it."""
-        if (due := self._due) is None:
+        if (due := self._due) is None or self._has_refused:
             return
         stages = self._exchange.save_stages(due.cut)
         model, edits = self._client.retry(self._exchange.snapshot) if stages is None else (None, 0.0)
@@ -410,10 +430,10 @@ class WorkerState:
         """Drop a capture if `SaveCheckpoint` has taken an earlier one while the main thread was making it."""
         if self._due is not None and self._due.cut == capture.stages.cut:
             self._capture = capture
-            self._client.send(m.StateCaptured(self._due.cut, edits))
+            self._client.send(m.StateCaptured(self._due.cut, edits, time.monotonic() - self._capture_began_s))
 
     def _on_due(self, _: int, message: m.CheckpointDue, __: memoryview) -> None:
-        self._due = message
+        self._due = message if message.cut >= 0 else None
 
     def _forget(self) -> None:
         self._due = self._capture = None

@@ -1,0 +1,32 @@
+"""The messages with which a joined machine copies the run's checkpoints, on a connection of their own."""
+
+from __future__ import annotations
+
+from paceline.protocol.messages.base import Message
+
+
+class NextCheckpoint(Message, frozen=True, tag="NextCut"):
+    """Ask for a checkpoint after number `has`, which the mirror got from the server process `session`."""
+
+    session: str = ""
+    has: int = -1
+
+
+class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
+    """The reply to `NextCheckpoint`. `cut` is -1 if there is no newer one yet.
+
+    `files` has the sizes of the checkpoint's files, the event logs and the settings, by their path in the run folder.
+    """
+
+    run: str
+    session: str
+    saves: bool
+    cut: int = -1
+    files: dict[str, int] = {}  # noqa: RUF012
+
+
+class ReadOffered(Message, frozen=True, tag="ReadOffered"):
+    """Request a file of the latest offer, from byte `start`. The reply is `FileData`."""
+
+    file: str
+    start: int

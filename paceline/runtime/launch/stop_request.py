@@ -1,0 +1,72 @@
+"""`paceline stop`: ask a launcher to end its run, through a file in the run folder.
+
+A file reaches a launcher in any thread, and on another host with the same storage. A signal would need a process id.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from paceline.artifacts import folder_lock
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import last
+from paceline.errors import JobError, StopRequested, TimedOut
+
+FILE = "stop"
+POLL_S = 0.1
+
+
+@contextlib.contextmanager
+def accepting(folder: Path) -> Iterator[None]:
+    """Keep a request from outliving the launcher that it was meant for."""
+    _withdraw(folder)
+    try:
+        yield
+    finally:
+        _withdraw(folder)
+
+
+def raise_if_made(folder: Path) -> None:
+    """Raise StopRequested if someone has asked the run to stop."""
+    with contextlib.suppress(OSError):  # A network file system may be briefly unavailable.
+        if (folder / FILE).exists():
+            raise StopRequested("the run was stopped by `paceline stop`")
+
+
+def running(folder: str, runs: Path = Path("runs")) -> Path:
+    """Return the folder of a live run: the given one, or else the only one in `runs`. Raises JobError."""
+    live = [job.parent for job in sorted(runs.glob("*/job.toml")) if folder_lock.holder(job.parent)]
+    names = f"one of {', '.join(map(str, live))}" if live else "its folder, runs/NAME"
+    if not folder:
+        if len(live) != 1:
+            raise JobError(f"{len(live) or 'no'} runs in {runs} are training", f"name the run to stop: {names}")
+        return live[0]
+    if not (found := next((each for each in (Path(folder), runs / folder) if (each / "job.toml").is_file()), None)):
+        raise JobError(f"{folder} is not the folder of a `paceline serve` or `paceline train` run", f"give {names}")
+    return found
+
+
+def stop(folder: Path, wait_s: float) -> str:
+    """End the run, wait until its launcher has exited, and return its outcome. Raises JobError or TimedOut."""
+    was_running, deadline_s = bool(folder_lock.holder(folder)), time.monotonic() + wait_s
+    while holder := folder_lock.holder(folder):
+        try:
+            (folder / FILE).touch()  # It is repeated, because a launcher that is only starting removes the file.
+        except OSError as error:
+            raise JobError(f"cannot write {folder / FILE}: {error.strerror}", "run this as the run's user") from None
+        if time.monotonic() > deadline_s:
+            fix = f"it goes on stopping; wait longer with --wait-s, or end {holder} with SIGTERM"
+            raise TimedOut(f"{folder} has not ended within {wait_s:g} s", fix)
+        time.sleep(POLL_S)
+    _withdraw(folder)
+    end = last(folder / "events" / "launcher.jsonl", ev.End)
+    outcome = "it was killed" if end is None else end.error or f"its status is {end.status}"
+    return outcome if was_running else f"{folder} is not running: {outcome}"
+
+
+def _withdraw(folder: Path) -> None:
+    with contextlib.suppress(OSError):
+        (folder / FILE).unlink()
