@@ -6,9 +6,9 @@ therefore returns views of one alias, which share a counter. Without the patch, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 import torch
 import xxhash
@@ -137,6 +137,39 @@ class DirtyTracker:
     def _buffer_stamp(self, index: int) -> WriteStamp:
         buffer = self._buffers[index]()
         return () if buffer is None else (id(buffer), buffer._version)
+
+
+class BufferWrites:
+    """Finds which of a model's buffers were written in place or replaced. A write through `.data` is not found.
+
+    >>> model = nn.BatchNorm1d(2)
+    >>> writes = BufferWrites(model, ["running_mean", "running_var"])
+    >>> model.running_var = model.running_var + 1
+    >>> writes.take(), writes.take()
+    (['running_var'], [])
+    """
+
+    def __init__(self, model: nn.Module, names: Iterable[str]) -> None:
+        paths = {name: name.rpartition(".") for name in names}
+        self._owners = {name: (model.get_submodule(path), key) for name, (path, _, key) in paths.items()}
+        self._seen: dict[str, tuple[ref[Tensor], int]] = {}
+        self.take()
+
+    def buffer(self, name: str) -> Tensor | None:
+        """Return the buffer as it is now, or None if it was removed."""
+        module, key = self._owners[name]
+        return module._buffers.get(key)
+
+    def take(self) -> list[str]:
+        """Return the names of the buffers that were written since the last call."""
+        written = []
+        for name in self._owners:
+            if (buffer := self.buffer(name)) is not None:
+                seen, version = self._seen.get(name), 0 if buffer.is_inference() else buffer._version
+                if seen is None or seen[0]() is not buffer or seen[1] != version:
+                    self._seen[name] = ref(buffer), version
+                    written.append(name)
+        return written
 
 
 def _window(parameter: nn.Parameter, start: int) -> Tensor:

@@ -57,6 +57,18 @@ def as_bytes(tensor: Tensor) -> memoryview:
     return values.view(torch.uint8).numpy().data
 
 
+def bytes_to_read(tensor: Tensor) -> memoryview:
+    """Like `as_bytes`, but copy a tensor with at most one element.
+
+    PyTorch never again resizes memory that `as_bytes` has exposed, and quantization observers start with such
+    placeholders and resize them in their first forward pass.
+
+    >>> bytes(bytes_to_read(flag := torch.ones(1, dtype=torch.uint8))), flag.resize_(99).shape
+    (b'\\x01', torch.Size([99]))
+    """
+    return as_bytes(tensor.detach().clone() if tensor.numel() <= 1 else tensor)
+
+
 def same_bytes(one: Tensor, other: Tensor) -> bool:
     """Compare contiguous CPU tensors of one dtype bitwise. This is three times as fast as `torch.equal`.
 

@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from paceline.model.dirty_tracking import DirtyTracker
-from paceline.model.tensor_bytes import as_bytes
+from paceline.model.tensor_bytes import bytes_to_read
 
 _cache = WeakTensorKeyDictionary()
 """Maps a frozen parameter to its dirty-tracking state at the time of hashing, and its digest."""
@@ -15,7 +15,7 @@ _cache = WeakTensorKeyDictionary()
 
 def digest_of(tensor: Tensor) -> str:
     """Hash the elements in logical order. XXH3 is not cryptographic, but the workers of a run trust each other."""
-    return xxhash.xxh3_128_hexdigest(as_bytes(tensor))
+    return xxhash.xxh3_128_hexdigest(bytes_to_read(tensor))
 
 
 def last_digest(parameter: Tensor) -> str | None:

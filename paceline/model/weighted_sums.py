@@ -50,6 +50,23 @@ def weighted_sum(terms: Sequence[tuple[float, Tensor]], scratch: Tensor | None =
     return total
 
 
+def buffer_mean(terms: Sequence[tuple[float, Tensor]]) -> Tensor:
+    """Return a `weighted_sum` whose coefficients add up to 1. Elements that are equal in all terms keep their value.
+
+    Rounding would change them otherwise, and PyTorch's pruning counts only an exact 1 in a mask as unpruned.
+
+    >>> terms = [(0.1, torch.ones(1))] * 10
+    >>> weighted_sum(terms).item(), buffer_mean(terms).item()
+    (1.0000001192092896, 1.0)
+    """
+    (_, first), *rest = terms
+    total = weighted_sum(terms)
+    if not rest:
+        return total
+    is_common = torch.stack([term == first for _, term in rest]).all(0)
+    return torch.where(is_common, first.to(total.dtype), total)
+
+
 def combine(chunk: Chunk, parts: Sequence[tuple[float, Packed]], scratch: Tensor | None = None) -> list[Packed]:
     """Return the weighted sum of each slice that any term has. Missing slices count as zero."""
     if len({part.positions for _, part in parts}) == 1:

@@ -11,11 +11,15 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from paceline.model.tensor_bytes import flat
+from paceline.errors import ModelError
+from paceline.model.replica.cpu import check_buffer
+from paceline.model.spec import BufferSpec
+from paceline.model.tensor_bytes import dtype_name, flat
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.region import Region
 
 CHUNK_BYTES = 4 << 20
+NEW_MODEL = "load model.state_dict() into a new model, and change that one"
 
 
 def to_local(tensor: Tensor) -> Tensor:
@@ -203,5 +207,14 @@ class BufferShard(TensorShard):
     module: nn.Module
 
     @property
+    def tensor(self) -> Tensor:
+        """The module's buffer, which a forward pass may replace. Raises ModelError if it is gone or resized."""
+        buffer = getattr(self.module, self.name.rpartition(".")[2], None)
+        if buffer is None:
+            raise ModelError(f"buffer {self.name} was removed after the model was split", NEW_MODEL)
+        check_buffer(buffer, BufferSpec(self.name, tuple(self.shape), dtype_name(buffer.dtype)))
+        return buffer
+
+    @property
     def value(self) -> Tensor:
-        return to_local(getattr(self.module, self.name.rpartition(".")[2]))  # a forward pass may assign a new tensor
+        return to_local(self.tensor)

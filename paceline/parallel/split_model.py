@@ -226,7 +226,7 @@ class SplitModel:
         return BufferShard(spec.name, spec.shape, dtype_of(spec.dtype), self._regions(spec), self.mesh, module)
 
     def _by_name(self) -> dict[str, TensorShard]:
-        buffers = {id(self.model.get_buffer(shard.name)): shard for shard in self.buffers}
+        buffers = {id(shard.tensor): shard for shard in self.buffers}
         shards: dict[int, TensorShard] = {**self._by_id, **buffers}
         named = (
             *self.model.named_parameters(remove_duplicate=False),

@@ -26,6 +26,7 @@ from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.precision import apply_autocast, widen
 from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
+from paceline.train.checks.averaged_buffers import BlendedMaskCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.process_setup import describe_setup
@@ -174,6 +175,8 @@ class Preparation:
         stepper.clipper.watch(model, is_independent)
         buffers = [buffer.name for buffer in spec.buffers]
         stepper.buffer_check.watch(model, buffers)
+        if context.job.max_workers > 1:
+            stepper.mask_check = BlendedMaskCheck(stepper.report, model, buffers)
         if context.job.on_nan == "skip":
             stepper.stats_guard = RunningStatsGuard(model, buffers)
 

@@ -17,7 +17,7 @@ from paceline.log import notice
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.mismatch import Difference
-from paceline.train.checks.averaged_buffers import AveragedBufferCheck
+from paceline.train.checks.averaged_buffers import AveragedBufferCheck, BlendedMaskCheck
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.fetch_order import FetchOrderCheck
@@ -74,6 +74,7 @@ class Stepper:
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
         self.fetch_check = FetchOrderCheck(self.report)
         self.buffer_check = AveragedBufferCheck(self.report, lambda: context.exchange.wait())
+        self.mask_check: BlendedMaskCheck | None = None
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
         self.observers: list[Callable[[int, float, bool], None]] = []
@@ -163,6 +164,7 @@ class Stepper:
         read_version, was_stopped = context.exchange.version, self._in_flight.stopped
         if self.stats_guard is not None:
             self.stats_guard.restore_non_finite()
+        self._check_masks()
         is_shared = contribution.weight > 0 and self.shares_steps
         with self.buffer_check.averaging() if is_shared else contextlib.nullcontext():
             result = context.exchange.contribute(contribution)
@@ -174,6 +176,10 @@ class Stepper:
         if result.stop and not was_stopped:
             self._final_steps = set(range(len(self.windows))) - {optimizer_index}
         self._record(optimizer_index, contribution.weight, read_version, result)
+
+    def _check_masks(self) -> None:
+        if self.mask_check is not None and not self.shares_steps:
+            self.mask_check.check(self._context.exchange.version)
 
     def _warn_if_window_is_uneven(self) -> None:
         """A sum of means has one weight in the average, so all workers' batches must be in the same proportion."""
@@ -323,6 +329,7 @@ class Stepper:
             self._in_flight.stopped = self._context.exchange.flush() or self._in_flight.stopped
 
         client.try_or_rejoin(send)
+        self._check_masks()
 
     def drop_reassigned(self) -> None:
         """Drop the work on batches that were reassigned while this worker was timed out."""

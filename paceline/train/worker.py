@@ -309,7 +309,7 @@ class Worker(BaseWorker):
             early: The script was interrupted, and the other workers continue.
 
         Returns:
-            Whether this worker must save the final weights: it is the last one, or its failure ends the run.
+            Whether this worker must save the final weights: all have finished, or its failure ends the run.
         """
         context = self._context
         if failed is None and not early:
@@ -339,7 +339,7 @@ class Joined(Worker):
     _leave: Callable[[BaseException | None], object]
 
     def leave(self) -> None:
-        """Leave the run. The last worker to leave saves the final weights.
+        """Leave the run. When all workers have left, one saves the final weights.
 
         Raises:
             PacelineError: The run has failed.

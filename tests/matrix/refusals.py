@@ -30,6 +30,9 @@ CHOSEN = "automatic automatic_resume trainer_automatic"
 SPLITS = f"{FSDP} {PIPELINES} {CHOSEN} divided tensor"
 
 AVERAGE_FIRST = "Call `worker.average_gradients()` after `backward()`."
+MASK_FIRST = "Call `prune.identity` before `prepare`, and keep the mask."
+IN_NEW_MODEL = "Load the weights into a new model, and remove it there."
+FREEZE_OBSERVERS = "Calibrate before `prepare`, and freeze the observers."
 
 REFUSALS = [
     Refusal("ClipOneBlock", WORKERS, ModelError, "average_gradients() before clipping", AVERAGE_FIRST),
@@ -47,8 +50,42 @@ REFUSALS = [
         "stage",
         "Give a long later stage its own run, because a run resumes only from its first.",
     ),
-    Refusal("PruneDuringTraining", WORKERS, ModelError, "was added after prepare()", "Multiply by a mask instead."),
-    Refusal("PruneDuringTraining", "federation", ModelError, "a layer was added", "Multiply by a mask instead."),
+    Refusal("PruneDuringTraining", WORKERS, ModelError, "call prune.identity before prepare()", MASK_FIRST),
+    Refusal("PruneDuringTraining", "federation", ModelError, "a layer was added", MASK_FIRST),
+    Refusal("PruneDuringTraining PruneAndRemove", SPLITS, ModelError, "after the model was split", MASK_FIRST),
+    Refusal("RemovePruning RemoveParametrization", "federation", ModelError, "a layer was added", IN_NEW_MODEL),
+    Refusal("RemovePruning", SPLITS, ModelError, "after the model was split", IN_NEW_MODEL),
+    Refusal(
+        "RemoveParametrization",
+        f"{FSDP} {PIPELINES} {CHOSEN} divided",
+        ModelError,
+        "after the model was split",
+        IN_NEW_MODEL,
+    ),
+    Refusal(
+        "UnsizedObservers",
+        f"{WORKERS} {SPLITS} federation",
+        ModelError,
+        "run the model on one batch before prepare()",
+        "Run the model on one batch before `prepare`.",
+    ),
+    Refusal("ObserveActivations ObserveLater", PIPELINES, ModelError, "updates the buffer", FREEZE_OBSERVERS),
+    Refusal(
+        "ObserveWeights",
+        f"{PIPELINES} {CHOSEN}",
+        ModelError,
+        "updates the buffer",
+        FREEZE_OBSERVERS,
+        in_pairs="ObserveLater CalibrateAfterTraining",
+    ),
+    Refusal("ObserveActivations", "divided", ModelError, "updates the buffer", "Leave `shares` out."),
+    Refusal(
+        "FrozenObservers ObserveWeights ObserveLater CalibrateAfterTraining",
+        "divided",
+        ModelError,
+        "a hook or an attribute",
+        "Leave `shares` out.",
+    ),
     Refusal(
         "RateFromGatheredLoss",
         "federation",
@@ -72,7 +109,6 @@ REFUSALS = [
     ),
     Refusal("DeepCopyAverage", SPLITS, ModelError, "average_weights()", "Call `worker.average_weights()`."),
     Refusal("SaveWholeModule", SPLITS, ModelError, "cannot be copied or pickled", "Save `model.state_dict()`."),
-    Refusal("PruneDuringTraining", SPLITS, ModelError, "after the model was split", "Multiply by a mask instead."),
     Refusal(
         "GradientsFromAutograd",
         "fsdp split_resume pipeline machines machines_resume divided automatic automatic_resume",
@@ -126,6 +162,30 @@ REFUSALS = [
         ScriptError,
         "has another value for each share",
         "Combine the sums with `worker.all_gather`.",
+        warns=True,
+    ),
+    Refusal(
+        "ObserveActivations ObserveLater",
+        f"{WORKERS} {FSDP}",
+        ScriptError,
+        "a quantization observer sees only that share",
+        FREEZE_OBSERVERS,
+        warns=True,
+    ),
+    Refusal(
+        "PruneByLastBatch",
+        f"{WORKERS} {FSDP}",
+        ScriptError,
+        "choose the same mask on all workers",
+        "Combine the scores with `worker.all_gather`.",
+        warns=True,
+    ),
+    Refusal(
+        "PruneBeforeSteps",
+        "resume split_resume machines_resume automatic_resume trainer_resume",
+        None,
+        "changed in the first step after resuming",
+        "Pass `importance_scores=layer.weight_orig`.",
         warns=True,
     ),
     Refusal(

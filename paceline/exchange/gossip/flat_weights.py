@@ -86,8 +86,9 @@ class FlatWeights:
         """Set the model to the weighted sum of the terms, in order. Blocks keep the partial sums in the CPU cache."""
         weights = [weight for weight, _ in terms]
         tensors = self._each(*(memory for _, memory in terms))
-        for is_large_buffer, (tensor, *values) in zip(self.large_buffers, tensors, strict=True):
-            if is_large_buffer and all(same_bytes(values[0], other) for other in values[1:]):
+        are_buffers = [is_buffer for _, places in self._by_dtype for is_buffer, _, _ in places]
+        for is_buffer, (tensor, *values) in zip(are_buffers, tensors, strict=True):
+            if is_buffer and all(same_bytes(values[0], other) for other in values[1:]):
                 tensor.copy_(values[0].view(tensor.shape))  # averaging would round a constant
                 continue
             if not (tensor.is_cpu and tensor.is_contiguous()):

@@ -22,7 +22,7 @@ from paceline.exchange.servers.shared_memory import GradientSegment
 from paceline.model.layout import Chunk
 from paceline.model.replica.cpu import Replica
 from paceline.model.scratch import offload
-from paceline.model.tensor_bytes import as_bytes, dtype_of, from_bytes, on_gradient
+from paceline.model.tensor_bytes import as_bytes, bytes_to_read, dtype_of, from_bytes, on_gradient
 from paceline.protocol import messages as m
 
 MAX_RESENT_STEPS = 2
@@ -180,7 +180,7 @@ class Pusher:
         self, chunk: Chunk, gradients: Mapping[str, Tensor] | None, attempt: int = 0, early: bool = False
     ) -> ShardFrame:
         present, values = self._gather(chunk, gradients)
-        if chunk.kind == "buffer" and self._frozen.is_unchanged(chunk, [as_bytes(values)]):
+        if chunk.kind == "buffer" and self._frozen.is_unchanged(chunk, [bytes_to_read(values)]):
             present, values = (), values[:0]
         total = _total(values) if chunk.kind == "param" else 0.0
         shared, blobs, residuals = chunk.shard in self._shared, [values], self._residuals[chunk.index]

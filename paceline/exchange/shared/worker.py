@@ -31,6 +31,7 @@ from paceline.exchange.servers.pull import Puller
 from paceline.exchange.servers.shared_memory import GradientSegment, share_memory
 from paceline.exchange.servers.weight_receiver import WeightReceiver
 from paceline.job import Job
+from paceline.log import notice
 from paceline.model.describe import describe
 from paceline.model.layout import Chunk, lay_out
 from paceline.model.replica.cpu import Replica
@@ -81,6 +82,8 @@ class SharedMemoryExchange(Exchange):
         self._segment: GradientSegment | None = None
         self._bound: list[tuple[Tensor, Tensor]] = []
         self._copies: list[DeviceCopy] = []
+        self._buffers: dict[int, Tensor] = {}
+        """The tensor that is bound or copied for each buffer, by its index in the spec."""
         self._is_ready = False
         self._saved: SavedModel | None = None
         self._pause = CheckpointPause(client)
@@ -136,6 +139,8 @@ class SharedMemoryExchange(Exchange):
             tensor = self._replica.tensor(chunk, part.tensor)
             start, stop = (n * dtype.itemsize for n in (part.offset, part.offset + part.numel))
             shared = from_bytes((memory or b"")[start:stop], dtype, tensor.shape)
+            if chunk.kind == "buffer":
+                self._buffers[part.tensor] = tensor
             if tensor.is_cpu:
                 tensor.data = shared
                 self._bound.append((tensor, tensor.detach()))
@@ -159,13 +164,28 @@ class SharedMemoryExchange(Exchange):
 
     @torch.no_grad()
     def publish_edits(self) -> None:
-        """Copy device tensors, and parameters rebound by `parameter.data = ...`, to shared memory."""
+        """Copy device tensors, replaced buffers, and parameters rebound by `.data = ...` to shared memory."""
+        for index, old in self._buffers.items():
+            if (new := self._replica.buffer(index)) is not old:
+                self._follow(index, old, new)
         for tensor, shared in self._bound:
             if tensor.data_ptr() != shared.data_ptr() and tensor.shape == shared.shape:
                 shared.copy_(tensor)
                 tensor.data = shared
         for copy in self._copies:
             copy.push()
+
+    def _follow(self, index: int, old: Tensor, new: Tensor) -> None:
+        """Share the tensor that the script has assigned to a buffer, in place of the old one."""
+        self._buffers[index] = new
+        self._bound = [(new if tensor is old else tensor, shared) for tensor, shared in self._bound]
+        for copy in self._copies:
+            copy.tensor = new if copy.tensor is old else copy.tensor
+        if (name := self.spec.buffers[index].name).endswith("mask") and self._job.max_workers > 1:
+            notice(
+                f'with via = "shared", each worker in turn replaces {name}, and may prune what another has pruned '
+                'already. Prune before prepare(), or use via = "servers"'
+            )
 
     def resume_from(self, model: Sequence[Path]) -> None:
         self._saved = SavedModel(model)

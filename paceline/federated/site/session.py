@@ -24,10 +24,12 @@ from paceline.federated.site import garbage, seeds
 from paceline.federated.site.loop import LocalLoop
 from paceline.federated.site.state import State
 from paceline.model.optimizers.introspection import is_optimizer
+from paceline.model.replica.cpu import check_buffer
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.weights_file import encode_header
-from paceline.model.tensor_bytes import as_bytes, from_bytes
+from paceline.model.spec import BufferSpec
+from paceline.model.tensor_bytes import as_bytes, dtype_name, from_bytes
 
 if TYPE_CHECKING:
     from paceline.federated.privacy.dp_sgd import DpSgd
@@ -156,6 +158,8 @@ class Session:
             raise ModelError(
                 what, "make it trainable at prepare() and freeze it afterwards, or list it in local_layers"
             )
+        for name, buffer in tensors.buffers.items():
+            check_buffer(buffer, BufferSpec(name, tuple(self.task.weights[name].shape), dtype_name(buffer.dtype)))
         for name, thing in self._kept.items():
             if isinstance(thing, nn.Module) and not set(tensors.parameters.values()).isdisjoint(thing.parameters()):
                 raise ModelError(f"keep({name!r}) got layers of the global model", "list them in local_layers instead")

@@ -15,8 +15,17 @@ from paceline.errors import ModelError
 from paceline.model.dirty_tracking import DirtyTracker
 from paceline.model.layout import Chunk, Layout
 from paceline.model.scratch import offload
-from paceline.model.spec import FROZEN, ModelSpec
-from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, flat, from_bytes, same_bytes
+from paceline.model.spec import FROZEN, BufferSpec, ModelSpec
+from paceline.model.tensor_bytes import (
+    Bytes,
+    as_bytes,
+    bytes_to_read,
+    dtype_name,
+    dtype_of,
+    flat,
+    from_bytes,
+    same_bytes,
+)
 from paceline.model.tensor_hashes import FrozenDigests, digest_of
 
 
@@ -39,6 +48,7 @@ class Replica:
         self._modules = _modules(model)
         self._added: list[tuple[str, nn.Parameter]] = []
         self._buffers = [_owner(model, buffer.name) for buffer in spec.buffers]
+        self._last_buffers = [model.get_buffer(buffer.name) for buffer in spec.buffers]
         self._fused: dict[int, list[Tensor]] = {
             chunk.index: [self._parameters[span.tensor] for span in chunk.slices]
             for chunk in layout.chunks
@@ -102,7 +112,7 @@ class Replica:
 
     def values(self, chunk: Chunk) -> list[memoryview]:
         """Return the current bytes of each slice of a chunk."""
-        return [as_bytes(flat(self.tensor(chunk, s.tensor))[s.start : s.stop]) for s in chunk.slices]
+        return [bytes_to_read(flat(self.tensor(chunk, s.tensor))[s.start : s.stop]) for s in chunk.slices]
 
     def edits(self, buffers: bool) -> Iterator[tuple[Chunk, bool, list[memoryview]]]:
         """Yield (chunk, has_base, payload) for chunks that the script has modified since they were loaded.
@@ -239,12 +249,20 @@ class Replica:
     # Checks -----------------------------------------------------------------------------------------------------------
 
     def check_identity(self) -> None:
-        """Raise ModelError if a parameter was replaced, converted, moved, unfrozen or added since `prepare`."""
+        """Raise ModelError if a parameter was replaced, converted, moved, unfrozen or added since `prepare`, or a
+        buffer was removed. Call this at each step."""
+        self._check_parameters()
+        for (module, attribute), spec in zip(self._buffers, self.spec.buffers, strict=True):
+            if module._buffers.get(attribute) is None:
+                what = f"buffer {spec.name} is gone now, and was there at prepare()"
+                raise ModelError(what, "keep it until the last step, or register it with persistent=False")
+
+    def _check_parameters(self) -> None:
         if any(module._modules != children or _parameter_ids(module) != ids for module, children, ids in self._modules):
             self._rescan()
         for name, parameter in self._added:
             if parameter.grad is not None:
-                raise ModelError(f"parameter {name} was added after prepare()", "add it before prepare()")
+                raise ModelError(f"parameter {name} was added after prepare()", _fix(name, "add it before prepare()"))
         if all(
             module._parameters.get(attribute) is parameter
             and parameter.dtype is dtype
@@ -310,16 +328,26 @@ class Replica:
         return self._parameters[index] if chunk.kind != "buffer" else self.buffer(index)
 
     def buffer(self, index: int) -> Tensor:
-        """Look up a buffer by name each time, because modules may replace their buffers."""
+        """Look up a buffer by name each time, because modules may replace their buffers.
+
+        One that the script removes after its last step, as `prune.remove` does, keeps its last tensor here.
+        """
         module, attribute = self._buffers[index]
-        buffer, spec = module._buffers.get(attribute), self.spec.buffers[index]
-        if buffer is None or tuple(buffer.shape) != spec.shape or buffer.dtype != dtype_of(spec.dtype):
-            now = "gone" if buffer is None else f"{buffer.dtype} of shape {tuple(buffer.shape)}"
-            raise ModelError(
-                f"buffer {spec.name} is {now} now, and was {spec.dtype} of shape {spec.shape} at prepare()",
-                "keep its shape and dtype, or register it with persistent=False",
-            )
-        return buffer
+        if (found := module._buffers.get(attribute)) is not None:
+            self._last_buffers[index] = found
+        check_buffer(self._last_buffers[index], self.spec.buffers[index])
+        return self._last_buffers[index]
+
+
+def check_buffer(buffer: Tensor, spec: BufferSpec) -> None:
+    """Raise ModelError if a buffer's shape or dtype has changed since `prepare`."""
+    if tuple(buffer.shape) != spec.shape or buffer.dtype != dtype_of(spec.dtype):
+        now = f"{buffer.dtype} of shape {tuple(buffer.shape)}"
+        raise ModelError(
+            f"buffer {spec.name} is {now} now, and was {spec.dtype} of shape {spec.shape} at prepare()",
+            "if a forward pass gives it its shape, as in a quantization observer, run the model on one batch before "
+            "prepare(). Otherwise keep its shape and dtype, or register it with persistent=False",
+        )
 
 
 def _is_plain(tensor: Tensor, dtype: torch.dtype) -> bool:
@@ -363,5 +391,14 @@ def _parameter_ids(module: nn.Module) -> list[int]:
 def _replaced(name: str) -> ModelError:
     return ModelError(
         f"parameter {name} was replaced after prepare()",
-        "change it in place under torch.no_grad(), or replace it before prepare()",
+        _fix(name, "change it in place under torch.no_grad(), or replace it before prepare()"),
     )
+
+
+def _fix(name: str, general: str) -> str:
+    """Return the fix for a parameter that pruning or a parametrization has renamed, or else the general one."""
+    if name.endswith("_orig"):
+        return "to prune during training, call prune.identity before prepare(), and prune.remove after the last step"
+    if ".parametrizations." in f".{name}":
+        return "register parametrizations before prepare(), and remove them after the last step"
+    return general

@@ -198,7 +198,7 @@ class SavedModel:
     def _elements(self, name: str, field: str, start: int, stop: int) -> Tensor:
         parts, end = [], start
         for file, span in sorted(self._spans[name, field], key=lambda each: each[1].start):
-            if span.start <= end < min(span.stop, stop):
+            if span.start <= end < min(span.stop, stop) or span.start == span.stop == stop:  # It may be empty.
                 here = _tensor(file, span).reshape(-1)
                 parts.append(here[end - span.start : min(span.stop, stop) - span.start])
                 end = min(span.stop, stop)

@@ -13,7 +13,7 @@ from torch import Tensor
 from paceline.errors import SaveError
 from paceline.model.layout import ITEMSIZES
 from paceline.model.serialization import tensor_writer
-from paceline.model.tensor_bytes import as_bytes, dtype_name
+from paceline.model.tensor_bytes import bytes_to_read, dtype_name
 
 FORMAT_KEY = "paceline.format_version"
 """The metadata key for the format version of weights and table files. Files without it have version 1."""
@@ -64,4 +64,4 @@ def write_tensors(
 
 
 def _lazy_bytes(tensor: Tensor) -> Iterator[memoryview]:
-    yield as_bytes(tensor)
+    yield bytes_to_read(tensor)

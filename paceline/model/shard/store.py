@@ -310,7 +310,7 @@ class ShardStore:
 
         if flat.is_floating_point() or flat.is_complex():
             weight = sum(term.coefficient for term in terms)
-            flat.copy_(weighted_sums.weighted_sum([(term.coefficient / weight, values(term)) for term in terms]))
+            flat.copy_(weighted_sums.buffer_mean([(term.coefficient / weight, values(term)) for term in terms]))
         else:
             flat.copy_(values(max(terms, key=lambda term: term.key[-1])))
 

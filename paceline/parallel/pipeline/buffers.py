@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Collection, Iterable, Iterator
 
+import torch
 from torch import Tensor
 
+from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.pipeline.messages import Channel
 from paceline.parallel.pipeline.placement import Placement
+from paceline.parallel.pipeline.probe import check_buffers
 
 SMALL_ELEMENTS = 2**16
 """Larger buffers, such as causal masks, are too slow to compare for each generated token."""
@@ -26,9 +30,27 @@ class BufferCopies:
             for key, buffer in module._buffers.items()
             if buffer is not None and not buffer.is_sparse and key not in module._non_persistent_buffers_set
         }
+        self._writes = BufferWrites(placement.model, self._persistent)
+        self._written: set[str] = set()
+        """The buffers to which a pass on this rank has written, if only the values that they had."""
 
-    def after_planned_pass(self, changed: Iterable[str]) -> None:
-        """Update the buffers that the probe has seen this kind of pass change."""
+    @contextlib.contextmanager
+    def planned_pass(self, changed: Collection[str], micro_batches: int) -> Iterator[None]:
+        """Surround a pass, and then update the buffers that the probe has seen this kind of pass change.
+
+        Raises ModelError if the pass repeats an update that the probe could not see. A quantization observer, for
+        example, changes nothing until the weights move or the script switches it on.
+        """
+        self._writes.take()
+        before = {
+            name: each.clone() for name in sorted(self._written) if (each := self._writes.buffer(name)) is not None
+        }
+        yield
+        self._written.update(self._writes.take())
+        # A layer that all stages hold may come after the last block, where it runs once.
+        own = [name for name in before if name not in changed and len(self._placement.holders(name)) == 1]
+        updated = [name for name in own if _differs(self._writes.buffer(name), before[name])]
+        check_buffers(self._placement, updated, micro_batches)
         self._changing.update(changed)
         self._update(changed)
 
@@ -60,3 +82,10 @@ class BufferCopies:
                     buffers[name].data.copy_(values)
                 else:  # The observers of quantization resize theirs.
                     buffers[name].data = values
+
+
+def _differs(now: Tensor | None, before: Tensor) -> bool:
+    """A buffer with a new shape or dtype is a cache, as in the probe."""
+    if now is None or (now.shape, now.dtype) != (before.shape, before.dtype):
+        return False
+    return not torch.allclose(now, before, rtol=0, atol=0, equal_nan=True)

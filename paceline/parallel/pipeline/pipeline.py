@@ -194,10 +194,10 @@ class Pipeline:
 
         runner = self._runner(work, plan, objective)
         inputs = trees.differentiable(work.batch)
-        with self._summed_gradients(inputs):
-            runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
-        self._end_backward()
-        self.buffers.after_planned_pass(plan.changed_buffers)
+        with self.buffers.planned_pass(plan.changed_buffers, len(work.parts)):
+            with self._summed_gradients(inputs):
+                runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
+            self._end_backward()
         mean = sum(loss.detach() * share for loss, share in zip(runner.results, shares, strict=False))
         micro_batches.continue_backward(batch, work.batch)
         return self._channel.broadcast(mean, runner.stages[-1].rank)
@@ -226,9 +226,8 @@ class Pipeline:
             return forward(*args, **kwargs)
         loop = remote_outputs if plan.has_self_contained_end else plain_loop
         backward = functools.partial(self._plain_backward, work, module, plan)
-        output = loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
-        self.buffers.after_planned_pass(plan.changed_buffers)
-        return output
+        with self.buffers.planned_pass(plan.changed_buffers, len(work.parts)):
+            return loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
 
     def _runner(
         self, work: Workload, plan: Plan, objective: Callable[[int, Tensor], Tensor] | None = None

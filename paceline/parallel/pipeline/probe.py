@@ -93,7 +93,7 @@ class Probe:
         parts = []
         for rows in samples:
             parts.append(self._run(work, batched, rows, stop=None if work.is_loss else len(plan.calls)))
-            self._check_buffers(parts[-1].changed_buffers, len(samples))
+            check_buffers(self._placement, parts[-1].changed_buffers, len(samples))
             if parts[-1].flow.units != whole.flow.units:
                 raise changed_path_error()
             check_weights(self._placement.model, norms)
@@ -149,14 +149,19 @@ class Probe:
                 )
         return plan
 
-    def _check_buffers(self, changed: Sequence[str], micro_batches: int) -> None:
-        for name in changed:
-            what = f"the forward pass updates the buffer {name}, as batch norm does in training mode"
-            fix = "update it in the training loop, replace batch norm by GroupNorm or freeze it with eval(), or"
-            if len(self._placement.holders(name)) > 1:
-                raise ModelError(f"{what}, and pipeline stages would repeat the update", f"{fix} use `fsdp`")
-            if micro_batches > 1:
-                raise ModelError(f"{what}, so micro-batches would change the result", f"{fix} {WHOLE_BATCHES}")
+
+def check_buffers(placement: Placement, changed: Sequence[str], micro_batches: int) -> None:
+    """Raise ModelError if a pass that changes these buffers runs more than once for a batch."""
+    for name in changed:
+        what = f"the forward pass updates the buffer {name}, as batch norm does in training mode"
+        fix = (
+            "update it in the training loop, replace batch norm by GroupNorm or freeze it with eval(), freeze "
+            "quantization observers with disable_observer(), or"
+        )
+        if len(placement.holders(name)) > 1:
+            raise ModelError(f"{what}, and pipeline stages would repeat the update", f"{fix} use `fsdp`")
+        if micro_batches > 1:
+            raise ModelError(f"{what}, so micro-batches would change the result", f"{fix} {WHOLE_BATCHES}")
 
 
 class _Trial:

@@ -49,7 +49,8 @@ class Departures:
                 return [*self.remove_optional(rank, incarnation, "it left", now_s), self._goodbye(rank)]
             if not has_others and (must_stay or not run.standby):
                 run.standby.add(rank)
-                nearest = min(run.standby - run.remote, default=rank) if rank in run.remote else rank
+                # The first worker may have changed buffers after its last step, as when it alone calibrates.
+                nearest = min(run.standby - run.remote or run.standby)
                 return run.retire(rank, "finished") + self.shutdown.start_save(backend.choose_saver(nearest))
             is_backup = not is_optional and (run.interrupted or run.on_loss != "stop")
             if must_stay or (not run.standby and (is_backup or self._spares_upload(rank))):

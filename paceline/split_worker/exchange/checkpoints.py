@@ -132,7 +132,7 @@ class WeightsFile:
         """Return the names in the model's spec, by the ids of the script's parameters and buffers."""
         split = self._split
         names = {id(shard.handle): shard.name for shard in split.shards}
-        return names | {id(split.model.get_buffer(buffer.name)): buffer.name for buffer in split.buffers}
+        return names | {id(buffer.tensor): buffer.name for buffer in split.buffers}
 
     def _stream(self, path: Path, version: int, sources: Mapping[str, str]) -> None:
         specs, first = self._whole.specs, dict[str, str]()

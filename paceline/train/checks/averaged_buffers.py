@@ -1,4 +1,4 @@
-"""Warn when a step averages a buffer in which each worker has collected something from its own batch."""
+"""Warn when workers average a buffer in which each has collected something from its own batch or its own weights."""
 
 from __future__ import annotations
 
@@ -9,48 +9,112 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor, nn
 
+from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.replica.device_transfer import read_all
 from paceline.train.checks.local_gradients import Report
 
 CHECKED_AVERAGES = 6
+CHECK_EVERY = 100
+PAUSE = 2
+"""A buffer starts to change if more averages than this have passed since the last write to it."""
 ROUNDING = 1e-5
 
-BATCH_NORM = re.compile(r"(running|moving)_(mean|var)")
+BATCH_NORM = re.compile(r"(running|moving)_(mean|var)|num_batches_tracked")
 """PyTorch's and Keras's names for the statistics of batch norm, which are meant to be averaged."""
 
-AVERAGED = (
-    "the buffer {} has another value for each share of the batch, and the step averages these values",
+AVERAGED = "the buffer {} has another value for each share of the batch, and the step averages these values"
+COMBINE_FIRST = (
     "a mean over the batch gives one process's result. Combine a count, a sum or a maximum before you write it, with "
-    "worker.all_gather(name, value.tolist(), per_rank=True)",
+    "worker.all_gather(name, value.tolist(), per_rank=True)"
+)
+CALIBRATE_FIRST = (
+    "a quantization observer sees only that share, so its range is narrower than in one process. For the same result, "
+    "calibrate before prepare(), and then call disable_observer() on the activations' fake quantizers"
+)
+SAME_MASK = (
+    "choose the same mask on all workers: prune by importance_scores=layer.weight_orig, by scores from "
+    "worker.all_gather, or with a generator that has a fixed seed"
+)
+BLENDED_MASK = (
+    "the workers have chosen different values for {}, and their average is no longer a mask of zeros and ones",
+    "when workers hold different weights, prune between epochs, with importance_scores=layer.weight_orig. Under "
+    "gossip, prune before prepare()",
 )
 
 
 class AveragedBufferCheck:
-    """Warns at most once. `wait` returns when the results of a step have arrived."""
+    """Checks steps that average all workers' buffers, and warns at most once.
+
+    It checks the first steps, every hundredth, and the first after a buffer starts to change, as when the script
+    prunes or switches observers on. `wait` returns when the results of a step have arrived.
+    """
 
     def __init__(self, report: Report, wait: Callable[[], object]) -> None:
         self._report, self._wait = report, wait
         self._names: list[str] = []
-        self._checks_left = CHECKED_AVERAGES
+        self._has_warned = False
 
     def watch(self, model: nn.Module, names: Iterable[str]) -> None:
-        self._model = model
-        self._names = [n for n in names if model.get_buffer(n).is_floating_point() and not BATCH_NORM.search(n)]
+        """Start a training stage."""
+        names = [name for name in names if not BATCH_NORM.search(name)]
+        self._model, self._writes = model, BufferWrites(model, names)
+        self._averages, self._first_check = 0, 1
+        self._names = [name for name in names if model.get_buffer(name).is_floating_point()]
+        self._last_writes = dict.fromkeys(names, 0)
 
     @contextlib.contextmanager
     def averaging(self) -> Iterator[None]:
         """Surround code that averages the buffers. It changes only those that were unequal."""
-        before = self._norms() if self._names and self._checks_left else {}
+        before = self._norms() if self._names and not self._has_warned and self._is_due() else {}
         yield
         if before:
             self._wait()
-            self._checks_left, now = self._checks_left - 1, self._norms()
+            now = self._norms()
             if name := next((n for n, norm in before.items() if (now[n] - norm).abs() > ROUNDING * norm), None):
-                self._checks_left = 0
-                self._report(AVERAGED[0].format(name), AVERAGED[1])
+                self._has_warned = True
+                self._report(AVERAGED.format(name), self._fix(name))
+
+    def _is_due(self) -> bool:
+        count = self._averages = self._averages + 1
+        written = self._writes.take()
+        if any(count - self._last_writes[name] > PAUSE for name in written):
+            self._first_check = count
+        self._last_writes.update(dict.fromkeys(written, count))
+        return count < self._first_check + CHECKED_AVERAGES or count % CHECK_EVERY == 0
+
+    def _fix(self, name: str) -> str:
+        if hasattr(self._model.get_submodule(name.rpartition(".")[0]), "calculate_qparams"):
+            return CALIBRATE_FIRST
+        return SAME_MASK if name.endswith("mask") else COMBINE_FIRST
 
     @torch.no_grad()
     def _norms(self) -> dict[str, Tensor]:
-        buffers = {name: self._model.get_buffer(name) for name in self._names}
+        buffers = {name: each for name in self._names if (each := self._writes.buffer(name)) is not None}
         norms = {name: each.float().norm() for name, each in buffers.items() if not each.is_sparse}
         return dict(zip(norms, read_all(list(norms.values())), strict=True))
+
+
+class BlendedMaskCheck:
+    """Checks pruning masks where workers average them some time after their steps, and warns at most once."""
+
+    def __init__(self, report: Report, model: nn.Module, names: Iterable[str]) -> None:
+        self._report, self._version = report, -1
+        masks = [name for name in names if name.endswith("mask") and model.get_buffer(name).is_floating_point()]
+        self._writes = BufferWrites(model, masks)
+        self._checks_left: dict[str, int] = {}
+
+    def check(self, version: int) -> None:
+        """Call this between exchanges. A mask is read after the script writes it, and in the next few versions."""
+        for name in self._writes.take():
+            self._checks_left[name] = CHECKED_AVERAGES if self._is_binary(name) else 0
+        is_new, self._version = version != self._version, version
+        for name in [name for name, left in self._checks_left.items() if left and is_new]:
+            self._checks_left[name] -= 1
+            if not self._is_binary(name):
+                self._writes, self._checks_left = BufferWrites(nn.Module(), ()), {}
+                self._report(BLENDED_MASK[0].format(name), BLENDED_MASK[1])
+                return
+
+    def _is_binary(self, name: str) -> bool:
+        mask = self._writes.buffer(name)
+        return mask is None or bool(((mask == 0) | (mask == 1)).all())

@@ -28,6 +28,7 @@ from paceline.train.resume.frozen_layers import FrozenLayers
 from paceline.train.resume.hyperparameters import Hyperparameters
 from paceline.train.resume.layer_attributes import LayerAttributes
 from paceline.train.resume.progress_reports import EPOCH_START, POSITION, ProgressReports
+from paceline.train.resume.pruned_weights import PrunedWeights
 from paceline.train.resume.schedules import Schedules
 from paceline.train.resume.variable_capture import ScriptVariables
 from paceline.train.scheduler_pace import pace
@@ -132,6 +133,7 @@ class WorkerState:
         self._exchange: Exchange
         self._variables: ScriptVariables
         self._layers: LayerAttributes
+        self._pruned: PrunedWeights | None = None
         self._writer: threading.Thread | None = None
         self._to_restore: dict[str, Any] = {}
         if checkpoint is not None:
@@ -235,7 +237,7 @@ class WorkerState:
         job: Job,
     ) -> None:
         """Register the prepared objects and the step counters, before the worker joins training."""
-        self._exchange = exchange
+        self._exchange, self._model, self._is_split = exchange, model, job.parallel.ranks > 1
         self._device = next((each.device for each in model.parameters() if not each.is_cpu), None)
         if self._checkpoint is not None:
             if self._device is not None:
@@ -272,6 +274,9 @@ class WorkerState:
 
     def after_batch(self) -> None:
         self._has_trained = True
+        if self._pruned is not None:
+            self._pruned.check()
+            self._pruned = None
         if self.position is not None and self.position["read"]:
             self._variables.warn_reset_counters(self.position["read"])
 
@@ -360,6 +365,7 @@ class WorkerState:
             self._restore_report(self._target)
         else:
             self._restore_checkpoint()
+        self._pruned = PrunedWeights(self._model, refresh=not self._is_split)
 
     def _restore_report(self, run: m.RunProgress) -> None:
         self.begin_pass()

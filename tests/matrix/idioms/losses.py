@@ -5,7 +5,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from tests.matrix.script import WIDTH, Block, Classifier, Idiom
+from tests.matrix.script import WIDTH, Block, Idiom
 
 
 class IgnoredLabels(Idiom):
@@ -93,18 +93,6 @@ class FeatureFromHook(Idiom):
 
     def loss(self, run, tokens, labels):
         return super().loss(run, tokens, labels) + 0.1 * vars(self).pop("feature").square().mean()
-
-
-class Distillation(Idiom):
-    """Learn from a frozen teacher that is not prepared."""
-
-    def build(self, run):
-        self.teacher = Classifier().eval().to(run.device)
-
-    def loss(self, run, tokens, labels):
-        with torch.no_grad():
-            target = self.teacher(tokens).softmax(1)
-        return F.kl_div(run.model(tokens)[:, :4].log_softmax(1), target, reduction="batchmean")
 
 
 class PseudoLabels(Idiom):

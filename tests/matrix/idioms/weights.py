@@ -2,7 +2,7 @@
 
 import torch
 from torch import nn
-from torch.nn.utils import parametrizations, prune
+from torch.nn.utils import parametrizations
 
 from tests.matrix.script import VOCABULARY, WIDTH, Block, Idiom
 
@@ -59,21 +59,6 @@ class MagnitudeMask(Idiom):
             self.mask = (weight.detach().abs() > weight.detach().abs().median()).float()
         with torch.no_grad():
             weight.mul_(self.mask)
-
-
-class PruneBeforeTraining(Idiom):
-    """Train a layer that `torch.nn.utils.prune` has masked."""
-
-    def build(self, run):
-        prune.l1_unstructured(run.model.blocks[0].mlp[0], "weight", 0.5)
-
-
-class PruneDuringTraining(Idiom):
-    """Call `torch.nn.utils.prune` after the first epoch."""
-
-    def after_epoch(self, run):
-        if run.epoch == 0:
-            prune.l1_unstructured(run.model.blocks[1].mlp[2], "weight", 0.5)
 
 
 class WeightNorm(Idiom):
