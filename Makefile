@@ -4,7 +4,7 @@ READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test cluster ray spark integrations matrix gpu monitoring keras lint bench docs clean
+.PHONY: demo quick test cluster ray spark integrations deploy matrix gpu monitoring keras lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -14,7 +14,7 @@ demo: $(READY)
 quick: lint
 	$(BIN)/python -m pytest -n auto --quick
 
-## make test: every check
+## make test: lint, and the tests that need no optional software; .ci/run adds the others
 test: lint
 	$(BIN)/python -m pytest -n 3
 	$(BIN)/python -m pytest -n 2 tests/devices
@@ -40,6 +40,11 @@ integrations: $(READY)
 	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]' trl
 	$(BIN)/python -m pytest -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
 		--ignore=paceline/integrations/keras
+
+## make deploy: the example that distils, prunes and quantizes a model, and runs it in ONNX Runtime
+deploy: $(READY)
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[deploy]'
+	$(BIN)/python -m pytest tests/deploy
 
 ## make matrix: every loop idiom under every setting against one process, or a seeded sample with CELLS=100 SEED=1
 matrix: $(READY)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import re
+import runpy
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -91,3 +93,9 @@ def test_a_failed_worker_rejoins_during_local_steps(tmp_path: Path) -> None:
     assert (tmp_path / "away").exists()
     losses = logged(run.folder, "loss")
     assert sum(losses[-10:]) < 0.8 * sum(losses[:10])
+
+
+def test_the_deployment_example_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "onnx", None)
+    with pytest.raises(SystemExit, match=re.escape("needs onnx. In paceline's clone, run: pip install '.[deploy]'")):
+        runpy.run_path(str(FOLDER / "deploy.py"))
