@@ -142,6 +142,8 @@ class Preparation:
         """Wait for the other workers, load the common weights, and set up the stepper."""
         self._source = self._make_source() if self._has_loader else None
         self._describe_setup()
+        if not self._shard:
+            self._context.state.protect_own_data()
         self._context.client.devices = self._describe_devices()
         self._set_up_model()
         context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers

@@ -96,6 +96,15 @@ def test_ray_matches_a_local_launch(cluster: Any, tmp_path: Path) -> None:
     assert all(torch.equal(here[name], there[name]) for name in here)
 
 
+def test_a_run_resumes_with_more_epochs(cluster: Any, tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"workers": 2, "runs": str(tmp_path), "progress": False, "save_every": 4}
+    whole = paceline.launch(train, args={"epochs": 3}, **settings).weights()
+    first = paceline.ray.launch(train, args={"epochs": 1}, **settings)
+    resumed = paceline.ray.launch(train, args={"epochs": 3}, resume=first.folder, progress=False)
+    assert resumed.folder == first.folder
+    torch.testing.assert_close(dict(resumed.weights()), dict(whole), rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_federated_simulation_matches_one_process(cluster: Any, tmp_path: Path, secure: bool) -> None:
     def dying_once(worker: Any) -> None:

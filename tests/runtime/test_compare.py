@@ -15,11 +15,17 @@ from paceline import cli
 from paceline.artifacts.report import comparison
 from paceline.artifacts.report.comparison_verdict import LOCAL_LOSS, conclusion
 from paceline.artifacts.report.loss_curves import WINDOW
+from paceline.artifacts.run import make_folder
 from paceline.errors import DataError, JobError, ScriptError
 from paceline.runtime.compare.runner import baseline_job
 from paceline.runtime.launch.threads import launch_threads
 from tests.scripts import trains
 from tests.support.models import difference, mse, small_model
+
+
+def test_comparisons_that_start_in_the_same_second_get_their_own_folders(tmp_path: Path) -> None:
+    job = paceline.Job(runs=str(tmp_path))
+    assert [make_folder(job, "compare-noon").name for _ in range(2)] == ["compare-noon", "compare-noon-2"]
 
 
 def test_a_function_is_compared_over_policies_and_seeds(tmp_path: Path) -> None:

@@ -125,12 +125,16 @@ def test_stop_names_the_problem(tmp_path, monkeypatch, capsys):
     assert "runs/absent is not the folder" in said
 
 
-def test_a_script_that_cannot_be_checkpointed_trains_and_keeps_its_weights_at_sigterm(machines):
-    server, worker = machines.serve("--workers", 1, "--args.loader", "false"), machines.join("worker")
+@pytest.mark.parametrize(
+    ("lacks", "reason"), [("loader", "save_every without"), ("shard", "worker 0 has its own data")]
+)
+def test_a_script_without_default_checkpoints_trains_and_keeps_its_weights_at_sigterm(machines, lacks, reason):
+    server, worker = machines.serve("--workers", 1, f"--args.{lacks}", "false"), machines.join("worker")
     machines.wait_until_training()
     server.terminate()
     assert [server.wait(HANGS_S), worker.wait(HANGS_S)] == [143, 0]
-    assert "this run saves no checkpoints" in machines.output("server")
+    assert f"this run saves no checkpoints: {reason}" in machines.output("server")
+    assert not checkpoint_folder.any_saved(machines.folder)
     assert paceline.Run(machines.folder).weights()
 
 

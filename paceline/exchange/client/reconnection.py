@@ -9,6 +9,7 @@ import socket
 import time
 
 from paceline.comm import transport
+from paceline.comm.transport.dialer import DOCTOR
 from paceline.errors import AddressError, AuthError, FrameError, Interrupted, ServerLost, TimedOut, WorkerLost
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.job import Job
@@ -30,6 +31,7 @@ UNREACHABLE = (AddressError, AuthError, FrameError, TimedOut)
 """The errors of a failed attempt. A link that drops during authentication raises AuthError."""
 
 RESTART_FIX = "run this script again to rejoin"
+GIVE_UP_FIX = f"join again if the run is still served ({DOCTOR}); a larger reconnect_s waits longer"
 
 
 class RestartRequired(ServerLost):
@@ -114,7 +116,7 @@ class Reconnector:
             raise interrupted
         elif not self._backoff.sleep():
             what = f"could not reconnect within {self.limit_s:g} s: {self.reason}"
-            raise ServerLost(what, "join again if the run is still served; a larger reconnect_s waits longer")
+            raise ServerLost(what, GIVE_UP_FIX)
 
 
 def _request_rejoin(address: str, token: bytes, request: m.Rejoin) -> socket.socket:

@@ -65,7 +65,7 @@ class Preemption:
             return []
         was_suspending = checkpoints.last == checkpoints.number
         checkpoints.refuse()
-        out = [notice(f"this run saves no checkpoints, because its script does not allow them: {reason}")]
+        out = [notice(f"this run saves no checkpoints: {reason}")]
         out += broadcast(sorted(run.registered), m.CheckpointDue(-1))
         out += self._release(checkpoints.number, "no checkpoint was saved", "Interrupted")
         return out + (self._end_with_weights() if was_suspending else [])

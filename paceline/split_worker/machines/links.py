@@ -20,7 +20,7 @@ import msgspec
 from paceline.comm import transport
 from paceline.comm.transport import Link
 from paceline.errors import FrameError, PacelineError, ServerLost
-from paceline.exchange.client.reconnection import ATTEMPT_S, REFUSED_S, UNREACHABLE, Backoff
+from paceline.exchange.client.reconnection import ATTEMPT_S, GIVE_UP_FIX, REFUSED_S, UNREACHABLE, Backoff
 from paceline.exchange.client.routes import DIRECT_S
 from paceline.job import Job
 from paceline.log import notice
@@ -217,8 +217,7 @@ class MachineLinks:
             if not any(self._job.saves) and time.monotonic() - refused_since_s > REFUSED_S:
                 break
         if not self._is_ending.is_set():
-            fix = "join again if the run is still served; a larger reconnect_s waits longer"
-            self.on_lost(ServerLost(f"this machine could not reconnect: {reason}", fix))
+            self.on_lost(ServerLost(f"this machine could not reconnect: {reason}", GIVE_UP_FIX))
 
     # Direct connections -----------------------------------------------------------------------------------------------
 

@@ -38,6 +38,11 @@ REPLAY_FIX = (
     "skip them with `for epoch in worker.epochs(10)` in place of range(10), or with `for step in worker.steps(1000)`"
 )
 
+OWN_DATA = (
+    "worker {rank} has its own data, and a checkpoint can send its last batch to the server; to allow that, give an "
+    "interval such as --save-every 10min"
+)
+
 
 class Stateful(Protocol):
     """An object that can be saved in a checkpoint."""
@@ -312,9 +317,17 @@ class WorkerState:
         except (DataError, ModelError, SaveError) as error:
             if not self.is_optional or self.is_replaying:
                 raise
-            if not self._has_refused:
-                self._has_refused = True
-                self._client.refuse_checkpoints(str(error))
+            self._refuse(str(error))
+
+    def protect_own_data(self) -> None:
+        """Keep a worker's own examples from leaving its host in checkpoints that nobody has asked for."""
+        if self.is_optional and not self._folder.is_local:
+            self._refuse(OWN_DATA.format(rank=self._rank))
+
+    def _refuse(self, reason: str) -> None:
+        if not self._has_refused:
+            self._has_refused = True
+            self._client.refuse_checkpoints(reason)
 
     def _state_dict(self, position: Any) -> dict[str, Any]:
         components = {name: thing.state_dict() for name, thing in self._components().items()}
