@@ -12,27 +12,22 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from paceline import __version__
-from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes
-from paceline.artifacts.run import run_id
 from paceline.atomic_files import ARCHIVE
 from paceline.atomic_files import link as link_file
 from paceline.comm import transport
 from paceline.comm.emulation.namespaces import TrafficCounter
 from paceline.comm.transport import Link
-from paceline.errors import FrameError, JobError, NoPlace, PacelineError, RunRestarting, ServerLost, by_name
+from paceline.errors import FrameError, PacelineError, ServerLost, by_name
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS, Member, name
-from paceline.protocol.membership.local_ranks import LocalRanks
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.protocol.messages import DECODER
 from paceline.runtime.script.loading import SCRIPT_MODULE
@@ -42,6 +37,7 @@ from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.machine_hub import MachineHub
 from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.peer_state import Peer
+from paceline.runtime.server.reception import Reception
 from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
 from paceline.runtime.server.stage_copies import StageCopies
 from paceline.runtime.server.uploaded_files import UploadWriter
@@ -86,11 +82,9 @@ class Server:
         self._log = log
         self._load_script = load_script
         self._folder = folder
-        self._addresses = tuple(addresses)
         self._checkpoint = checkpoint
         self._launched = own = admission.launched if admission.slots else job.workers
         self._logs = LogLocations(str(folder / "log"), job.servers.placement == "colocated", own)
-        self._local_ranks = LocalRanks(transport.host(), own * job.parallel.ranks)
         self._loop = transport.EventLoop()
         self._links: dict[Member, Link] = {}
         self._incarnations: dict[Member, int] = {("server", index): 0}
@@ -111,7 +105,7 @@ class Server:
         self._relay = Relay(self._links)
         self._connections = ConnectionRelay(self._loop, log, self._links, own, self._stop_if_deserted)
         self._writers: set[Link] = set()
-        self._leaders: dict[str, m.Leader] = {}
+        self._reception: Reception | None = None
         self._hub: MachineHub | None = None
         self._mirrors: MirrorFeed | None = None
         if index == 0:
@@ -134,6 +128,7 @@ class Server:
                 copies,
                 self._mirrors,
             )
+            self._reception = Reception(job, self._session, folder, addresses, own, self._coordinator, self._links)
             if job.machines > 1:
                 self._hub = MachineHub(
                     job, self._loop, log, self._coordinator, copies, self._accept, self._connections.notices
@@ -249,26 +244,22 @@ class Server:
                 self._hub.receive(link, message, payload)
             case m.Hello():
                 self._on_hello(link, message)
-            case m.Rejoin(session, rank, incarnation) if self._coordinator is not None:
-                restarts = session != self._session or self._will_restart
-                link.send(
-                    m.RejoinReply("restarted" if restarts else self._coordinator.rejoin_status(rank, incarnation))
-                )
+            case m.Rejoin() if self._reception is not None:
+                link.send(self._reception.answer_rejoin(message))
             case m.RelayRequest() if self.index == 0:
                 self._connections.receive(link, message)
             case m.NextCheckpoint() | m.ReadOffered() if self._mirrors is not None:
                 self._mirrors.receive(link, message)
-            case m.FindLeader(key):
-                link.send(self._leaders.get(key) or m.Leader(key, "", -1, jobs.to_table(self.job)))
+            case m.FindLeader(key) if self._reception is not None:
+                link.send(self._reception.find_leader(key))
             case m.Version():
                 link.send(m.Version(m.PROTOCOL, __version__))
             case m.Probe():
                 link.send(message)
             case _ if peer is None:
                 raise FrameError(f"{type(message).__name__} came before Hello")
-            case m.Leader(key):
-                others = {name: known for name, known in self._leaders.items() if known.worker != message.worker}
-                self._leaders = others | {key: message}
+            case m.Leader() if self._reception is not None:
+                self._reception.add_leader(message)
             case _ if isinstance(message, FOR_SERVER):
                 try:
                     self._serve(link, peer, message, payload)
@@ -299,7 +290,9 @@ class Server:
 
     def _on_hello(self, link: Link, hello: m.Hello) -> None:
         if hello.incarnation < 0:
-            self._admit(link, hello)
+            if self._reception is None or hello.role != "worker":
+                raise FrameError("only server 0 assigns slots, and only to workers")
+            self._reception.admit(link, hello, self._checkpoint, self._on_hello)
             return
         member: Member = (hello.role, hello.index)
         if link.peer is not None:
@@ -326,49 +319,6 @@ class Server:
         if self._coordinator is not None:
             self._coordinator.arrive(member, hello.incarnation, time.monotonic())
         link.send(self._hello())
-
-    @property
-    def _will_restart(self) -> bool:
-        """Whether this server has ended in a way that the launcher answers by resuming from a checkpoint."""
-        return isinstance(self.error, ServerLost) and self.job.restarts_servers
-
-    def _admit(self, link: Link, hello: m.Hello) -> None:
-        """Assign a slot to a joining worker, and send it the run's configuration."""
-        if self._coordinator is None or hello.role != "worker":
-            raise FrameError("only server 0 assigns slots, and only to workers")
-        try:
-            m.check_protocol(hello.protocol, m.PROTOCOL)
-            if self._will_restart:
-                raise RunRestarting("the run is restarting from a checkpoint", "join again in a moment")
-            must_meet = self._hub is not None and not hello.leads_machines
-            index, incarnation = (-1, -1) if must_meet else self._coordinator.assign_slot(hello.index)
-        except (NoPlace, JobError) as error:
-            link.send(m.Abort(type(error).__name__, error.what, error.fix))
-            return
-        local_rank = -1
-        if not must_meet:
-            connected = {rank for role, rank in self._links if role == "worker"}
-            processes = hello.processes if hello.processes > 0 else self.job.parallel.ranks
-            local_rank = self._local_ranks.assign(index, hello.host, processes, connected)
-            self._on_hello(link, msgspec.structs.replace(hello, index=index, incarnation=incarnation))
-        link.send(
-            m.Welcome(
-                index,
-                incarnation,
-                jobs.to_table(self.job),
-                self._addresses,
-                str(self._folder),
-                transport.host(),
-                time.time(),
-                self._checkpoint.manifest.number
-                if self._checkpoint is not None and self._coordinator.is_gathering
-                else -1,
-                m.PROTOCOL,
-                self._session,
-                run_id(self._folder) if must_meet else "",
-                local_rank,
-            )
-        )
 
     def _add_lane(self, link: Link, hello: m.Hello, member: Member) -> None:
         main = self._links.get(member)
@@ -521,6 +471,8 @@ class Server:
         """Shut down once joined workers have completed their logs. Links that close from now on are not failures."""
         if not self._is_over:
             self._is_over, self.error = True, error
+            if self._reception is not None:
+                self._reception.will_restart = isinstance(error, ServerLost) and self.job.restarts_servers
             self._announce_close()
             if error is None and self.index == 0:  # A worker that shares the run folder has uploaded nothing.
                 self._writers.update(

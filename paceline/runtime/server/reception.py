@@ -1,0 +1,96 @@
+"""Answer the processes that want to enter a run: give them a slot, take them back, or name their leader."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from paceline import job as jobs
+from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.run import run_id
+from paceline.comm import transport
+from paceline.comm.transport import Link
+from paceline.errors import JobError, NoPlace, RunRestarting
+from paceline.job import Job
+from paceline.protocol import messages as m
+from paceline.protocol.membership.leases import Member
+from paceline.protocol.membership.local_ranks import LocalRanks
+from paceline.runtime.server.coordinator_driver import CoordinatorDriver
+
+
+class Reception:
+    """Runs on server 0, whose process has the id `session`. The launcher starts the first `launched` workers itself.
+
+    Attributes:
+        will_restart: Whether this server has ended in a way that the launcher answers by resuming from a checkpoint.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        session: str,
+        folder: Path,
+        addresses: Sequence[str],
+        launched: int,
+        coordinator: CoordinatorDriver,
+        links: Mapping[Member, Link],
+    ) -> None:
+        self.will_restart = False
+        self._job, self._session, self._folder, self._addresses = job, session, folder, tuple(addresses)
+        self._coordinator, self._links = coordinator, links
+        self._local_ranks = LocalRanks(transport.host(), launched * job.parallel.ranks)
+        self._leaders: dict[str, m.Leader] = {}
+
+    def admit(
+        self, link: Link, hello: m.Hello, resumed: Checkpoint | None, accept: Callable[[Link, m.Hello], None]
+    ) -> None:
+        """Assign a slot to a joining worker, `accept` it under that identity, and send it the run's configuration."""
+        try:
+            m.check_protocol(hello.protocol, m.PROTOCOL)
+            if self.will_restart:
+                raise RunRestarting("the run is restarting from a checkpoint", "join again in a moment")
+            must_meet = self._job.machines > 1 and not hello.leads_machines
+            index, incarnation = (-1, -1) if must_meet else self._coordinator.assign_slot(hello.index)
+        except (NoPlace, JobError) as error:
+            link.send(m.Abort(type(error).__name__, error.what, error.fix))
+            return
+        local_rank = -1
+        if not must_meet:
+            connected = {rank for role, rank in self._links if role == "worker"}
+            processes = hello.processes if hello.processes > 0 else self._job.parallel.ranks
+            local_rank = self._local_ranks.assign(index, hello.host, processes, connected)
+            accept(link, msgspec.structs.replace(hello, index=index, incarnation=incarnation))
+        link.send(
+            m.Welcome(
+                index,
+                incarnation,
+                jobs.to_table(self._job),
+                self._addresses,
+                str(self._folder),
+                transport.host(),
+                time.time(),
+                resumed.manifest.number if resumed is not None and self._coordinator.is_gathering else -1,
+                m.PROTOCOL,
+                self._session,
+                run_id(self._folder) if must_meet else "",
+                local_rank,
+            )
+        )
+
+    def answer_rejoin(self, rejoin: m.Rejoin) -> m.RejoinReply:
+        """Tell a worker whose link dropped whether it can continue."""
+        if rejoin.session != self._session or self.will_restart:
+            return m.RejoinReply("restarted")
+        return m.RejoinReply(self._coordinator.rejoin_status(rejoin.rank, rejoin.incarnation))
+
+    def add_leader(self, leader: m.Leader) -> None:
+        """Record where the followers of a split worker find its leader, in place of that worker's earlier one."""
+        others = {key: known for key, known in self._leaders.items() if known.worker != leader.worker}
+        self._leaders = others | {leader.key: leader}
+
+    def find_leader(self, key: str) -> m.Leader:
+        """Return the leader with this key. If there is none yet, the answer has only the job."""
+        return self._leaders.get(key) or m.Leader(key, "", -1, jobs.to_table(self._job))
