@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -21,7 +20,7 @@ LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
 GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
 MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 4_800, 8, 4e-4)
 GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
-PERIODS = (12, 36)
+PERIODS = (36, 12)
 """The intervals with which post-local SGD is tried. The faster one counts."""
 
 TOLERANCE, GROWTH, ATTEMPTS = 1.005, 1.15, 6
@@ -38,11 +37,16 @@ def _run(method: Callable[[Recipe], Result], recipe: Recipe) -> Result:
     return result
 
 
-def _reach(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> Result:
-    """Train with more and more examples, each time with a whole schedule, until the loss is that of `goal`."""
+def _attempts(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> Iterator[Result]:
+    """Train with more and more examples, each time with a whole schedule."""
     for attempt in range(ATTEMPTS):
         steps = round(recipe.examples * GROWTH**attempt / (2 * recipe.batch))
-        result = _run(method, recipe._replace(examples=2 * recipe.batch * steps, seed=goal.recipe.seed))
+        yield _run(method, recipe._replace(examples=2 * recipe.batch * steps, seed=goal.recipe.seed))
+
+
+def _reach(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> Result:
+    """Return the first attempt that reaches the loss of `goal`."""
+    for result in _attempts(method, recipe, goal):
         if result.loss <= TOLERANCE * goal.loss:
             return result
     raise Unavailable(f"{_name(method)} did not reach a loss of {goal.loss:.4f} with {result.recipe}")
@@ -121,11 +125,19 @@ def scaling_gpt(long: bool = False) -> Rows:
 
 
 def _best_post_local_sgd(goal: Result) -> Result:
-    """Start from paceline's recipe, and return the fastest run that reaches the loss of `goal`."""
-    results = []
+    """Return the fastest run that reaches the loss of `goal`, starting from paceline's recipe.
+
+    If none does, return the fastest of the last attempts, whose time is a lower bound.
+    """
+    reached: list[Result] = []
+    given_up = []
     for period in PERIODS:
-        with contextlib.suppress(Unavailable):
-            results.append(_reach(functools.partial(post_local_sgd, period=period), GPT[1], goal))
-    if not results:
-        raise Unavailable(f"post-local SGD did not reach a loss of {goal.loss:.4f} with any period of {PERIODS}")
-    return min(results, key=lambda result: result.seconds)
+        for result in _attempts(functools.partial(post_local_sgd, period=period), GPT[1], goal):
+            if result.loss <= TOLERANCE * goal.loss:
+                reached.append(result)
+                break
+            if any(result.seconds > other.seconds for other in reached):
+                break
+        else:
+            given_up.append(result._replace(choice=f"{result.choice}; it missed the loss, so this is a lower bound"))
+    return min(reached or given_up, key=lambda result: result.seconds)

@@ -158,4 +158,5 @@ if __name__ == "__main__":
     if not rank:
         save_file({name: p.detach() for name, p in result.named_parameters() if p.requires_grad}, sys.argv[2])
     if rank is not None:
-        torch.distributed.destroy_process_group()
+        torch.distributed.barrier()
+        os._exit(0)  # On a busy host, a rank sometimes hangs while it destroys the Gloo group.

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import gpu_report, pages, report
+from benchmarks import gpu_report, pages, report, scaling
 from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
@@ -156,6 +156,24 @@ def test_a_benchmark_that_fails_stores_nothing_and_the_next_one_runs(
     assert main(["tls", "small", "--write"]) == 1
     assert stored == ["small"]
     assert "keep their stored results: tls" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("needed", "period", "examples"),
+    [({36: 50_000, 12: 0}, 12, 38_400), ({36: 0, 12: 0}, 36, 38_400), ({36: 44_000, 12: 10**6}, 36, 44_160)],
+)
+def test_post_local_sgd_competes_with_its_fastest_run_that_reaches_the_loss(
+    monkeypatch: pytest.MonkeyPatch, needed: dict[int, int], period: int, examples: int
+) -> None:
+    def post_local_sgd(recipe: scaling.Recipe, period: int) -> scaling.Result:
+        loss = 1.0 if recipe.examples >= needed[period] else 2.0
+        return scaling.Result(recipe, recipe.examples * (1 + 1 / period), loss, 0, choice=str(period))
+
+    monkeypatch.setattr(scaling, "post_local_sgd", post_local_sgd)
+    goal = scaling.Result(scaling.GPT[0], 1.0, 1.0, 0)
+    best = scaling._best_post_local_sgd(goal)
+    assert (best.choice, best.recipe.examples) == (str(period), examples)
+    assert "lower bound" in scaling._best_post_local_sgd(goal._replace(loss=0.5)).choice
 
 
 def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:
