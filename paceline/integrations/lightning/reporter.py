@@ -35,7 +35,7 @@ class Reporter(Callback):
         if limits:
             self._lockstep.loop.begin_step(*max(limits, key=lambda limit: limit[0] / limit[1]))
 
-    def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         if trainer._logger_connector.should_update_logs and not trainer.fit_loop._should_accumulate():
             self._log(trainer, may_wait=bool(trainer.loggers))  # A logger is about to read the same tensors.
 

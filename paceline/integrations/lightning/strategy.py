@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.callbacks import BaseFinetuning
 from lightning.pytorch.strategies import Strategy
@@ -24,7 +23,7 @@ from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.workers import lockstep_for
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
-from paceline.train.lockstep import TIMEOUT_S, Lockstep, LoopCheckpoints, ShardedLoader, of_source, reduce
+from paceline.train.lockstep import TIMEOUT_S, LoopCheckpoints, ShardedLoader, of_source, reduce
 
 
 class PacelineStrategy(Strategy):
@@ -93,7 +92,7 @@ class PacelineStrategy(Strategy):
         # A DistributedSampler would count some examples twice.
         trainer._accelerator_connector.use_distributed_sampler = False
         if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
-            trainer.callbacks[:0] = [LockstepCallback(self._lockstep), self._evaluation, Reporter(self._lockstep)]
+            trainer.callbacks[:0] = [LockstepCallback(self._lockstep), self._evaluation]
         for callback in trainer.callbacks if self.worker.job.parallel.ranks > 1 else ():
             if getattr(callback, "unfreeze_and_add_param_group", None) is BaseFinetuning.unfreeze_and_add_param_group:
                 callback.unfreeze_and_add_param_group = _unfreeze_by_identity
@@ -258,13 +257,11 @@ class PacelineStrategy(Strategy):
         return torch.stack(found).to(tensor.device)
 
 
-class LockstepCallback(Callback):
+class LockstepCallback(Reporter):
     """Connect the Trainer's events to the worker. It runs before the other callbacks."""
 
-    def __init__(self, lockstep: Lockstep) -> None:
-        self._lockstep = lockstep
-
     def on_train_start(self, trainer: Any, module: Any) -> None:
+        super().on_train_start(trainer, module)
         if not isinstance(trainer.train_dataloader, ShardedLoader):
             raise DataError("paceline cannot split several training loaders", "combine the datasets in one DataLoader")
         if 0 < (steps := trainer.estimated_stepping_batches) < math.inf:
@@ -272,9 +269,11 @@ class LockstepCallback(Callback):
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
         self._lockstep.begin_batch(trainer.train_dataloader.pending.popleft())
+        super().on_train_batch_start(trainer, module, batch, batch_idx)
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         trainer.should_stop |= self._lockstep.worker.stopped
+        super().on_train_batch_end(trainer)
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         self._synchronize(trainer)
