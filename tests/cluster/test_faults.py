@@ -9,10 +9,9 @@ from benchmarks.faults.trial import BACKENDS, TARGETS, Plan
 
 HAS_TRAINER = importlib.util.find_spec("transformers") is not None
 SEEDS = [seed for seed, name in enumerate(BACKENDS) if HAS_TRAINER or "Trainer" not in name]
+TWO_KILLS = (("SIGKILL", "worker"),) * 2
 KILLS_A_WORKER_UNDER_AUTO = [
-    next(
-        seed for seed in range(1000) if (plan := Plan.of(seed)).backend == name and ("SIGKILL", "worker") in plan.faults
-    )
+    next(plan.seed for plan in map(Plan.of, range(10_000)) if (plan.backend, plan.faults) == (name, TWO_KILLS))
     for name in ("auto", "auto on a slow link")
 ]
 SEEDS = sorted({*SEEDS, *KILLS_A_WORKER_UNDER_AUTO})
