@@ -165,12 +165,15 @@ class _BlockCheck:
                 break
             expected = None
             try:
-                expected = _outputs_and_gradients(self._random_block(dtype), _copy_arguments(arguments, dtype))
+                block = self._random_block(dtype)
+                buffers = [(buffer, buffer.clone()) for buffer in block.buffers()]
+                expected = _outputs_and_gradients(block, _copy_arguments(arguments, dtype))
+                for buffer, before in buffers:  # A quantization observer has moved its ranges.
+                    buffer.data = before
             except Exception as error:
                 obstacle = repr(error)
             if self._on_any_rank(expected is None) or expected is None:
                 continue
-            block = self._random_block(dtype)  # A pass may change buffers, as a quantization observer does.
             difference, quantity = self._split_and_compare(block, expected, arguments, dtype, fallbacks)
             result = difference, quantity, tolerance
             if difference <= _AGREEMENT:
