@@ -81,7 +81,7 @@ def test_a_served_run_restarts_once_the_worker_is_back(tmp_path: Path) -> None:
         stack.callback((process := python(*command, PACELINE_INVITATION=served.invitation)).kill)
         return process
 
-    whole = paceline.launch(train, workers=2, runs=str(tmp_path), args=arguments("accelerate", tmp_path))
+    whole = paceline.launch(train, workers=2, runs=str(tmp_path), seed=0, args=arguments("accelerate", tmp_path))
     args = arguments("accelerate", tmp_path, kill_at=7)
     with paceline.serve(workers=2, runs=str(tmp_path), args=args, save_every=2) as served, ExitStack() as stack:
         survivor = join(0)

@@ -121,6 +121,17 @@ def test_the_only_worker_loses_its_link_while_finishing(via: str, tmp_path: Path
         assert_each_example_applied_once(served)
 
 
+def test_the_link_drops_while_a_checkpoint_waits_for_a_delayed_exchange(tmp_path: Path) -> None:
+    local = {"every": 3, "delay": 2, "outer": "SGD:lr=1", "save_every": 1}
+    with (
+        paceline.serve(workers=1, **local, **settings(tmp_path)) as served,
+        FlakyRelay(served.invitation, [(m.Release, 3), (m.Release, 2), (m.Release, 3)]) as relay,
+    ):
+        start(relay.invitation).result(WAIT_S)
+        assert not relay.faults
+        assert_each_example_applied_once(served)
+
+
 def test_another_server_exits_before_the_last_reply_arrives(tmp_path: Path) -> None:
     with (
         paceline.serve(workers=1, servers=2, reconnect_s=1, **settings(tmp_path)) as served,

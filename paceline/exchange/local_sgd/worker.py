@@ -380,8 +380,8 @@ class LocalSGD(Exchange):
 
     def state_dict(self) -> dict[str, Any]:
         """Return each fragment's progress, and the weights that differ from the anchor."""
-        self._publish_edits()
-        self.receive_all()
+        self._client.retry(self._publish_edits)
+        self._client.retry(self.receive_all)
         return {
             "rounds": list(self._inner.steps),
             "met": [self._flushed_steps, self._flushed_run_steps],
