@@ -95,6 +95,7 @@ class Stepper:
         """
         client, exchange = self._context.client, self._context.exchange
         self._context.check_position_known()
+        self._context.state.check_pruning()
         self._context.loops.on_step(is_complete=self.is_due)
         if self._version is None:
             self._version = exchange.version

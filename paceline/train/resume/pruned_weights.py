@@ -16,7 +16,7 @@ PRUNED_ON_ENTRY = (
 
 
 class PrunedWeights:
-    """Create this once the model holds the run's weights, and call `check` after the next batch.
+    """Create this once the model holds the run's weights, and call `check` at the next step.
 
     A pruned layer computes its `weight` in each forward pass, and further pruning ranks that attribute. Without
     `refresh`, it has the initial weights until then. A split model would have to gather every layer for that.

@@ -277,11 +277,14 @@ class WorkerState:
         self._variables.forget_initial()
         self._layers.forget_initial()
 
-    def after_batch(self) -> None:
-        self._has_trained = True
+    def check_pruning(self) -> None:
+        """Warn if the script has pruned between entering the run and its first step. Call this at each step."""
         if self._pruned is not None:
             self._pruned.check()
             self._pruned = None
+
+    def after_batch(self) -> None:
+        self._has_trained = True
         if self.position is not None and self.position["read"]:
             self._variables.warn_reset_counters(self.position["read"])
 
