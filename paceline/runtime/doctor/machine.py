@@ -63,7 +63,7 @@ def _try_devices() -> str:
     """Compute on each device, and describe them."""
     import torch
 
-    torch.ones(1).add(1).item()
+    torch.ones(1, device="cpu").add(1).item()
     if (kind := torch.accelerator.current_accelerator(check_available=True)) is None:
         return f"{cores()} CPU cores, and no accelerator that PyTorch can use"
     names = []
