@@ -89,8 +89,9 @@ def test_a_script_error_is_reported_and_the_weights_are_saved(via: str, tmp_path
 
 
 def test_a_seed_reproduces_its_schedule(tmp_path: Path) -> None:
+    measured = "load", "memory"
     for seed in range(5):
         setting = random_setting(random.Random(seed), "servers", workers=3)
         first, second = (play(setting, seed, tmp_path, moves=2000, faults=0.03) for _ in range(2))
-        decisions = [[each for each in world.records if each[0] != "load"] for world in (first, second)]
-        assert decisions[0] == decisions[1]  # A load record holds measured times.
+        decisions = [[each for each in world.records if each[0] not in measured] for world in (first, second)]
+        assert decisions[0] == decisions[1]
