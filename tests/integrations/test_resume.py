@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import paceline
-from paceline.errors import DataError, Suspended, WorkerLost
+from paceline.errors import DataError, SaveError, Suspended, WorkerLost
 from tests.integrations.scripts import train_resumable as train
 from tests.runtime.test_joining import end, python
 from tests.support.models import difference
@@ -73,6 +73,23 @@ def test_a_killed_worker_restarts_the_run_from_its_checkpoint(script: str, via: 
 
     assert difference(start("killed", kill_at=7).weights(), start("whole").weights()) == 0
     assert (tmp_path / "was-killed").exists()
+
+
+def test_a_lost_best_model_is_not_replaced_by_the_last_one(tmp_path: Path) -> None:
+    def start(name: str, **more: Any) -> Any:
+        args = arguments("trainer", tmp_path / name, **more)
+        return paceline.launch(train, workers=2, runs=str(tmp_path), name=name, args=args, save_every=1000)
+
+    with pytest.raises(Suspended):
+        start("moved", stops=STOPS[-1:])
+    folder = tmp_path / "moved"
+    elsewhere = (folder / "out-0").rename(tmp_path / "elsewhere")
+    with pytest.raises(SaveError, match=r"needs \S+checkpoint-4, which rank 0 does not have"):
+        paceline.launch(train, resume=folder)
+    assert "rank 0 lacks the best checkpoint" in (folder / "log" / "worker-0.log").read_text()
+    assert paceline.Run(folder).weights()
+    (elsewhere / "checkpoint-4").rename(folder / "out-0" / "checkpoint-4")
+    assert difference(paceline.launch(train, resume=folder).weights(), start("whole").weights()) == 0
 
 
 def test_a_served_run_restarts_once_the_worker_is_back(tmp_path: Path) -> None:

@@ -211,6 +211,7 @@ class DistributedTrainer(TrainerFiles):
         if (before := saved["state"]["accumulation"]) != self.args.gradient_accumulation_steps:
             self._checkpoints.keep_global_batch(before, self.args.gradient_accumulation_steps)
         self._progress.load_progress(saved["state"])
+        self._warn_if_best_model_is_missing()
         return saved["state"]["epoch"], saved["drawn"]
 
     def _run_epoch(self, **kwargs: Any) -> None:

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from transformers.trainer_utils import get_last_checkpoint
 
+from paceline.errors import SaveError
 from paceline.integrations.huggingface.process_state import as_one_process
+from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.train.lockstep import Lockstep, rng_state
 
@@ -101,8 +103,26 @@ class TrainerFiles(Base):
             with as_one_process():
                 super()._load_rng_state(checkpoint)
 
+    def _lacks_best_model(self) -> bool:
+        """Return whether the writer lacks the best checkpoint, as after a resume on another machine."""
+        best = self.state.best_model_checkpoint
+        return bool(self._lockstep.broadcast("the best model's files", bool(best) and not any(Path(best).glob("*"))))
+
+    def _warn_if_best_model_is_missing(self) -> None:
+        if self.args.load_best_model_at_end and self._lacks_best_model():
+            notice(
+                f"rank 0 lacks the best checkpoint so far, {self.state.best_model_checkpoint}. Copy it from the "
+                "machine that was rank 0 before. Otherwise training ends with an error, unless a later one is better"
+            )
+
     def _load_best_model(self) -> None:
         best = self.state.best_model_checkpoint
+        if self._lacks_best_model():  # Trainer would keep the last model, except on the workers that have the files.
+            raise SaveError(
+                f"load_best_model_at_end needs {best}, which rank 0 does not have",
+                "copy that folder from the machine that was rank 0 before, or set load_best_model_at_end=False; "
+                "then resume the run",
+            )
         with self._lockstep.writers_copy(best, lambda name: not name.startswith("optimizer")) as folder:
             self.state.best_model_checkpoint = str(folder)
             super()._load_best_model()
