@@ -36,6 +36,13 @@ def test_a_joiner_gets_the_lowest_free_slot() -> None:
         admission.assign_slot(membership(0, 1, 2, 3))
 
 
+def test_a_joiner_gets_its_former_slot_only_if_that_is_free() -> None:
+    admission = Admission(launched=0, slots=3, wait_s=60.0)
+    assert admission.assign_slot(membership(), former={1}) == (1, 0)
+    assert admission.assign_slot(membership(1), former={1}) == (0, 0)
+    assert admission.assign_slot(membership(2), timed_out={0, 1}, former={1}) == (1, 0)
+
+
 def test_slots_of_launched_workers_are_reserved() -> None:
     admission = Admission(launched=2, slots=3, wait_s=60.0)
     assert admission.assign_slot(membership()) == (2, 0)

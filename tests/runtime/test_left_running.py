@@ -117,6 +117,29 @@ def test_detached_commands_run_until_paceline_stop(machines, capsys):
     assert "is not running" in capsys.readouterr().out
 
 
+def test_machines_keep_their_ranks_when_they_return_in_another_order(machines):
+    """Otherwise rank 0's first machine would keep a partly trained model under the name of the final one."""
+
+    def rank_of(machine, log):
+        processes.append(machines.join(machine, log=log))
+        return int(wait_for(lambda: re.search(r"as worker (\d)", machines.output(machine, log)))[1])
+
+    processes = [machines.serve()]
+    assert [rank_of(machine, "first") for machine in "ab"] == [0, 1]
+    machines.wait_until_training(2)
+    assert cli.run(["stop", str(machines.folder)]) == 0
+    assert [process.wait(HANGS_S) for process in processes] == [130, 0, 0]
+    assert all(machines.output(machine, "first").count("partly trained model") == 1 for machine in "ab")
+
+    machines.hurry()
+    processes = [machines.start("server", "-m", "paceline", "serve", "--resume", machines.folder)]
+    machines.read_invitation(machines.folder)
+    wait_for(lambda: "workers: 0 absent, 1 absent" in machines.output("server"))
+    assert [rank_of(machine, "second") for machine in "bc"] == [1, 0]
+    assert [process.wait(HANGS_S) for process in processes] == [0, 0, 0]
+    assert re.search(r"rank 0 has moved from \S+/a to \S+/c\.", machines.output("server"))
+
+
 def test_stop_names_the_problem(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert [cli.run(["stop"]), cli.run(["stop", "runs/absent"])] == [2, 2]

@@ -301,6 +301,13 @@ class Plan(_Tagged):
     stays_local: bool = False
 
 
+class Slot(_Tagged):
+    """The rank `worker` was given to a process whose host name and working folder are `origin`."""
+
+    worker: int = 0
+    origin: str = ""
+
+
 class Join(_Tagged):
     worker: int = 0
     incarnation: int = 0
@@ -412,7 +419,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend | Memory | Progress),
+    | (TrainingStage | Backend | Memory | Progress | Slot),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

@@ -81,7 +81,7 @@ class ProcessTotals:
 
     @property
     def has_left(self) -> bool:
-        return self.doing in ("finished", "failed", "lost")
+        return self.doing in ("finished", "failed", "lost", "absent")
 
     def add(self, event: ev.TypedEvent) -> None:
         self.since_s = self.since_s or event.t
@@ -98,6 +98,10 @@ class ProcessTotals:
                 self.not_finite += self.loss is None
             case ev.Now() if event.doing != self.doing:
                 self.doing, self.since_s = event.doing, event.t
+            case ev.Resume() if not self.has_left:
+                self.doing, self.since_s = "absent", event.t
+            case ev.Start() if self.doing == "absent":
+                self.doing, self.since_s = "starting", event.t
             case ev.Pipeline():
                 self.pipeline = event
             case ev.End():

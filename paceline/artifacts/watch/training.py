@@ -20,7 +20,7 @@ from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, Mark, Points, S
 
 WINDOW_S = 60.0
 WINDOW_STEPS = 20
-LEFT = ("lost", "failed", "finished")
+LEFT = ("lost", "failed", "finished", "absent")
 
 
 def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
@@ -140,6 +140,8 @@ def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) 
         return "finished" if left.reason == "finished" else "lost"
     if run.is_over or run.status == "silent":
         return "stopped" if run.is_over else "silent"
+    if isinstance(log.last(ev.Start, ev.Resume), ev.Resume):
+        return "absent"
     doing = now.doing if isinstance(now := log.last(ev.Start, ev.Now), ev.Now) else "starting"
     return "loading data" if doing == "data" else doing
 

@@ -40,7 +40,7 @@ def request_slot(
     sock = link or transport.connect_to_server(address, token, REPLY_TIMEOUT_S)
     try:
         hello = m.Hello("worker", wanted, -1, pid=os.getpid(), host=transport.host(), protocol=m.PROTOCOL)
-        hello = msgspec.structs.replace(hello, leads_machines=leads_machines, processes=processes)
+        hello = msgspec.structs.replace(hello, leads_machines=leads_machines, processes=processes, origin=_origin())
         answer = transport.ask(sock, hello, m.DECODER, (m.Welcome, m.Abort), REPLY_TIMEOUT_S)
         if isinstance(answer, m.Abort):
             raise by_name(answer.error)(answer.what, answer.fix)
@@ -49,6 +49,14 @@ def request_slot(
         sock.close()
         raise
     return sock, answer
+
+
+def _origin() -> str:
+    try:
+        folder = os.getcwdb().decode(errors="replace")
+    except OSError:  # The folder was deleted.
+        folder = ""
+    return f"{socket.gethostname()}:{folder}"
 
 
 def find_leader(address: str, token: bytes, key: str) -> m.Leader:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from paceline.errors import PacelineError, RunOver
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo
@@ -27,8 +29,11 @@ class Coordinator:
         self.departures = Departures(run, self.startup, self.shutdown)
         self.stages = TrainingStages(run, self.startup)
 
-    def assign_slot(self, wanted: int = -1) -> tuple[int, int]:
-        """Return the rank and incarnation for an external worker, or raise NoPlace or RunOver."""
+    def assign_slot(self, wanted: int = -1, former: Collection[int] = ()) -> tuple[int, int]:
+        """Return the rank and incarnation for an external worker, or raise NoPlace or RunOver.
+
+        The worker gets one of its `former` ranks back if that is free, unless the run needs a lower rank more.
+        """
         run = self.run
         if run.phase in ("saving", "ended") or run.interrupted or (run.training and run.training.updates.stopping):
             raise RunOver("the run is over and accepts no more workers", "start another one: paceline serve JOB.toml")
@@ -37,8 +42,9 @@ class Coordinator:
         may_return = {*self.departures.timed_out, *self.departures.absent}
         if wanted < 0 and run.phase == "running":
             awaited = run.missing.reasons.keys() - run.connected - may_return
-            wanted = min(filter(run.admission.is_external, awaited), default=wanted)
-        return run.admission.assign_slot(run.membership, wanted, may_return)
+            wanted = min(filter(run.admission.is_external, awaited & set(former) or awaited), default=wanted)
+        needed = run.expected if run.phase == "gathering" else set(range(run.workers))
+        return run.admission.assign_slot(run.membership, wanted, may_return, needed & set(former))
 
     def rejoin_status(self, rank: int, incarnation: int) -> m.RejoinStatus:
         """Return whether a worker whose link dropped can connect as this incarnation."""

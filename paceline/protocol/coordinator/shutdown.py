@@ -13,6 +13,10 @@ RANK_ZERO_MISSING = (
     "rank 0 left before the end of its script, so the later code under `if worker.rank == 0:` has not run on any "
     "worker. The run folder has the final weights, in model.safetensors"
 )
+STOPPED_EARLY = (
+    "the run was stopped on its server, so the training loop ends early. Whatever the script evaluates or saves after "
+    "the loop is a partly trained model"
+)
 
 
 class Shutdown:
@@ -30,7 +34,9 @@ class Shutdown:
         if run.phase in ("saving", "ended"):
             return []
         if run.training is not None and run.phase == "running" and run.unfinished:
-            return run.training.receive(min(run.unfinished), 0, m.Stop())
+            joined = [] if run.training.updates.stopping else sorted(filter(run.admission.is_external, run.unfinished))
+            told = broadcast(joined, m.Notice(STOPPED_EARLY)) if run.admission.slots else []
+            return told + run.training.receive(min(run.unfinished), 0, m.Stop())
         if run.standby:
             return self.end_without_workers("", "")
         is_saved = run.checkpoints.number > 0 and run.checkpoints.is_recent

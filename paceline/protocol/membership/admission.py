@@ -32,10 +32,13 @@ class Admission:
     def is_external(self, rank: int) -> bool:
         return rank >= self.launched
 
-    def assign_slot(self, membership: Membership, wanted: int = -1, timed_out: Collection[int] = ()) -> tuple[int, int]:
+    def assign_slot(
+        self, membership: Membership, wanted: int = -1, timed_out: Collection[int] = (), former: Collection[int] = ()
+    ) -> tuple[int, int]:
         """Return a joining worker's rank and first incarnation, or raise NoPlace.
 
-        A `wanted` rank replaces its holder. Otherwise the lowest free rank is used, those of timed-out workers last.
+        A `wanted` rank replaces its holder. Otherwise the lowest free rank is used, with the joiner's `former` ranks
+        first, and those of timed-out workers last.
         """
         free = range(self.launched, self.slots)
         if wanted >= 0:
@@ -48,7 +51,7 @@ class Admission:
             if not vacant:
                 fix = f'allow more with a range, as in workers = "{max(1, self.launched)}:{self.slots + 1}"'
                 raise NoPlace(f"the run is full: all {self.slots} worker slots are taken", fix)
-            rank = min(vacant, key=lambda rank: (rank in timed_out, rank))
+            rank = min(vacant, key=lambda rank: (rank in timed_out, rank not in former, rank))
         return rank, (
             membership.incarnations.get(("worker", rank), -1) // INCARNATIONS_PER_PROCESS + 1
         ) * INCARNATIONS_PER_PROCESS

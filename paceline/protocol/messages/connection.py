@@ -40,6 +40,8 @@ class Hello(Message, frozen=True, tag="Hello"):
     """Whether the joining process leads a complete group of `machines`."""
     processes: int = 0
     """The number of ranks of a joining worker that has its own `parallel` settings."""
+    origin: str = ""
+    """A joining worker's host name and working folder. Unlike `host`, it survives a reboot."""
 
 
 class Welcome(Message, frozen=True, tag="Welcome"):

@@ -152,6 +152,8 @@ def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
         how = f"run this in the script's folder:\n\n    {VARIABLE}={invited} {command}\n"
     else:
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
+    if not (launcher.script.path or launcher.script.module):
+        how += "\nIf the script calls paceline.join() itself, start it with `python script.py` instead."
     return f"{launcher.folder} waits for {count}. On each machine {how}"
 
 

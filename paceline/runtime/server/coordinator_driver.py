@@ -6,7 +6,7 @@ import functools
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from paceline.artifacts import checkpoint_folder
@@ -108,9 +108,9 @@ class CoordinatorDriver:
         if self._coordinator.run.phase != "ended":
             self._execute(self._coordinator.run.abort(error, what, fix))
 
-    def assign_slot(self, wanted: int) -> tuple[int, int]:
+    def assign_slot(self, wanted: int, former: Collection[int]) -> tuple[int, int]:
         """Return the rank and incarnation for a joining worker. Raises NoPlace."""
-        return self._coordinator.assign_slot(wanted)
+        return self._coordinator.assign_slot(wanted, former)
 
     def rejoin_status(self, rank: int, incarnation: int) -> m.RejoinStatus:
         return self._coordinator.rejoin_status(rank, incarnation)

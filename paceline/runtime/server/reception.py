@@ -10,6 +10,9 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.event_types import Slot
+from paceline.artifacts.events.reader import replay
 from paceline.artifacts.run import run_id
 from paceline.comm import transport
 from paceline.comm.transport import Link
@@ -37,10 +40,13 @@ class Reception:
         launched: int,
         coordinator: CoordinatorDriver,
         links: Mapping[Member, Link],
+        log: EventLog,
     ) -> None:
         self.will_restart = False
         self._job, self._session, self._folder, self._addresses = job, session, folder, tuple(addresses)
-        self._coordinator, self._links = coordinator, links
+        self._coordinator, self._links, self._log = coordinator, links, log
+        self._origins = {slot.worker: slot.origin for slot in replay(folder / "events" / "server-0.jsonl", Slot)}
+        """Where each rank last ran, also before a resume. Its own data and the files that it saved are there."""
         self._local_ranks = LocalRanks(transport.host(), launched * job.parallel.ranks)
         self._leaders: dict[str, m.Leader] = {}
 
@@ -53,7 +59,8 @@ class Reception:
             if self.will_restart:
                 raise RunRestarting("the run is restarting from a checkpoint", "join again in a moment")
             must_meet = self._job.machines > 1 and not hello.leads_machines
-            index, incarnation = (-1, -1) if must_meet else self._coordinator.assign_slot(hello.index)
+            former = [rank for rank, origin in self._origins.items() if origin == hello.origin]
+            index, incarnation = (-1, -1) if must_meet else self._coordinator.assign_slot(hello.index, former)
         except (NoPlace, JobError) as error:
             link.send(m.Abort(type(error).__name__, error.what, error.fix))
             return
@@ -63,6 +70,7 @@ class Reception:
             processes = hello.processes if hello.processes > 0 else self._job.parallel.ranks
             local_rank = self._local_ranks.assign(index, hello.host, processes, connected)
             accept(link, msgspec.structs.replace(hello, index=index, incarnation=incarnation))
+            self._record_origin(index, hello, has_trained=resumed is not None or not self._coordinator.is_gathering)
         link.send(
             m.Welcome(
                 index,
@@ -79,6 +87,16 @@ class Reception:
                 local_rank,
             )
         )
+
+    def _record_origin(self, rank: int, hello: m.Hello, has_trained: bool) -> None:
+        earlier, self._origins[rank] = self._origins.get(rank, hello.origin), hello.origin
+        self._log.write("slot", worker=rank, origin=hello.origin)
+        if rank == 0 and hello.index < 0 and has_trained and earlier != hello.origin:
+            text = (
+                f"rank 0 has moved from {earlier} to {hello.origin}. Look there for the files that the script saves "
+                "from now on, such as a Trainer's final model"
+            )
+            self._log.write("notice", text=text)
 
     def answer_rejoin(self, rejoin: m.Rejoin) -> m.RejoinReply:
         """Tell a worker whose link dropped whether it can continue."""

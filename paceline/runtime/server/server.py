@@ -128,7 +128,7 @@ class Server:
                 copies,
                 self._mirrors,
             )
-            self._reception = Reception(job, self._session, folder, addresses, own, self._coordinator, self._links)
+            self._reception = Reception(job, self._session, folder, addresses, own, self._coordinator, self._links, log)
             if job.machines > 1:
                 self._hub = MachineHub(
                     job, self._loop, log, self._coordinator, copies, self._accept, self._connections.notices
