@@ -46,6 +46,7 @@ BENCHMARKS = {
     "soak": "resources",
     "allreduce": "allreduce",
     "allreduce_hosts": "allreduce",
+    "default_saving": "default_saving",
     "saving": "saving",
     "killed_saves": "saving",
     "predictions": "predictions",

@@ -76,7 +76,7 @@ class Commands:
 
 
 @contextlib.contextmanager
-def _commands() -> Iterator[Commands]:
+def new_commands() -> Iterator[Commands]:
     with tempfile.TemporaryDirectory() as folder:
         commands = Commands(Path(folder))
         try:
@@ -87,13 +87,13 @@ def _commands() -> Iterator[Commands]:
                 process.wait(10)
 
 
-def _two_hosts() -> contextlib.AbstractContextManager[list[str]]:
+def two_hosts() -> contextlib.AbstractContextManager[list[str]]:
     return namespaces.star(2, BITS_PER_S, [LATENCY_S] * 2)
 
 
 def plain(recipe: Recipe, copies: int = 1) -> Result:
     """One PyTorch process, or several that do the same work side by side."""
-    with _commands() as commands:
+    with new_commands() as commands:
         for copy in range(copies):
             weights = commands.folder / f"weights-{copy}"
             commands.start(JOBS, json.dumps(recipe), str(weights))
@@ -111,7 +111,7 @@ def post_local_sgd(recipe: Recipe, period: int) -> Result:
 
 
 def _on_gloo(recipe: Recipe, method: str) -> Result:
-    with _two_hosts() as hosts, _commands() as commands:
+    with two_hosts() as hosts, new_commands() as commands:
         weights = commands.folder / "weights"
         gloo = {"DDP_STORE": f"file://{commands.folder}/store", "GLOO_SOCKET_IFNAME": "eth0"}
         gloo["SYNCHRONIZE"] = method
@@ -122,7 +122,7 @@ def _on_gloo(recipe: Recipe, method: str) -> Result:
 
 def on_machines(recipe: Recipe) -> Result:
     """`paceline serve --machines 2` on the first of two hosts, and `paceline join` on each."""
-    with _two_hosts() as hosts, _commands() as commands:
+    with two_hosts() as hosts, new_commands() as commands:
         run = _serve(recipe, commands, hosts[0], machines=2)
         for host in hosts:
             commands.start("paceline", "join", host=host, PACELINE_INVITATION=str(run.folder / "invitation"))
@@ -132,19 +132,22 @@ def on_machines(recipe: Recipe) -> Result:
 
 
 def _serve(recipe: Recipe, commands: Commands, host: str, **settings: object) -> paceline.Run:
-    run = paceline.Run(commands.folder / "run")
-    settings |= {"listen": f"{namespaces.address(0)}:7000", "runs": commands.folder, "name": "run"}
     settings |= {f"args.{key}": value for key, value in recipe._asdict().items()}
-    commands.start(
-        "paceline", "serve", f"{JOBS}:train", *(f"--{key}={value}" for key, value in settings.items()), host=host
-    )
+    return serve(f"{JOBS}:train", commands, host, settings)
+
+
+def serve(script: str, commands: Commands, host: str, settings: dict[str, object]) -> paceline.Run:
+    """Start `paceline serve` on the first host, and wait for its invitation."""
+    run = paceline.Run(commands.folder / "run")
+    settings = settings | {"listen": f"{namespaces.address(0)}:7000", "runs": commands.folder, "name": "run"}
+    commands.start("paceline", "serve", script, *(f"--{key}={value}" for key, value in settings.items()), host=host)
     commands.wait((run.folder / "invitation").exists)
     return run
 
 
 def served(recipe: Recipe) -> Result:
     """`paceline serve --preset auto` on the first of two hosts, and `paceline join` on each."""
-    with _two_hosts() as hosts, _commands() as commands:
+    with two_hosts() as hosts, new_commands() as commands:
         run = _serve(recipe, commands, hosts[0], preset="auto")
         invitation = run.folder / "invitation"
         for rank, host in enumerate(hosts):

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import gpu_report, pages, report, scaling
+from benchmarks import default_saving, gpu_report, pages, report, scaling
 from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
@@ -174,6 +174,11 @@ def test_post_local_sgd_competes_with_its_fastest_run_that_reaches_the_loss(
     best = scaling._best_post_local_sgd(goal)
     assert (best.choice, best.recipe.examples) == (str(period), examples)
     assert "lower bound" in scaling._best_post_local_sgd(goal._replace(loss=0.5)).choice
+
+
+def test_the_cost_of_a_checkpoint_is_the_delay_of_the_steps_around_it() -> None:
+    step_ends_s = [*range(60), *range(62, 200)]  # Steps take 1 s, and the first checkpoint delays one by 2 s.
+    assert default_saving.intervals(step_ends_s, [60, 120, 180]) == ([60, 60], [58, 60])
 
 
 def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:
