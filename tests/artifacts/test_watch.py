@@ -16,6 +16,7 @@ from paceline import cli
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Notice
 from paceline.artifacts.events.resumed_runs import rewind
+from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.watch import terminal
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.artifacts.watch.sampled_log import SampledLog
@@ -64,6 +65,27 @@ def test_diagnosis(tmp_path, times, busy, kind, evidence):
     run = Monitor(tmp_path).complete()
     assert [finding.kind for finding in run.findings] == ([kind] if kind else [])
     assert evidence in run.findings[0].evidence if kind else run.verdict.startswith("No bottleneck")
+
+
+def test_the_loss_leaves_out_a_worker_that_left_and_a_resume_shows_who_is_absent(tmp_path):
+    def shown():
+        with Progress(tmp_path, Console(file=io.StringIO())) as live:
+            live.update()
+            return Monitor(tmp_path).complete(), live._line()
+
+    record(tmp_path)
+    for rank, loss in enumerate([0.25, 1.5]):
+        write(tmp_path, f"worker-{rank}", "log", 1021, step=20, values={"loss": loss})
+    write(tmp_path, "server-0", "leave", 1022, worker=1, reason="it left")
+    run, line = shown()
+    assert run.metrics["loss"] == 0.25
+    assert "loss 0.2500" in line
+    for rank in range(2):
+        write(tmp_path, f"worker-{rank}", "resume", 1030, pause_s=8)
+    write(tmp_path, "worker-0", "start", time.time())
+    run, line = shown()
+    assert [worker.status for worker in run.workers] == ["starting", "absent"]
+    assert line.endswith("workers: 0 starting, 1 absent")
 
 
 def test_a_straggler_is_forgotten_once_it_recovers_or_leaves(tmp_path):

@@ -86,6 +86,8 @@ class ProcessTotals:
     def add(self, event: ev.TypedEvent) -> None:
         self.since_s = self.since_s or event.t
         self.clock.add(event)
+        if self.doing == "absent" and isinstance(event, ev.Start | ev.Step):
+            self.doing, self.since_s = "starting", event.t
         match event:
             case ev.Step():
                 self.steps, self.last_step, self.since_s = self.steps + 1, event, event.t
@@ -98,10 +100,8 @@ class ProcessTotals:
                 self.not_finite += self.loss is None
             case ev.Now() if event.doing != self.doing:
                 self.doing, self.since_s = event.doing, event.t
-            case ev.Resume() if not self.has_left:
+            case ev.Resume():
                 self.doing, self.since_s = "absent", event.t
-            case ev.Start() if self.doing == "absent":
-                self.doing, self.since_s = "starting", event.t
             case ev.Pipeline():
                 self.pipeline = event
             case ev.End():

@@ -148,7 +148,8 @@ class Progress:
 
     def _line(self) -> str:
         workers = numbered(self._totals.processes, "worker")
-        losses = [worker.loss for worker in workers.values() if worker.loss is not None]
+        present = [worker for worker in workers.values() if not worker.has_left]
+        losses = [worker.loss for worker in present or workers.values() if worker.loss is not None]
         loss = f", loss {sum(losses) / len(losses):.4f}" if losses else ""
         rate = sum(map(_rate, workers.values()))
         doing = ", ".join(f"{rank} {_activity(worker)}" for rank, worker in workers.items())

@@ -14,6 +14,7 @@ from paceline.artifacts.events.event_types import ACTIVITIES
 from paceline.artifacts.report.pipeline_timeline import Timeline, most_idle
 from paceline.artifacts.report.prediction_error import Calibration
 from paceline.artifacts.report.summary import Summary
+from paceline.policies.core import NO_WEIGHT
 
 PREDICTED = {
     "step_s": "step",
@@ -150,15 +151,16 @@ def show(summary: Summary, console: Console) -> None:
         show_table(predicted(summary.calibration), console)
     if summary.stolen > STEAL_THRESHOLD:
         print_text(console, describe_steal(summary.stolen), style="yellow")
-    discarded = ", ".join(f"{count} {reason}" for reason, count in summary.discarded.items()) or "none"
+    explained = {NO_WEIGHT: "without examples (filler or skipped batches)"}
+    discarded = ", ".join(f"{count} {explained.get(reason, reason)}" for reason, count in summary.discarded.items())
     skipped = sum(epoch.skipped for epoch in summary.epochs)
     epochs = sum(1 for epoch in summary.epochs if epoch.examples)
     whole = sum(1 for epoch in summary.epochs if epoch.used == epoch.examples > 0)
     used = f"; complete epochs: {whole} of {epochs}" if epochs else ""
     totals = (
         f"{summary.policy}: {summary.updates} updates, {number(summary.examples)} examples in "
-        f"{in_seconds(summary.seconds)} ({number(summary.examples_per_s)}/s); discarded gradients: {discarded}"
-        f"{used}" + (f", {skipped} examples skipped" if skipped else "")
+        f"{in_seconds(summary.seconds)} ({number(summary.examples_per_s)}/s); discarded gradients: "
+        f"{discarded or 'none'}{used}" + (f", {skipped} examples skipped" if skipped else "")
     )
     console.print(Text(totals))
 

@@ -80,7 +80,8 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
         "checkpoints": coordinator.counts[ev.Cut] - coordinator.counts[ev.CutFailed],
         "failures": sum(mark.kind == "failure" for mark in run.timeline),
     }
-    run.charts, rates = list(metrics.logged_charts(logged, active, axes)), metrics.learning_rate_chart(steps, axes)
+    stayed = [rank for rank in active if _departure(rank, coordinator) in ("", "finished")] or list(active)
+    run.charts, rates = list(metrics.logged_charts(logged, stayed, axes)), metrics.learning_rate_chart(steps, axes)
     if rates.last is not None:
         run.figures["learning_rate"] = rates.last
     run.charts.insert(sum("loss" in chart.metric.lower() for chart in run.charts[:2]), rates)
@@ -130,18 +131,24 @@ def _recent_steps(log: SampledLog) -> list[ev.Step]:
     return steps[::-1]
 
 
+def _departure(rank: int, coordinator: SampledLog) -> str:
+    """Return why a worker has left, or "" if it is in the run."""
+    changes: list[ev.Join | ev.Leave] = [*coordinator.rare(ev.Join), *coordinator.rare(ev.Leave)]
+    last = max((e for e in changes if e.worker == rank), key=lambda e: e.t, default=None)
+    return last.reason if isinstance(last, ev.Leave) else ""
+
+
 def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) -> str:
+    if log.tail and isinstance(log.tail[-1], ev.Resume):
+        return "absent"
     if isinstance(log.last(ev.Start, ev.Error), ev.Error):
         return "failed"
     if isinstance(log.last(ev.Start, ev.End), ev.End):
         return "finished"
-    changes: list[ev.Join | ev.Leave] = [*coordinator.rare(ev.Join), *coordinator.rare(ev.Leave)]
-    if isinstance(left := max((e for e in changes if e.worker == rank), key=lambda e: e.t, default=None), ev.Leave):
-        return "finished" if left.reason == "finished" else "lost"
+    if reason := _departure(rank, coordinator):
+        return "finished" if reason == "finished" else "lost"
     if run.is_over or run.status == "silent":
         return "stopped" if run.is_over else "silent"
-    if isinstance(log.last(ev.Start, ev.Resume), ev.Resume):
-        return "absent"
     doing = now.doing if isinstance(now := log.last(ev.Start, ev.Now), ev.Now) else "starting"
     return "loading data" if doing == "data" else doing
 
