@@ -41,7 +41,7 @@ class Hub:
 
     def __init__(self, folder: Path, scheme: str, stack: contextlib.ExitStack) -> None:
         listener, self.address = transport.bind(f"{scheme}:127.0.0.1:0")
-        self.events, self.stack = folder / "events", stack
+        self.events, self.stack = folder / "server-0.jsonl", stack
         job = Job(workers=3, lease_s=1000.0, start_s=1000.0)
         self.server = Server(0, job, listener, TOKEN, EventLog(self.events), lambda: None, folder)
         self.threads = stack.enter_context(ThreadPoolExecutor(4))
