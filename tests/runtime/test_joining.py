@@ -118,6 +118,8 @@ def test_workers_come_and_go_while_others_train(tmp_path: Path) -> None:
         assert code == 0
         greeting, *warnings = said.splitlines(keepends=True)
         assert greeting == joined(served, 0, 1)
+        (stopped,) = (line for line in warnings if "the run was stopped on its server" in line)
+        warnings.remove(stopped)
         if warnings:  # A newcomer can leave an epoch's last step with fewer batches than workers.
             (warning,) = warnings
             assert "worker 0 has no batch for an epoch's last step" in warning
