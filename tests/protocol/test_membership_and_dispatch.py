@@ -193,7 +193,8 @@ def test_returned_batches_go_to_a_stalled_worker() -> None:
     assert settle(made, first) == []
     settle(made, second, "skipped")
     assert settle(made, again) == []
-    assert stand(made, 2) == dispatch.EpochEnded(0, 2, 2)
+    assert take(made, 2, wait=True) == [Paused(2)], "worker 1 may yet step on the batch that it skipped"
+    assert stand(made, 1) == dispatch.EpochEnded(0, 2, 2)
 
 
 def test_batches_of_a_failed_worker_are_reassigned() -> None:
@@ -220,7 +221,8 @@ def test_no_worker_left_does_not_end_the_epoch() -> None:
     dispatch.step(made, dispatch.AddWorker(0, 1))
     again = [grant(made, 0), grant(made, 0)]
     assert sorted(positions(again)) == [1, 2]
-    assert [settle(made, g) for g in again][-1] == [dispatch.EpochEnded(0, 3, 0)]
+    assert [settle(made, g) for g in again] == [[], []]
+    assert stand(made, 0) == dispatch.EpochEnded(0, 3, 0)
 
 
 def test_fixed_deals_batches_in_turn() -> None:

@@ -6,6 +6,7 @@ import copy
 import itertools
 import math
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
@@ -397,8 +398,44 @@ def test_a_script_may_accumulate_up_to_the_length_of_its_loader(via: str, drop_l
     assert difference(run.weights(), values(plain[0])) < 1e-12
 
 
+@pytest.fixture
+def lagging(monkeypatch: pytest.MonkeyPatch) -> Callable[[Any], Any]:
+    """Return a function of a worker that makes rank 2 report the end of each epoch late, as on a busy host."""
+    late, wait_for_batch = list[WorkerProtocol](), WorkerProtocol._wait_for_batch
+
+    def delayed(protocol: WorkerProtocol, epoch: int) -> Any:
+        time.sleep(0.3 if protocol in late else 0)
+        return wait_for_batch(protocol, epoch)
+
+    def mark(worker: Any) -> Any:
+        if worker.rank == 2:
+            late.append(worker._context.client.protocol)
+        return worker
+
+    monkeypatch.setattr(WorkerProtocol, "_wait_for_batch", delayed)
+    return mark
+
+
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
-def test_a_step_may_follow_the_loop(via: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_all_workers_are_in_the_step_after_a_pass_without_steps(via: str, lagging: Any, tmp_path: Path) -> None:
+    data = TensorDataset(*regression(24))
+
+    def train(prepare: Any, batch: int) -> nn.Module:
+        model, loader = small_model(), DataLoader(data, batch_size=batch)
+        model, optimizer, loader = prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
+        list(loader)
+        for x, y in loader:
+            optimizer.zero_grad()
+            mse(model, x, y).backward()
+            optimizer.step()
+        return model
+
+    run = launch_threads(lambda worker: train(lagging(worker).prepare, 4), workers=3, via=via, runs=tmp_path)
+    assert difference(run.weights(), values(train(lambda *parts: parts, 12))) < 1e-12
+
+
+@pytest.mark.parametrize("via", ["servers", "allreduce"])
+def test_a_step_may_follow_the_loop(via: str, lagging: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """Descent on the whole data: all workers make one step together after each pass."""
 
     def descend(model: nn.Module, optimizer: torch.optim.Optimizer, loader: Any) -> None:
@@ -414,7 +451,7 @@ def test_a_step_may_follow_the_loop(via: str, tmp_path: Path, capfd: pytest.Capt
         return model, torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(data, batch_size=batch)
 
     notice.cache_clear()
-    run = launch_threads(lambda worker: descend(*worker.prepare(*parts(4))), workers=3, via=via, runs=str(tmp_path))
+    run = launch_threads(lambda w: descend(*lagging(w).prepare(*parts(4))), workers=3, via=via, runs=str(tmp_path))
     descend(*(plain := parts(12)))
     assert difference(run.weights(), values(plain[0])) < 1e-12
     assert run.metrics["updates"] == 3

@@ -5,7 +5,8 @@ Each assignment has an id, its *grant*. It ends up used in an update, skipped (n
 finite), or returned for reassignment (its worker failed or only peeked at it, or its gradient was discarded).
 
 An epoch ends when no batch is left or in flight and the workers of the last batches have asked for more. Until they
-ask, their scripts may still clamp weights or step another optimizer on the same batch.
+ask, their scripts may still clamp weights or step another optimizer on the same batch. Skipped batches count too,
+because a step after the loop may use their gradients, and must not begin without one of the workers.
 """
 
 from __future__ import annotations
@@ -167,12 +168,13 @@ class BatchDispatcher:
     """The reserved batches of this epoch that were cut by `shares`."""
     pool: deque[Range] = field(default_factory=deque)
     reserved: dict[int, deque[Range]] = field(default_factory=dict)
+    """The batches held for each worker that takes part in this epoch, until it leaves the epoch."""
     in_flight: dict[int, tuple[int, tuple[Range, ...]]] = field(default_factory=dict)
     deferred: set[int] = field(default_factory=set)
     """The in-flight batches that the next update will use."""
     stalled: dict[int, int] = field(default_factory=dict)
     busy: set[int] = field(default_factory=set)
-    """Workers that have used a batch and have not stalled or left the epoch since."""
+    """Workers that have used or skipped a batch and have not stalled or left the epoch since."""
     epoch_sizes: dict[int, int] = field(default_factory=dict)
     stopped: bool = False
     next_grant: int = 0
@@ -216,10 +218,10 @@ def step(state: BatchDispatcher, event: Event) -> list[Action]:
             examples = sum(count(state.in_flight.pop(g)[1]) for g in owned)
             if outcome == "used":
                 state.used += examples
-                if owned and worker in state.reserved and worker not in state.stalled:
-                    state.busy.add(worker)
             else:
                 state.skipped += examples
+            if owned and worker in state.reserved and worker not in state.stalled:
+                state.busy.add(worker)
             return _maybe_end_epoch(state)
         case LeaveEpoch(worker, epoch):
             state.busy.discard(worker)
@@ -440,6 +442,7 @@ def _assign(state: BatchDispatcher, worker: int) -> Assigned | None:
     ranges = (queue.popleft(),) if is_divided else _pop_batch(state, queue, worker)
     grant, state.next_grant = state.next_grant, state.next_grant + 1
     state.in_flight[grant] = (worker, ranges)
+    state.reserved.setdefault(worker, deque())
     return Assigned(worker, grant, state.epoch, ranges)
 
 
