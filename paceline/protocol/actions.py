@@ -10,6 +10,9 @@ from paceline.protocol import messages as m
 from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership.leases import Member
 
+LEFT_ON_REQUEST = "it was stopped on its machine"
+"""The reason in the `leave` event of a worker whose user ended it, which is no failure."""
+
 
 @dataclass(frozen=True, slots=True)
 class SendTo:

@@ -76,8 +76,9 @@ def test_the_loss_leaves_out_a_worker_that_left_and_a_resume_shows_who_is_absent
     record(tmp_path)
     for rank, loss in enumerate([0.25, 1.5]):
         write(tmp_path, f"worker-{rank}", "log", 1021, step=20, values={"loss": loss})
-    write(tmp_path, "server-0", "leave", 1022, worker=1, reason="it left")
+    write(tmp_path, "server-0", "leave", 1022, worker=1, reason="it was stopped on its machine")
     run, line = shown()
+    assert run.figures["failures"] == 0
     assert run.metrics["loss"] == 0.25
     assert "loss 0.2500" in line
     for rank in range(2):

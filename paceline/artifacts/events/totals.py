@@ -11,6 +11,8 @@ from paceline.artifacts.events.time_left import LoopClock
 
 RECENT_S = 10.0
 STALLED_S = 5.0
+DEPARTED = ("finished", "failed", "lost", "absent")
+"""The states of a worker that is no longer in the run."""
 
 
 def per_second(examples: float, seconds: float) -> float:
@@ -81,7 +83,7 @@ class ProcessTotals:
 
     @property
     def has_left(self) -> bool:
-        return self.doing in ("finished", "failed", "lost", "absent")
+        return self.doing in DEPARTED
 
     def add(self, event: ev.TypedEvent) -> None:
         self.since_s = self.since_s or event.t

@@ -11,16 +11,16 @@ import msgspec
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import numbered
 from paceline.artifacts.events.time_left import LoopClock, estimate_run
-from paceline.artifacts.events.totals import Throughput
+from paceline.artifacts.events.totals import DEPARTED, Throughput
 from paceline.artifacts.watch import machines, metrics
 from paceline.artifacts.watch.curves import Axes, averaged, slopes
 from paceline.artifacts.watch.diagnosis import diagnose
 from paceline.artifacts.watch.sampled_log import SampledLog
 from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, Mark, Points, ServerState, Snapshot, WorkerState
+from paceline.protocol.actions import LEFT_ON_REQUEST
 
 WINDOW_S = 60.0
 WINDOW_STEPS = 20
-LEFT = ("lost", "failed", "finished", "absent")
 
 
 def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
@@ -51,7 +51,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     active = {
         w.worker: each
         for w, each in zip(run.workers, recent.values(), strict=True)
-        if w.status not in LEFT or (each and each[-1].t > until_s - WINDOW_S)
+        if w.status not in DEPARTED or (each and each[-1].t > until_s - WINDOW_S)
     }
     from_s = min((each[0].t for each in active.values() if each), default=0.0)
     run.servers = [_server(index, log, from_s, until_s, seconds) for index, log in servers.items() if log.tail]
@@ -62,7 +62,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     for mark in run.timeline:
         mark.step = axes.step(mark.at)
     clocks = {rank: _loop_clock(log, steps[rank]) for rank, log in workers.items()}
-    training = [w.worker for w in run.workers if run.status == "running" and w.status not in LEFT]
+    training = [w.worker for w in run.workers if run.status == "running" and w.status not in DEPARTED]
     run.progress = estimate_run([clocks[rank] for rank in training], clocks.values())
     memory = machines.memory_history(workers, servers)
     run.memory = [machines.memory_state(name, samples[-1]) for name, samples in memory.items()]
@@ -221,7 +221,9 @@ def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
     yield from (Mark(clock(e.t), "info", "The run resumed") for e in rare(ev.Resume))
     yield from (Mark(clock(e.t), "info", f"Worker {e.worker} joined") for e in rare(ev.Join) if clock(e.t) > 0)
     for e in rare(ev.Leave):
-        if e.reason != "finished":
+        if e.reason == LEFT_ON_REQUEST:
+            yield Mark(clock(e.t), "info", f"Worker {e.worker} left: {e.reason}")
+        elif e.reason != "finished":
             yield Mark(clock(e.t), "failure", f"Worker {e.worker} left: {e.reason}")
     for name, log in logs.items():
         yield from (Mark(clock(e.t), "failure", f"{name}: {e.message}") for e in log.rare(ev.Error))

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from paceline.errors import PacelineError, WorkerLost
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, SendTo, notice
+from paceline.protocol.actions import LEFT_ON_REQUEST, Action, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import UNPREPARED, RunState
@@ -46,7 +46,7 @@ class Departures:
             backend = run.training.backend
             must_stay = backend.needs_finished_workers
             if early and is_optional and (has_others or not must_stay):
-                return [*self.remove_optional(rank, incarnation, "it left", now_s), self._goodbye(rank)]
+                return [*self.remove_optional(rank, incarnation, LEFT_ON_REQUEST, now_s), self._goodbye(rank)]
             if not has_others and (must_stay or not run.standby):
                 run.standby.add(rank)
                 # The first worker may have changed buffers after its last step, as when it alone calibrates.
@@ -57,7 +57,7 @@ class Departures:
                 run.standby.add(rank)
                 return run.retire(rank, "finished") + run.training.end_turn()
         elif is_optional:
-            reason = "it left" if early else UNPREPARED
+            reason = LEFT_ON_REQUEST if early else UNPREPARED
             return [*self.remove_optional(rank, incarnation, reason, now_s), self._goodbye(rank)]
         out = [] if rank in run.registered else [self._warn_unprepared(rank, has_others)]
         out += [*run.remove(rank, incarnation, "finished"), self._goodbye(rank)]

@@ -35,8 +35,7 @@ class Shutdown:
             return []
         if run.training is not None and run.phase == "running" and run.unfinished:
             joined = [] if run.training.updates.stopping else sorted(filter(run.admission.is_external, run.unfinished))
-            told = broadcast(joined, m.Notice(STOPPED_EARLY)) if run.admission.slots else []
-            return told + run.training.receive(min(run.unfinished), 0, m.Stop())
+            return broadcast(joined, m.Notice(STOPPED_EARLY)) + run.training.receive(min(run.unfinished), 0, m.Stop())
         if run.standby:
             return self.end_without_workers("", "")
         is_saved = run.checkpoints.number > 0 and run.checkpoints.is_recent
