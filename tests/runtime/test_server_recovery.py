@@ -50,16 +50,20 @@ def test_recovery_reaches_the_same_weights(
         assert kinds == ["update", "cut"] * (updates - 1) + ["update"], "no update waits for more than one cut"
 
 
-def test_a_joined_worker_restarts_itself(tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["paceline join benchmarks.killed:train", "joins_itself"])
+def test_a_joined_worker_restarts_itself(command: str, tmp_path: Path) -> None:
+    script = "import paceline, benchmarks.killed\nbenchmarks.killed.train(paceline.join())"
+    (tmp_path / "joins_itself.py").write_text(script)
     trial = Trial("server", "bsp", 9, 0.0, 1)
     settings = trial.settings(tmp_path) | {"workers": 1, "args": {"killed": str(tmp_path / "killed")}}
     with paceline.serve(**settings, progress=False) as served:
-        joined = python("paceline", "join", "benchmarks.killed:train", PACELINE_INVITATION=served.invitation)
+        joined = python(*command.split(), PACELINE_INVITATION=served.invitation, PYTHONPATH=str(tmp_path))
         trial.kill(tmp_path, 0, lambda: True)
         run = served.wait()
     code, said = end(joined)
     assert code == 0
     assert "restarting this worker" in said
+    assert "Traceback" not in said
     assert kills.examples(run.folder) == kills.expected()
 
 

@@ -107,16 +107,20 @@ class RestartableJoin:
 
     def restart_after(self, error: BaseException | None) -> None:
         """Replace this process with a new run of its command if `error` calls for that. Otherwise return."""
+        if (reason := self._restart_reason(error)) is not None:
+            job = self.joined.slot.spec.to_job()
+            self._restart(reason, job.reconnect_s or job.start_s)
+
+    def _restart_reason(self, error: BaseException | None) -> RestartRequired | None:
         group = self.joined.group
         is_spared = isinstance(group, MachineGroup) and group.is_peer_preempted and not group.is_preempted
         if is_spared and isinstance(error, Suspended | Interrupted):
             error = RestartRequired("another machine has left after SIGTERM")
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
-            return
+            return None
         if isinstance(error, RankTaken) and self._has_fixed_rank:
-            return  # It would evict its own replacement.
-        job = self.joined.slot.spec.to_job()
-        self._restart(error, job.reconnect_s or job.start_s)
+            return None  # It would evict its own replacement.
+        return error
 
     def _restart(self, error: RestartRequired, wait_s: float) -> NoReturn:
         logger.warning("%s; restarting this worker to rejoin the run", error.what)
@@ -129,8 +133,17 @@ class RestartableJoin:
 
     def restart_at_exit(self) -> None:
         """Restart a script that dies of RestartRequired. Notebooks and programs that catch it are left alone."""
-        if runs_from_file():
-            atexit.register(lambda: self.restart_after(_uncaught_error()))
+        if not runs_from_file():
+            return
+        print_error = sys.excepthook
+
+        def print_unless_restarting(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+            # The fix in a restart's error would make the user start a second worker.
+            if self._restart_reason(_uncaught_error()) is None:
+                print_error(kind, error, trace)
+
+        sys.excepthook = print_unless_restarting
+        atexit.register(lambda: self.restart_after(_uncaught_error()))
 
 
 def wait_for_slot(invited: str, rank: int, wait_s: float, processes: int = 0) -> Slot:
