@@ -89,6 +89,23 @@ def test_the_loss_leaves_out_a_worker_that_left_and_a_resume_shows_who_is_absent
     assert line.endswith("workers: 0 starting, 1 absent")
 
 
+def test_a_resumed_run_does_not_announce_its_past(tmp_path):
+    record(tmp_path)
+    write(tmp_path, "server-0", "join", 1021, worker=0, incarnation=1)
+    write(tmp_path, "server-0", "resume", 1030, pause_s=8)
+    write(tmp_path, "server-0", "join", 1031, worker=1, incarnation=1)
+    with Progress(tmp_path, Console(file=(output := io.StringIO()))):
+        pass
+    assert output.getvalue() == "worker 1 has joined again\n"
+
+
+@pytest.mark.parametrize(("error", "failures"), [("Suspended", 0), ("SaveError", 1)])
+def test_a_suspended_run_has_not_failed(tmp_path, error, failures):
+    record(tmp_path)
+    write(tmp_path, "server-0", "error", 1021, type=error, message="the run ended")
+    assert Monitor(tmp_path).complete().figures["failures"] == failures
+
+
 def test_a_straggler_is_forgotten_once_it_recovers_or_leaves(tmp_path):
     record(tmp_path, CASES["straggler"][0], steps=range(100))
     monitor = Monitor(tmp_path)

@@ -108,21 +108,27 @@ class Progress:
     def _poll(self) -> None:
         for name, path in paths(self._folder).items():
             follower = self._followers.setdefault(name, LogFollower(path))
+            news: list[tuple[str, str]] = []
             for event in _new_events(follower):
                 self._totals.add(name, event)
-                if name == "server-0":
-                    self._announce(event)
+                if isinstance(event, ev.Resume):  # An earlier command has shown what came before.
+                    news.clear()
+                elif name == "server-0":
+                    news += self._announcements(event)
                 elif isinstance(event, ev.Arrangement) and event.is_joined and event.choosing_s:
-                    self._print(f"chosen: {event.way}; machine 0 prints the candidates", "green")
+                    news.append((f"chosen: {event.way}; machine 0 prints the candidates", "green"))
+            for text, style in news:
+                self._print(text, style)
 
-    def _announce(self, event: ev.TypedEvent) -> None:
+    def _announcements(self, event: ev.TypedEvent) -> Iterator[tuple[str, str]]:
+        """Yield the text and the style of what the display says about an event of the coordinator."""
         match event:
             case ev.Notice():
-                self._print(event.text, "yellow")
+                yield event.text, "yellow"
             case ev.Leave() if event.reason != "finished":
-                self._print(f"worker {event.worker} has left: {event.reason}", "yellow")
+                yield f"worker {event.worker} has left: {event.reason}", "yellow"
             case ev.Join() if event.incarnation or self._totals.versions:
-                self._print(f"worker {event.worker} has joined{' again' if event.incarnation else ''}", "green")
+                yield f"worker {event.worker} has joined{' again' if event.incarnation else ''}", "green"
 
     def _headline(self, separator: str) -> str:
         updates = self._count.format(self._totals.earlier_updates + sum(self._totals.versions.values()))
@@ -139,7 +145,7 @@ class Progress:
         shown.min_width = min(len(title), self._console.width)  # The title would wrap at the table's width.
         shown.columns[5].justify = "left"
         for rank, worker in numbered(self._totals.processes, "worker").items():
-            epoch, steps = (step.epoch, step.step + 1) if (step := worker.last_step) else (0, 0)
+            epoch, steps = (step.epoch + 1, step.step + 1) if (step := worker.last_step) else (0, 0)
             loss = "-" if worker.loss is None else f"{worker.loss:.4f}"
             since_s = time.time() - worker.since_s
             doing = _activity(worker) + (f" {since_s:.0f} s" if since_s >= 2 else "")

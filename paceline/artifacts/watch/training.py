@@ -17,6 +17,7 @@ from paceline.artifacts.watch.curves import Axes, averaged, slopes
 from paceline.artifacts.watch.diagnosis import diagnose
 from paceline.artifacts.watch.sampled_log import SampledLog
 from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, Mark, Points, ServerState, Snapshot, WorkerState
+from paceline.errors import Suspended
 from paceline.protocol.actions import LEFT_ON_REQUEST
 
 WINDOW_S = 60.0
@@ -226,5 +227,7 @@ def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
         elif e.reason != "finished":
             yield Mark(clock(e.t), "failure", f"Worker {e.worker} left: {e.reason}")
     for name, log in logs.items():
-        yield from (Mark(clock(e.t), "failure", f"{name}: {e.message}") for e in log.rare(ev.Error))
+        for error in log.rare(ev.Error):
+            is_orderly = error.type == Suspended.__name__
+            yield Mark(clock(error.t), "info" if is_orderly else "failure", f"{name}: {error.message}")
         yield from (Mark(clock(e.t), "failure", f"{e.lost}; restarting {e.how}") for e in log.rare(ev.Again))

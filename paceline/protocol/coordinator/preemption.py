@@ -124,7 +124,7 @@ class Preemption:
             member = run.training.updates.workers.get(rank) if run.training is not None else None
             if member is not None and member.incarnation == incarnation:
                 run.reconnect_s[rank] = 0.0  # Its replica will not come back.
-                what = f"worker {rank} left after SIGTERM, and {outcome}"
+                what = f"worker {rank} left after SIGTERM or SIGHUP, and {outcome}"
                 out.append(SendTo(("worker", rank), m.Abort(error, what, "start the worker again to rejoin")))
         return out
 
