@@ -49,7 +49,7 @@ def train(worker):
                 scheduler.step()
 
 
-def positions(folder, rank=1):
+def positions(folder, rank):
     steps = replay(folder / f"events/worker-{rank}.jsonl", ev.Step)
     return [(e.position.unit, e.position.number, e.position.total, e.position.share) for e in steps]
 
@@ -75,7 +75,8 @@ def test_positions_and_learning_rates_continue_after_a_resume(tmp_path, loop, da
     folder = launch_threads(train, **settings).folder
     launch_threads(train, resume=folder, **settings)  # It repeats the steps after the checkpoint.
     run = Monitor(folder).complete()
-    assert (positions(folder), str(run.progress)) == LOOPS[loop, data]
+    foremost = list(map(max, positions(folder, 0), positions(folder, 1)))
+    assert (foremost, str(run.progress)) == LOOPS[loop, data]
     assert 7 <= next(mark.step for mark in run.timeline if mark.text == "The run resumed") < 12
     assert run.charts[0].by_step == {"learning rate": [(step + 1, 1e-3 / 2**step) for step in range(12)]}
 
@@ -89,6 +90,22 @@ def test_workers_of_any_speed_follow_the_common_epoch(tmp_path):
     run = launch_threads(train, runs=tmp_path, when="asp", slow={1: 20.0}, args={"loop": "epochs", "slow": True})
     both = sorted(positions(run.folder, 0) + positions(run.folder, 1))
     assert both == [("epoch", 1 + i // 8, 3, (1 + i % 8) / 8) for i in range(24)]
+
+
+def test_the_batches_of_a_departed_worker_count_when_they_are_trained_on(tmp_path):
+    def leave_after_two_steps(worker):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+        model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.ones(20, 1)))
+        for x in loader:
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if worker.rank == 1 and worker.version == 2:
+                return
+
+    run = launch_threads(leave_after_two_steps, runs=tmp_path)
+    assert [share for *_, share in positions(run.folder, 0)][2:] == [done / 20 for done in range(5, 21)]
 
 
 def record(folder, times_s, position, rank=0, first=0):

@@ -281,6 +281,11 @@ def count(ranges: Iterable[Range]) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
+def count_assigned(state: BatchDispatcher) -> int:
+    """Return the number of this epoch's examples that are used, skipped or in flight."""
+    return state.used + state.skipped + sum(count(ranges) for _, ranges in state.in_flight.values())
+
+
 def batches_per_epoch(examples: int, batches: Collection[int], drop_last: bool, is_even: bool = False) -> int:
     """Return how many batches the first worker gets from round-robin assignment with these batch sizes."""
     whole, rest = divmod(examples, sum(batches))

@@ -48,7 +48,9 @@ class Epochs:
                     for rank in [rank for rank, last in self._finished.items() if last < epoch]:
                         del self._finished[rank]
                         out.append(notice(f"worker {rank} {EARLY_EXIT_WARNING}"))
-                    out.append(SendTo(("worker", worker), m.Batch(grant, epoch, ranges, speed=self._speed(worker))))
+                    assigned = batches.count_assigned(self.dispatcher)
+                    batch = m.Batch(grant, epoch, ranges, speed=self._speed(worker), assigned=assigned)
+                    out.append(SendTo(("worker", worker), batch))
                 case batches.NoBatch(worker):
                     out.append(SendTo(("worker", worker), m.NoBatch(self.dispatcher.epoch)))
                 case batches.EpochOver(worker, epoch, stopped):

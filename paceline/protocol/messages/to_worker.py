@@ -103,6 +103,8 @@ class Batch(Message, frozen=True, tag="Granted"):
     now: WeightsSent | None = None
     speed: float = 1.0
     """The sum of the workers' batch sizes, relative to that at the start."""
+    assigned: int = 0
+    """How many of the epoch's examples all workers have received so far, including these."""
 
 
 class NoBatch(Message, frozen=True, tag="Empty"):

@@ -40,7 +40,7 @@ class DispatchedSource(BatchSource):
         self._counted: int | None = None
         self._reassigned: m.Batch | None = None
         self._prefetched: deque[tuple[int, int | None, int]] = deque()
-        """The grant, the examples and the end in the epoch's order of each batch that the loop has yet to receive."""
+        """The grant, the examples and `Batch.assigned` of each batch that the loop has yet to receive."""
         self._reached = 0
         self._has_processes = copy_loader(loader)[1].num_workers > 0
         self._granted: list[Ranges] = []
@@ -84,12 +84,12 @@ class DispatchedSource(BatchSource):
     def pop_grant(self) -> tuple[int | None, int | None]:
         if not self._prefetched:
             return None, None
-        grant, examples, end = self._prefetched.popleft()
-        self._reached = max(self._reached, end)  # A reassigned batch lies further back.
+        grant, examples, assigned = self._prefetched.popleft()
+        self._reached = max(self._reached, assigned)  # The count falls when a worker returns batches.
         return grant, examples
 
     def share_read(self, read: int, length: int) -> float:
-        """Batches are assigned in order, so the newest one tells how far all workers together have come."""
+        """Return how far all workers together have come."""
         return self._reached / (len(self._order) or 1)
 
     def pop_unread_grants(self) -> tuple[int, ...]:
@@ -116,8 +116,7 @@ class DispatchedSource(BatchSource):
         while (granted := self._next_grant()) is not None:
             (items, is_filler), self.speed = self._items(granted.ranges), granted.speed
             count = len(items) if isinstance(items, list | tuple) else None
-            end = max((stop for _, stop in granted.ranges), default=0)
-            self._prefetched.append((granted.grant, 0 if is_filler else count, end))
+            self._prefetched.append((granted.grant, 0 if is_filler else count, granted.assigned))
             yield items
 
     def _items(self, ranges: Ranges) -> tuple[Any, bool]:
