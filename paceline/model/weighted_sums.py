@@ -67,6 +67,11 @@ def buffer_mean(terms: Sequence[tuple[float, Tensor]]) -> Tensor:
     return torch.where(is_common, first.to(total.dtype), total)
 
 
+def is_binary(mask: Tensor) -> bool:
+    """Return whether all elements are 0 or 1. The mean of masks that differ has other values."""
+    return bool(((mask == 0) | (mask == 1)).all())
+
+
 def combine(chunk: Chunk, parts: Sequence[tuple[float, Packed]], scratch: Tensor | None = None) -> list[Packed]:
     """Return the weighted sum of each slice that any term has. Missing slices count as zero."""
     if len({part.positions for _, part in parts}) == 1:

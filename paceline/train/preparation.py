@@ -211,7 +211,7 @@ class Preparation:
                 functools.partial(stepper.step, optimizer_index),
                 functools.partial(self._context.exchange.optimizer_state, optimizer_index),
                 stepper.windows[optimizer_index].tables,
-                functools.partial(self._context.in_flight.forget, optimizer_index),
+                functools.partial(stepper.on_zero_grad, optimizer_index),
                 add_group,
                 self._context.exchange.optimizer_home,
             )
@@ -258,7 +258,8 @@ class Preparation:
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
-        if job.max_workers * job.accumulate * job.parallel.fsdp > 1 or stepper.fetch_check.is_active:
+        stepper.kept_check.is_active = job.max_workers > 1 or self._context.state.is_tracked
+        if job.accumulate * job.parallel.fsdp > 1 or stepper.kept_check.is_active:
             cleanup.enter_context(backward_passes.observing(stepper.before_backward, stepper.after_backward))
         if job.max_workers > 1:
             self._watch_gradients(prepared)

@@ -22,7 +22,7 @@ from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.fetch_order import FetchOrderCheck
 from paceline.train.checks.hyperparameters import SettingsRecorder
-from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks
+from paceline.train.checks.local_gradients import KeptGradientCheck, LocalGradientCheck, watch_hooks
 from paceline.train.checks.loss_reduction import ReductionCheck
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.context import WorkerContext
@@ -72,7 +72,7 @@ class Stepper:
         is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
         self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
-        self.fetch_check = FetchOrderCheck(self.report)
+        self.fetch_check, self.kept_check = FetchOrderCheck(self.report), KeptGradientCheck(self.report)
         self.buffer_check = AveragedBufferCheck(self.report, lambda: context.exchange.wait())
         self.mask_check: BlendedMaskCheck | None = None
         self.schedule_checks: list[ScheduleLengthCheck] = []
@@ -236,6 +236,7 @@ class Stepper:
         )
         self.padding_check.on_step()
         self.fetch_check.on_step()
+        self.kept_check.on_step(optimizer_index, self.windows[optimizer_index].parameters)
         self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
@@ -290,11 +291,17 @@ class Stepper:
             self.watch_hooks(self._context.prepared_model("backward"))
         self.reduction_check.before_backward(loss)
         self.fetch_check.before_backward(loss)
+        self.kept_check.before_backward()
         self.clipper.is_immediate = False
 
     def after_backward(self) -> None:
+        self.kept_check.after_backward()
         if self.gradient_check.is_active and self.shares_steps:
             self.gradient_check.after_backward()
+
+    def on_zero_grad(self, optimizer_index: int) -> None:
+        self._in_flight.forget(optimizer_index)
+        self.kept_check.on_reset(optimizer_index)
 
     def add_weight(self, amount: float) -> None:
         self.padding_check.is_active = False
@@ -357,6 +364,7 @@ class Stepper:
         self._context.progress.begin_stage()
         self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
         self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
+        self.kept_check = KeptGradientCheck(self.report)
 
     def state_dict(self) -> dict[str, Any]:
         scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}

@@ -173,7 +173,7 @@ REFUSALS = [
         warns=True,
     ),
     Refusal(
-        "PruneByLastBatch",
+        "PruneByLastBatch BooleanMaskByLastBatch",
         f"{WORKERS} {FSDP}",
         ScriptError,
         "choose the same mask on all workers",
@@ -188,6 +188,15 @@ REFUSALS = [
         "Pass `importance_scores=layer.weight_orig`.",
         warns=True,
     ),
+    Refusal(
+        "KeepGradients",
+        "resume split_resume machines_resume automatic_resume",
+        ScriptError,
+        "has not reset it since the last step",
+        "Call `zero_grad` in every step, and use momentum.",
+        warns=True,
+    ),
+    Refusal("", "servers allreduce", ScriptError, "has not reset it", "", warns=True, in_pairs="KeepGradients"),
     Refusal(
         "CountStepsOfOddStream",
         PLAIN_WORKERS,

@@ -33,6 +33,7 @@ def test_cell(cell, tmp_path, capfd, record_property):
         return
     output = "".join(capfd.readouterr())
     print(output)
+    assert "KeepGradients" in idioms or "has not reset it" not in output
     if found:
         assert any(each.warns and each.says in output for each in refusals), f"silently wrong: {found[:3]}"
         if len(idioms) == 1 and (error := refusals[0].error) is not None:

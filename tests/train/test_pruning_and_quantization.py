@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import time
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import ModelError, ScriptError
+from paceline.federated import simulate
+from paceline.log import notice
 from paceline.model.weighted_sums import buffer_mean
 from paceline.train.checks.averaged_buffers import CHECK_EVERY, AveragedBufferCheck
 from paceline.train.resume.pruned_weights import PrunedWeights
@@ -59,6 +62,50 @@ def test_masks_that_differ_between_workers_are_reported(launch, job):
 def test_pruning_between_epochs_gives_one_mask_with_local_steps(launch):
     mask = launch(prune_in_second_epoch, args={"scores": "weights"}, on_mismatch="stop", every=4).weights()
     assert sorted(mask["weight_mask"].flatten().tolist()) == [0] * 32 + [1] * 32
+
+
+class MaskedLinear(nn.Linear):
+    def __init__(self):
+        super().__init__(8, 8)
+        self.register_buffer("mask", torch.ones(8, 8, dtype=torch.bool))
+
+    def forward(self, x):
+        return nn.functional.linear(x, self.weight * self.mask, self.bias)
+
+
+def drop_a_row(worker):
+    """The workers' masks have the same number of zeros, also if they differ."""
+    layer, row = MaskedLinear(), worker.rank if worker.args["differs"] else 0
+    fit(worker, layer, lambda epoch: epoch == 1 and layer.mask[row].fill_(False), epochs=3)
+
+
+@pytest.mark.parametrize("differs", [True, False])
+@pytest.mark.parametrize("job", [{"via": "servers"}, {"via": "allreduce"}, {"every": 4}, {"via": "gossip"}], ids=str)
+def test_boolean_masks_are_reported_if_they_differ(launch, capfd, job, differs):
+    notice.cache_clear()
+    mask = launch(drop_a_row, args={"differs": differs}, **job).weights()["mask"]
+    assert mask.sum() == 56
+    assert bool(re.search("buffer mask has another value|different values for mask", capfd.readouterr().err)) == differs
+
+
+@pytest.mark.parametrize("differs", [True, False])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bool], ids=str)
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_a_federation_reports_masks_that_differ(tmp_path, monkeypatch, capfd, is_secure, dtype, differs):
+    def train(worker):
+        layer = MaskedLinear()
+        layer.mask = layer.mask.to(dtype)
+        layer, optimizer = worker.prepare(layer, torch.optim.SGD(layer.parameters(), lr=0.1))
+        layer.mask[worker.data if differs else 0] = 0
+        layer(X).square().mean().backward()
+        optimizer.step()
+        worker.weight(1 + worker.data)
+
+    monkeypatch.chdir(tmp_path)
+    notice.cache_clear()
+    mask = simulate(train, [0, 1, 2], rounds=2, secure_aggregation=is_secure, progress=False).weights()["mask"]
+    assert ("values of 'mask' differ" in capfd.readouterr().err) == differs
+    assert differs or mask.sum().item() == pytest.approx(56, abs=0.01)
 
 
 def test_a_new_mask_reaches_the_shared_model(launch):

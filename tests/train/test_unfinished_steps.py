@@ -16,6 +16,7 @@ from paceline.errors import Suspended
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.checks.fetch_order import LATE_FETCH
+from paceline.train.checks.local_gradients import KEPT
 from paceline.train.step import UNSAVED_GRADIENTS
 from tests.support.models import wait_for
 from tests.train.test_entering import die_once
@@ -174,3 +175,33 @@ def test_an_optimizer_that_accumulates_past_a_checkpoint_warns(
     launch_threads(train_two_optimizers, args=args, workers=1, runs=tmp_path, save_every=save_every)
     errors = capfd.readouterr().err
     assert [index for index in range(2) if UNSAVED_GRADIENTS[0].format(index) in errors] == warned
+
+
+RESETS = {
+    "never": lambda layer, step: None,
+    "sometimes": lambda layer, step: step % 3 or layer.zero_grad(),
+    "to None": lambda layer, step: layer.zero_grad(),
+    "in place": lambda layer, step: layer.zero_grad(set_to_none=False),
+    "through data": lambda layer, step: [p.grad.data.zero_() for p in layer.parameters() if p.grad is not None],
+}
+
+
+@pytest.mark.parametrize(("workers", "save_every"), [(1, 0), (1, 1000), (2, 0)])
+@pytest.mark.parametrize("reset", RESETS)
+def test_a_gradient_that_outlives_its_step_warns(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], reset: str, workers: int, save_every: int
+) -> None:
+    def train(worker: Any) -> None:
+        """As in a GAN, each backward pass also adds to the old gradients of the other optimizer."""
+        model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+        model, *optimizers = worker.prepare(model, *(torch.optim.SGD(layer.parameters(), 0.01) for layer in model))
+        for step in worker.steps(4):
+            for layer, optimizer in zip(model, optimizers, strict=True):
+                RESETS[reset](layer, step)
+                model(torch.rand(2, 1)).square().mean().backward()
+                optimizer.step()
+
+    notice.cache_clear()
+    launch_threads(train, workers=workers, runs=tmp_path, save_every=save_every)
+    is_harmful = reset in ("never", "sometimes") and (workers, save_every) != (1, 0)
+    assert (KEPT[1] in capfd.readouterr().err) == is_harmful

@@ -119,7 +119,9 @@ class GossipMembership:
             joined.finish()  # a barrier: no gossip message is in flight after it
             if self.neighbours is not None:
                 self.neighbours.refresh()
-            weights = FlatWeights(self._replica, skip=self._equal_buffers(joined))
+            equal = self._equal_buffers(joined)
+            self._warn_if_masks_differ(equal)
+            weights = FlatWeights(self._replica, skip=equal)
             values = weights.read()
             for part in weights.split_by_dtype(values):
                 joined.begin(part.mul_(self.weight / float(metadata[0].sum())))
@@ -136,6 +138,15 @@ class GossipMembership:
         chunks = [chunk for chunk in self._replica.layout.chunks if chunk.kind == "buffer"]
         verdicts = zip(chunks, differing(joined, 0, self._replica, chunks) if chunks else (), strict=True)
         return {part.tensor for chunk, differs in verdicts if not differs for part in chunk.slices}
+
+    def _warn_if_masks_differ(self, equal: set[int]) -> None:
+        """Gossip never mixes a boolean mask, so only the final averaging can show that the workers' masks differ."""
+        for index, buffer in enumerate(self._replica.spec.buffers):
+            if index not in equal and buffer.name.endswith("mask") and buffer.dtype == "bool":
+                notice(
+                    f"the workers have chosen different values for {buffer.name}, and the saved model has only one "
+                    "worker's mask. Under gossip, prune before prepare()"
+                )
 
     def record_success(self) -> None:
         """Reset the count of consecutive broken groups."""

@@ -5,12 +5,22 @@ from __future__ import annotations
 import warnings
 
 import numpy as np
+from torch import Tensor
 
 from paceline.errors import FrameError, SettingWarning
 from paceline.federated.algorithms import Algorithm, Average
 from paceline.federated.messages import Initial, Tensors
 from paceline.federated.server.state import State
 from paceline.federated.update_layout import UpdateLayout, add_change, is_finite
+from paceline.log import notice
+from paceline.model.weighted_sums import is_binary
+
+BLENDED_MASK = (
+    "the clients' values of {!r} differ or have noise added, so the global model has a mask that no client chose. "
+    "Prune before prepare(), or list the mask in local_layers to keep one for each client"
+)
+MASK_TOLERANCE = 1e-3
+"""Allows for the fixed-point rounding of secure aggregation."""
 
 
 def initialize(state: State, model: Initial, values: Tensors | None) -> None:
@@ -49,6 +59,13 @@ def apply(state: State, algorithm: Algorithm, layout: UpdateLayout, average: np.
     overflows = any(not is_finite(value) and is_finite(state.weights[name]) for name, value in weights.items())
     if overflows or not all(map(is_finite, updated.values())):
         return False
+    if name := next((name for name, change in buffers.items() if _blends(name, state.weights[name], change)), None):
+        notice(BLENDED_MASK.format(name[:80]))
     state.weights, state.algorithm = weights, updated
     state.version += 1
     return True
+
+
+def _blends(name: str, value: Tensor, change: Tensor) -> bool:
+    """Return whether a buffer is a mask of zeros and ones, and only some clients have flipped one of its elements."""
+    return name.endswith("mask") and bool(((change - change.round()).abs() > MASK_TOLERANCE).any()) and is_binary(value)

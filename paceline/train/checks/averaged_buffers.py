@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.replica.device_transfer import read_all
+from paceline.model.weighted_sums import is_binary
 from paceline.train.checks.local_gradients import Report
 
 CHECKED_AVERAGES = 6
@@ -22,7 +23,7 @@ ROUNDING = 1e-5
 BATCH_NORM = re.compile(r"(running|moving)_(mean|var)|num_batches_tracked")
 """PyTorch's and Keras's names for the statistics of batch norm, which are meant to be averaged."""
 
-AVERAGED = "the buffer {} has another value for each share of the batch, and the step averages these values"
+DIFFERS = "the buffer {} has another value for each share of the batch, and the step {}"
 COMBINE_FIRST = (
     "a mean over the batch gives one process's result. Combine a count, a sum or a maximum before you write it, with "
     "worker.all_gather(name, value.tolist(), per_rank=True)"
@@ -36,7 +37,7 @@ SAME_MASK = (
     "worker.all_gather, or with a generator that has a fixed seed"
 )
 BLENDED_MASK = (
-    "the workers have chosen different values for {}, and their average is no longer a mask of zeros and ones",
+    "the workers have chosen different values for {}, and combining them has changed this worker's mask",
     "when workers hold different weights, prune between epochs, with importance_scores=layer.weight_orig. Under "
     "gossip, prune before prepare()",
 )
@@ -47,6 +48,9 @@ class AveragedBufferCheck:
 
     It checks the first steps, every hundredth, and the first after a buffer starts to change, as when the script
     prunes or switches observers on. `wait` returns when the results of a step have arrived.
+
+    An integer or boolean buffer takes one worker's value, which may have the same norm, so it is compared with a copy.
+    Only those that the script has written to are copied, because quantized weights are such buffers too.
     """
 
     def __init__(self, report: Report, wait: Callable[[], object]) -> None:
@@ -59,20 +63,20 @@ class AveragedBufferCheck:
         names = [name for name in names if not BATCH_NORM.search(name)]
         self._model, self._writes = model, BufferWrites(model, names)
         self._averages, self._first_check = 0, 1
-        self._names = [name for name in names if model.get_buffer(name).is_floating_point()]
-        self._last_writes = dict.fromkeys(names, 0)
+        self._names, self._last_writes = names, dict.fromkeys(names, 0)
 
     @contextlib.contextmanager
     def averaging(self) -> Iterator[None]:
         """Surround code that averages the buffers. It changes only those that were unequal."""
-        before = self._norms() if self._names and not self._has_warned and self._is_due() else {}
+        before = self._summaries() if self._names and not self._has_warned and self._is_due() else {}
         yield
         if before:
             self._wait()
-            now = self._norms()
-            if name := next((n for n, norm in before.items() if (now[n] - norm).abs() > ROUNDING * norm), None):
+            now = self._summaries()
+            if name := next((name for name, old in before.items() if _has_changed(old, now[name])), None):
                 self._has_warned = True
-                self._report(AVERAGED.format(name), self._fix(name))
+                effect = "averages these values" if now[name].is_floating_point() else "keeps only one of them"
+                self._report(DIFFERS.format(name, effect), self._fix(name))
 
     def _is_due(self) -> bool:
         count = self._averages = self._averages + 1
@@ -88,10 +92,21 @@ class AveragedBufferCheck:
         return SAME_MASK if name.endswith("mask") else COMBINE_FIRST
 
     @torch.no_grad()
-    def _norms(self) -> dict[str, Tensor]:
-        buffers = {name: each for name in self._names if (each := self._writes.buffer(name)) is not None}
-        norms = {name: each.float().norm() for name, each in buffers.items() if not each.is_sparse}
-        return dict(zip(norms, read_all(list(norms.values())), strict=True))
+    def _summaries(self) -> dict[str, Tensor]:
+        """Return the norms of the floating-point buffers, and copies of the written integer and boolean ones."""
+        found = {}
+        for name in self._names:
+            if (buffer := self._writes.buffer(name)) is None or buffer.is_sparse:
+                continue
+            if buffer.is_floating_point() or buffer.is_complex():
+                found[name] = (buffer.abs() if buffer.is_complex() else buffer).float().norm()
+            elif self._last_writes[name]:
+                found[name] = buffer.clone()
+        return dict(zip(found, read_all(list(found.values())), strict=True))
+
+
+def _has_changed(before: Tensor, now: Tensor) -> bool:
+    return bool((now - before).abs() > ROUNDING * before) if now.is_floating_point() else not now.equal(before)
 
 
 class BlendedMaskCheck:
@@ -99,22 +114,26 @@ class BlendedMaskCheck:
 
     def __init__(self, report: Report, model: nn.Module, names: Iterable[str]) -> None:
         self._report, self._version = report, -1
-        masks = [name for name in names if name.endswith("mask") and model.get_buffer(name).is_floating_point()]
-        self._writes = BufferWrites(model, masks)
+        self._writes = BufferWrites(model, [name for name in names if name.endswith("mask")])
         self._checks_left: dict[str, int] = {}
+        self._chosen: dict[str, Tensor] = {}
+        """The integer and boolean masks as the script wrote them. Another worker's replaces such a mask whole."""
 
     def check(self, version: int) -> None:
         """Call this between exchanges. A mask is read after the script writes it, and in the next few versions."""
         for name in self._writes.take():
-            self._checks_left[name] = CHECKED_AVERAGES if self._is_binary(name) else 0
+            if (mask := self._writes.buffer(name)) is not None and not mask.is_floating_point():
+                self._chosen[name] = mask.clone()
+            self._checks_left[name] = CHECKED_AVERAGES if self._is_intact(name) else 0
         is_new, self._version = version != self._version, version
         for name in [name for name, left in self._checks_left.items() if left and is_new]:
             self._checks_left[name] -= 1
-            if not self._is_binary(name):
-                self._writes, self._checks_left = BufferWrites(nn.Module(), ()), {}
+            if not self._is_intact(name):
+                self._writes, self._checks_left, self._chosen = BufferWrites(nn.Module(), ()), {}, {}
                 self._report(BLENDED_MASK[0].format(name), BLENDED_MASK[1])
                 return
 
-    def _is_binary(self, name: str) -> bool:
-        mask = self._writes.buffer(name)
-        return mask is None or bool(((mask == 0) | (mask == 1)).all())
+    def _is_intact(self, name: str) -> bool:
+        if (mask := self._writes.buffer(name)) is None:
+            return True
+        return mask.equal(self._chosen[name]) if name in self._chosen else is_binary(mask)

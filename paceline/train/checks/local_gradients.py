@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -39,6 +40,12 @@ MOVED = (
     "the script changes {} between two backward passes of one step",
     "if that follows the first gradient, as in sharpness-aware or adversarial training, each worker follows its own. "
     f"For one process's result, {AVERAGE_FIRST}",
+)
+KEPT = (
+    "optimizer.step() uses the gradient of {} again, because the script has not reset it since the last step. Each "
+    "worker keeps only its own unclipped part, and a checkpoint holds none, so the result may differ from one "
+    "process's",
+    "call optimizer.zero_grad() before each step's first backward pass. To smooth gradients over steps, use momentum",
 )
 
 Report = Callable[[str, str], None]
@@ -77,7 +84,7 @@ class LocalGradientCheck:
 
     @property
     def _compares_values(self) -> bool:
-        return (step := self._step()) < FIRST_STEPS or step % THEN_EVERY == 0
+        return _is_checked(self._step())
 
     def after_backward(self) -> None:
         self._has_passed, self._is_clipped = True, False
@@ -118,7 +125,7 @@ class LocalGradientCheck:
         )
 
     def _snapshot(self, index: int) -> Snapshot:
-        gradients = {name: grad for name, p in self._parameters[index].items() if (grad := p.grad) is not None}
+        gradients = _gradients(self._parameters[index])
         stamps = {name: (id(each), each._version) for name, each in gradients.items()}
         return Snapshot(stamps, _norms(gradients) if self._compares_values else {})
 
@@ -126,6 +133,60 @@ class LocalGradientCheck:
         if text not in self._warned:
             self._warned.add(text)
             self._report(text[0].format(name), text[1])
+
+
+class KeptGradientCheck:
+    """Warns once if a backward pass adds to a gradient that a step has used, and the next step uses the sum.
+
+    A pass that reaches another optimizer's old gradients, as in a GAN, causes no warning if they are reset afterwards.
+    """
+
+    def __init__(self, report: Report) -> None:
+        self.is_active = False
+        self._report = report
+        self._steps = Counter[int]()
+        self._stepped: dict[int, Mapping[str, nn.Parameter]] = {}
+        """The parameters of the optimizers whose gradients may not have been reset since their step."""
+        self._norms: dict[int, dict[str, Tensor]] = {}
+        """The norms of those gradients before the current backward pass."""
+        self._added_to: dict[int, str] = {}
+
+    def before_backward(self) -> None:
+        self._norms = {index: self._nonzero_norms(index) for index in self._stepped}
+        for index in [index for index, norms in self._norms.items() if not norms]:
+            self.on_reset(index)
+
+    def after_backward(self) -> None:
+        for index, before in self._norms.items():
+            if name := _first_changed(before, self._nonzero_norms(index)):
+                self._added_to[index] = name
+        self._norms = {}
+
+    def on_reset(self, optimizer_index: int) -> None:
+        for found in (self._stepped, self._norms, self._added_to):
+            found.pop(optimizer_index, None)
+
+    def on_step(self, optimizer_index: int, parameters: Mapping[str, nn.Parameter]) -> None:
+        name = self._added_to.get(optimizer_index)
+        self.on_reset(optimizer_index)
+        if self.is_active and name is not None:
+            self.is_active = False
+            self._report(KEPT[0].format(name), KEPT[1])
+        if self.is_active and _is_checked(self._steps[optimizer_index]):
+            self._stepped[optimizer_index] = parameters
+        self._steps[optimizer_index] += 1
+
+    def _nonzero_norms(self, index: int) -> dict[str, Tensor]:
+        norms = _norms(_gradients(self._stepped[index]))
+        return {name: norm for name, norm in zip(norms, read_all(list(norms.values())), strict=True) if norm > 0}
+
+
+def _is_checked(step: int) -> bool:
+    return step < FIRST_STEPS or step % THEN_EVERY == 0
+
+
+def _gradients(parameters: Mapping[str, nn.Parameter]) -> dict[str, Tensor]:
+    return {name: grad for name, p in parameters.items() if (grad := p.grad) is not None}
 
 
 @torch.no_grad()

@@ -159,6 +159,22 @@ class MaskParametrization(OnOwnBlock, Idiom):
         weights[0].mask &= weights.original.detach().abs() > 0.05 * (run.epoch + 1)
 
 
+class BooleanMaskByLastBatch(MaskParametrization):
+    """Tighten a boolean mask late in training, by scores from the last batch."""
+
+    def unpack(self, run, batch):
+        self.scores = batch["tokens"].flatten().cpu().bincount(minlength=16) + torch.arange(16) / 100
+        return super().unpack(run, batch)
+
+    def after_epoch(self, run):
+        pass
+
+    def after_step(self, run):
+        if run.step == 9:
+            is_kept = self.scores > self.scores.median()
+            self.layer(run).parametrizations.weight[0].mask &= is_kept[:, None].to(run.device)
+
+
 class RemoveParametrization(MaskParametrization):
     """Make a mask permanent with `remove_parametrizations` after training."""
 

@@ -91,6 +91,19 @@ class ZeroGradientsFirst(Idiom):
         run.end_step()
 
 
+class KeepGradients(Idiom):
+    """Call `zero_grad` only after every third step, so that the steps between use earlier gradients again."""
+
+    def update(self, run, batch):
+        run.backward(run.loss(batch))
+        run.call("after_backward")
+        for optimizer in run.optimizers:
+            optimizer.step()
+        if run.step % 3 == 2:
+            run.model.zero_grad()
+        run.end_step()
+
+
 class StepWithClosure(Idiom):
     """Give `optimizer.step` a closure."""
 
