@@ -31,6 +31,9 @@ MANIFEST, PENDING = "manifest.json", "pending.json"
 UNSYNCED = "unsynced"
 """Marks a checkpoint that may exist only in the page cache."""
 
+MIRROR_MARK = "mirror"
+"""Holds the run's id in a mirror of its folder. Resuming removes it, so that no mirror overwrites the new progress."""
+
 DAMAGED = "damaged"
 """Receives the checkpoints that a resume skipped. They may be repairable, or only unreadable for the moment."""
 
@@ -273,6 +276,8 @@ def newest(run: Path) -> Checkpoint | None:
 def check_run_folder(run: Path) -> None:
     """Raise JobError unless `run` is a run folder."""
     if not (run / "job.toml").is_file():
+        if (run / MIRROR_MARK).exists():
+            raise JobError(f"the mirror {run} has not received a whole checkpoint", "resume the server's run folder")
         raise JobError(f"resume = {str(run)!r}", "give a run's folder, runs/NAME")
 
 

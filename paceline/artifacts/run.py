@@ -32,9 +32,6 @@ if TYPE_CHECKING:
     import numpy as np
     import torch
 
-MIRROR_MARK = "mirror"
-"""Holds the run's id in a mirror of its folder. Resuming removes it, so that no mirror overwrites the new progress."""
-
 
 class Run:
     """The results of a run. `launch` returns one, and `Run("runs/NAME")` opens an existing folder.
@@ -52,6 +49,8 @@ class Run:
     @cached_property
     def job(self) -> Job:
         """The settings that the run used."""
+        if (self.folder / checkpoint_folder.MIRROR_MARK).exists():
+            checkpoint_folder.check_run_folder(self.folder)
         try:
             return load(self.folder / "job.toml")
         except JobError as error:
@@ -151,7 +150,7 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
         folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )
     checkpoint_folder.remove_newer(folder, checkpoint)
-    (folder / MIRROR_MARK).unlink(missing_ok=True)
+    (folder / checkpoint_folder.MIRROR_MARK).unlink(missing_ok=True)
     if (weights := folder / "model.safetensors").exists():
         weights.replace(folder / "model.before.safetensors")
     with atomic_write(folder / "job.toml") as temporary:

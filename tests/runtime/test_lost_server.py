@@ -1,13 +1,16 @@
 """The work survives on another machine when the serving machine and its disk vanish."""
 
+import contextlib
 import shutil
 import signal
+import subprocess
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 import paceline
+from paceline.artifacts.checkpoint_folder import MIRROR_MARK
 from paceline.comm import transport
 from paceline.errors import FrameError, JobError
 from paceline.protocol import messages as m
@@ -62,6 +65,34 @@ def test_the_mirror_gets_the_last_checkpoint_of_a_preempted_pipeline(machines):
     server.terminate()
     assert [process.wait(HANGS_S) for process in (server, *joined)] == [75, 75, 75]
     assert saved_updates(machines.root / "far" / "copy") == saved_updates(machines.folder) >= SLOW_FROM
+
+
+@pytest.mark.parametrize("job", [("--workers", 2), ("--machines", 2, "--shares", "1,1")], ids=str)
+def test_a_stopped_run_waits_for_a_slow_mirror(machines, job):
+    server, joined = machines.serve(*job), [machines.join(name) for name in "ab"]
+    machines.wait_until_training()
+    invited = Invitation.read(machines.invitation)
+    with transport.connect_to_server(invited.address, invited.token, HANGS_S) as sock:
+
+        def next_offer(*has):
+            return transport.ask(sock, m.NextCheckpoint(*has), m.DECODER, (m.CheckpointOffer,), HANGS_S)
+
+        next_offer()
+        server.send_signal(signal.SIGINT)
+        offer = wait_for(lambda: (found := next_offer()).cut >= 0 and found)
+        with pytest.raises(subprocess.TimeoutExpired):
+            server.wait(2)
+        assert "was saved" not in machines.output("server")
+        with contextlib.suppress(FrameError):  # The server ends instead of answering.
+            next_offer(offer.session, offer.cut)
+    assert [process.wait(HANGS_S) for process in (server, *joined)] == [130, 0, 0]
+    assert "was saved" in machines.output("server")
+
+
+def test_a_mirror_without_a_checkpoint_says_so(tmp_path):
+    (tmp_path / MIRROR_MARK).touch()
+    with pytest.raises(JobError, match="has not received a whole checkpoint"):
+        paceline.serve(resume=tmp_path)
 
 
 def test_each_machine_of_a_pipeline_keeps_its_stage(machines):

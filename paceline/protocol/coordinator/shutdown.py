@@ -14,8 +14,8 @@ RANK_ZERO_MISSING = (
     "worker. The run folder has the final weights, in model.safetensors"
 )
 STOPPED_EARLY = (
-    "the run was stopped on its server, so the training loop ends early. Whatever the script evaluates or saves after "
-    "the loop is a partly trained model"
+    "the run was stopped on its server, so this epoch ends early, and the script exits if it begins another. Whatever "
+    "it evaluates or saves until then is a partly trained model"
 )
 
 

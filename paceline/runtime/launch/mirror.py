@@ -14,7 +14,6 @@ from pathlib import Path
 
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder, checkpoint_integrity, folder_lock
-from paceline.artifacts.run import MIRROR_MARK
 from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.comm import transport
 from paceline.comm.endpoints import Endpoint
@@ -64,7 +63,7 @@ class Mirror:
 
     def _claim(self, run: str) -> None:
         """Accept an empty folder, or a mirror of the same run that has never been resumed. Raises JobError."""
-        mark = self._folder / MIRROR_MARK
+        mark = self._folder / checkpoint_folder.MIRROR_MARK
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             if not any(self._folder.iterdir()):

@@ -190,16 +190,17 @@ class CoordinatorDriver:
         self._soon(functools.partial(self._on_committed, commit.manifest.number, problem, is_complete))
 
     def _on_committed(self, number: int, problem: str, is_complete: bool) -> None:
-        """A pending checkpoint counts as saved, unless machines are going to exit after it."""
+        """A pending checkpoint counts as saved, unless machines or mirrors are going to exit after it."""
         coordinator = self._coordinator
         is_last, is_awaited = number == coordinator.run.checkpoints.last, coordinator.preemption.awaits(number)
+        is_final = is_last or (self._mirrors.has_mirrors and coordinator.preemption.is_requested(number))
         if coordinator.run.checkpoints.automatic is not None:
             self._committed_s[number] = time.monotonic()
         if not is_complete:
-            self._copies.on_saved(number, is_urgent=is_last or (is_awaited and not self._copies.is_hurrying))
+            self._copies.on_saved(number, is_urgent=is_final or (is_awaited and not self._copies.is_hurrying))
         if is_complete:
             self._report_when_mirrored(number, problem)
-        elif not (is_last or is_awaited):
+        elif not (is_final or is_awaited):
             self._report(number, problem)
 
     def _report_when_mirrored(self, number: int, problem: str) -> None:

@@ -53,6 +53,10 @@ class MirrorFeed:
         self._awaited: list[tuple[int, Callable[[], object]]] = []
         loop.call_every(IDLE_REPLY_S, self.announce)
 
+    @property
+    def has_mirrors(self) -> bool:
+        return bool(self._mirrors)
+
     def receive(self, link: Link, message: m.NextCheckpoint | m.ReadOffered) -> None:
         """Answer a mirror. Raises FrameError for a file that was not offered."""
         if is_new := link not in self._mirrors:
@@ -66,7 +70,7 @@ class MirrorFeed:
         mirror.close_files()
         mirror.has, mirror.is_waiting = message.has if message.session == self._session else -1, True
         if is_new and self._saves:
-            logger.info("a joined machine mirrors this run's checkpoints")
+            logger.info("a joined machine asks to mirror this run's checkpoints")
         if was_copying:
             self.on_copied(mirror.has)
         self._offer(link, mirror, even_if_empty=is_new)
