@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -179,6 +180,10 @@ class Preparation:
         stepper.buffer_check.watch(model, buffers)
         if context.job.max_workers > 1:
             stepper.mask_check = BlendedMaskCheck(stepper.report, model, buffers)
+        if context.job.max_workers * context.job.parallel.fsdp > 1 and context.job.on_mismatch != "ignore":
+            # Libraries seed their ranks as under DDP, and workers that are threads have only one generator.
+            is_own_process = threading.current_thread() is threading.main_thread()
+            stepper.random_check.is_active = is_own_process and not context.in_lockstep
         if context.job.on_nan == "skip":
             stepper.stats_guard = RunningStatsGuard(model, buffers)
 

@@ -34,6 +34,11 @@ def seed(number: int, with_torch: bool = True) -> None:
             torch.manual_seed(number)
 
 
+def derived_seed(*numbers: int) -> int:
+    """Return a seed that depends on all `numbers`. Their sum could be a seed that a script gives to another worker."""
+    return int(np.random.SeedSequence(numbers).generate_state(1)[0])
+
+
 def restore(found: Mapping[str, Any]) -> None:
     """Restore the result of `states`, skipping devices that this host lacks."""
     if not found:

@@ -24,6 +24,7 @@ from paceline.train.checks.fetch_order import FetchOrderCheck
 from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.local_gradients import KeptGradientCheck, LocalGradientCheck, watch_hooks
 from paceline.train.checks.loss_reduction import ReductionCheck
+from paceline.train.checks.random_numbers import RandomNumberCheck
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
 from paceline.train.context import WorkerContext
 from paceline.train.data.dispatched_source import DispatchedSource
@@ -74,6 +75,7 @@ class Stepper:
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
         self.fetch_check, self.kept_check = FetchOrderCheck(self.report), KeptGradientCheck(self.report)
         self.buffer_check = AveragedBufferCheck(self.report, lambda: context.exchange.wait())
+        self.random_check = RandomNumberCheck()
         self.mask_check: BlendedMaskCheck | None = None
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
@@ -237,6 +239,8 @@ class Stepper:
         self.padding_check.on_step()
         self.fetch_check.on_step()
         self.kept_check.on_step(optimizer_index, self.windows[optimizer_index].parameters)
+        if hashes := self.random_check.on_step(context.epoch):
+            self._compare_random_states(hashes)
         self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
@@ -244,6 +248,9 @@ class Stepper:
         self._version = context.exchange.version
         pace.on_step()
         context.exchange.steps[optimizer_index] += 1
+
+    def _compare_random_states(self, hashes: dict[str, str]) -> None:
+        self._context.client.send(m.RandomStates(hashes))
 
     @contextlib.contextmanager
     def micro_batch(self) -> Iterator[None]:
@@ -364,7 +371,7 @@ class Stepper:
         self._context.progress.begin_stage()
         self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
         self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
-        self.kept_check = KeptGradientCheck(self.report)
+        self.kept_check, self.random_check = KeptGradientCheck(self.report), RandomNumberCheck()
 
     def state_dict(self) -> dict[str, Any]:
         scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}

@@ -45,7 +45,7 @@ class Worker(BaseWorker):
     """One model replica in a distributed run. The train function receives it, calls `prepare`, and runs a plain loop.
 
     Random numbers are identical on all workers until `prepare`, so a random data split is consistent. They differ
-    afterwards.
+    afterwards, unless the train function has called `torch.manual_seed`. Then call it again with `seed`.
 
     With the job's `parallel` setting, a worker is several processes, called ranks. Each runs the script, and all must
     make the same calls of the model, loader, optimizer and worker. Only `log` and `stop` may be called by one alone.

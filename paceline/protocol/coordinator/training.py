@@ -23,6 +23,7 @@ from paceline.protocol.actions import (
     notice,
 )
 from paceline.protocol.agreement.mismatch import Difference
+from paceline.protocol.agreement.random_numbers import RandomStateComparison
 from paceline.protocol.agreement.settings import SettingComparison
 from paceline.protocol.agreement.weights import WeightComparison
 from paceline.protocol.coordinator.optimizer_deadlock import DeadlockBreaker
@@ -49,6 +50,7 @@ class Training:
         self._deadlocks = DeadlockBreaker(updates)
         self._duplicates = DuplicateDataDetector()
         self._weights, self._settings = WeightComparison(), SettingComparison()
+        self._random_states = RandomStateComparison("worker")
         self._joining: dict[int, int] = {}  # batch sizes of the workers that the backend has yet to admit
         self._blocked: list[tuple[int, int, m.Announce]] = []  # announcements that wait for a checkpoint
         self._resumed: Manifest | None = None
@@ -194,10 +196,12 @@ class Training:
         return []
 
     def compare(
-        self, rank: int, message: m.Announce | m.EndStage | m.Finished, spec: ModelSpec
+        self, rank: int, message: m.Announce | m.EndStage | m.Finished | m.RandomStates, spec: ModelSpec
     ) -> Iterator[Difference]:
         """Yield how the summaries that travel with a message differ from those of other workers."""
-        if message.spans:
+        if isinstance(message, m.RandomStates):
+            yield from self._random_states.add(rank, message.hashes)
+        elif message.spans:
             yield from self._settings.add(rank, message.spans)
         edits = self.updates.edits
         if isinstance(message, m.Announce) and message.sample is not None:

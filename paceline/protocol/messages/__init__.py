@@ -35,6 +35,7 @@ MESSAGES = (
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
     | StandBy | ProposeBackend | BackendChosen | Mismatch | Version | RelayRequest | RelayReply | Unreachable | Notice
+    | RandomStates
 )  # fmt: skip
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

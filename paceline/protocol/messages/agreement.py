@@ -1,4 +1,4 @@
-"""The summaries by which workers are compared. They travel inside other messages; see `protocol/agreement/`."""
+"""The summaries by which workers are compared. Most travel inside other messages; see `protocol/agreement/`."""
 
 from __future__ import annotations
 
@@ -65,6 +65,12 @@ class Span(Struct, frozen=True):
     values: dict[str, Any]
     first: Clocks
     last: Clocks
+
+
+class RandomStates(Message, frozen=True, tag="RandomStates"):
+    """The hash of each global generator that a worker's first steps have drawn from. These must differ."""
+
+    hashes: dict[str, str]
 
 
 class Mismatch(Message, frozen=True, tag="Mismatch"):

@@ -258,12 +258,13 @@ class Session:
 def _per_rank_seeder(rank: int) -> Callable[[], None]:
     """Return a callback that reseeds all data ranks but 0. The train function's `torch.manual_seed()` is kept."""
     before = torch.initial_seed()
-    mine = (before + rank) % 2**63
 
     def reseed() -> None:
         if rank:
             with rng_state.RNG_LOCK:
-                rng_state.seed(mine, with_torch=torch.initial_seed() == before)
+                rng_state.seed(rng_state.derived_seed(now := torch.initial_seed(), rank), with_torch=False)
+                if now == before:
+                    torch.manual_seed((before + rank) % 2**63)
 
     return reseed
 

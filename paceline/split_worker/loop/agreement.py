@@ -17,6 +17,7 @@ from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups, weights
 from paceline.protocol.agreement.mismatch import Difference
+from paceline.protocol.agreement.random_numbers import RandomStateComparison
 from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.machines.group import MachineRefused
 
@@ -58,6 +59,14 @@ def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
             raise MachineRefused(error.what, error.fix) from None
     for difference in found:
         notice(difference.warning(job.on_mismatch))
+
+
+def compare_random_states(mesh: RankMesh, job: Job, hashes: Sequence[dict[str, str]]) -> None:
+    """Warn of fsdp ranks that draw the same random numbers, or raise the error. `hashes` has those of each rank."""
+    comparison = RandomStateComparison("rank")
+    for rank in first_readers(mesh):
+        for difference in comparison.add(rank, hashes[rank]):
+            notice(difference.warning(job.on_mismatch))
 
 
 class ReplicatedTensors:

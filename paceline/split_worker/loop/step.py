@@ -13,7 +13,7 @@ from paceline.exchange.interfaces import Contribution
 from paceline.parallel.pipeline import Pipeline, Span
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import SplitExchange
-from paceline.split_worker.loop.agreement import ReplicatedTensors
+from paceline.split_worker.loop.agreement import ReplicatedTensors, compare_random_states
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
 from paceline.train.checks.local_gradients import LocalGradientCheck
 from paceline.train.context import WorkerContext
@@ -50,6 +50,7 @@ class SplitStepper(Stepper):
         self._copies = ReplicatedTensors(context.job, context.rank)
         self.gradient_check = SplitGradientCheck(self)
         self._memory, self._has_timeline = MemorySampler(), False
+        self._random_hashes: dict[str, str] = {}
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         calls = self._in_flight.model_calls
@@ -70,8 +71,12 @@ class SplitStepper(Stepper):
         adaptive, ends_step = self.split.adaptive, optimizer_index == len(self.windows) - 1 and self.is_due
         own.append(adaptive.take_times() if adaptive is not None and ends_step else None)
         own.append(None if self.split.mesh.is_leader else self._memory.sample(self._context.meter.devices))
+        own.append(self._random_hashes)
         pooled = zip(*self._in_flight.pool(place, own), strict=True)
-        inputs, skips, inspections, gradients, samples, times, memories = pooled
+        inputs, skips, inspections, gradients, samples, times, memories, random_hashes = pooled
+        self._random_hashes = {}
+        if any(random_hashes):
+            compare_random_states(self.split.mesh, self._job, random_hashes)
         for rank, memory in enumerate(memories if self.split.mesh.is_leader else ()):
             if memory:  # Only the leader's log reaches the run folder from every host.
                 self._context.log.write("memory", rank=rank, **memory)
@@ -89,6 +94,11 @@ class SplitStepper(Stepper):
             whole.forget_gradients()
         if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
             adaptive.after_step(times)
+
+    def _compare_random_states(self, hashes: dict[str, str]) -> None:
+        """The ranks compare their own at the next step."""
+        super()._compare_random_states(hashes)
+        self._random_hashes = hashes
 
     def _record_timeline(self, pipeline: Pipeline) -> None:
         """Log the leader's pipeline if this step is sampled. All ranks call this at the same step."""

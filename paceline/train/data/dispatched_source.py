@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
+
+import torch
 
 from paceline.exchange.client.connection import Client
 from paceline.protocol import messages as m
+from paceline.train import rng_state
 from paceline.train.data.batch_sources import (
     SEEDS_PER_JOB,
     WHOLE,
@@ -29,7 +33,10 @@ class DispatchedSource(BatchSource):
     """
 
     def __init__(self, loader: Any, sampling: Sampling, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
-        super().__init__(drawing_from(loader, sampling, self._draw))
+        inner, ranks = copy_loader(loader)[1], (client.rank, share.rank)
+        self._has_processes = inner.num_workers > 0
+        seeding = {"worker_init_fn": functools.partial(_seed_process, ranks, inner.worker_init_fn)}
+        super().__init__(drawing_from(loader, sampling, self._draw, **(seeding if any(ranks) else {})))
         self.start = EpochStart(None)
         self.rounds = 0
         self._share = share
@@ -42,7 +49,6 @@ class DispatchedSource(BatchSource):
         self._prefetched: deque[tuple[int, int | None, int]] = deque()
         """The grant, the examples and `Batch.assigned` of each batch that the loop has yet to receive."""
         self._reached = 0
-        self._has_processes = copy_loader(loader)[1].num_workers > 0
         self._granted: list[Ranges] = []
         self._replayed: list[Ranges] = []
 
@@ -150,3 +156,10 @@ class DispatchedSource(BatchSource):
         if hasattr(type(self.loader), "set_epoch") and isinstance(state.get("iteration"), int):
             state["iteration"] += state["iteration"] == self._counted
             self._counted = state["iteration"]
+
+
+def _seed_process(ranks: tuple[int, int], script_init: Callable[[int], None] | None, process: int) -> None:
+    """Seed a loader's subprocess by rank. In a seeded script, those of all workers would draw the same numbers."""
+    rng_state.seed(rng_state.derived_seed(torch.initial_seed(), *ranks))
+    if script_init is not None:
+        script_init(process)
