@@ -15,6 +15,7 @@ from transformers import PreTrainedTokenizerFast, Seq2SeqTrainer, Seq2SeqTrainin
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer
 
 import paceline
+from paceline.errors import DataError
 from paceline.integrations.huggingface import distributed
 from tests.integrations.scripts import VOCABULARY, gpt, rows, share
 from tests.support.models import difference
@@ -125,3 +126,21 @@ def test_the_result_equals_one_process(script: str, settings: Any, tmp_path: Pat
     assert difference({name: expected[name] for name in gpt().state_dict()}, gpt().state_dict()) > 1e-3
     for rank in range(settings["workers"]):
         assert difference(torch.load(f"{rank}.pt"), expected) < 1e-5
+
+
+def train_with_own_seeds(worker: Any) -> None:
+    model, drawn = gpt(), []
+    model.register_forward_pre_hook(lambda *_: drawn.append(torch.rand(()).item()))
+    args = TrainingArguments("out", num_train_epochs=1, data_seed=worker.args.get("data_seed"), **SETTINGS)
+    trainer = distributed(Trainer, worker)(model, args, train_dataset=rows(32))
+    torch.manual_seed(worker.seed)
+    trainer.train()
+    torch.save(drawn, f"{worker.rank}.pt")
+
+
+def test_workers_draw_their_own_random_numbers_with_a_data_seed(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(DataError, match="set its data_seed"):
+        paceline.launch(train_with_own_seeds, workers=2)
+    paceline.launch(train_with_own_seeds, workers=2, args={"data_seed": 42})
+    assert len({*torch.load("0.pt"), *torch.load("1.pt")}) == 4

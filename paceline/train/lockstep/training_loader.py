@@ -219,5 +219,6 @@ class ShardedLoader(LoaderWrapper):
         if self._lockstep.world > 1 and len(set(self._lockstep.gather("start of an epoch", self.digest).values())) > 1:
             raise DataError(
                 f"The training loader's {what} differs between workers in epoch {self.epoch}",
-                "give every worker the whole dataset and the same seed; paceline splits it",
+                "give every worker the whole dataset and the same seed; paceline splits it. If a Trainer's workers "
+                "have their own seeds, set its data_seed",
             )
