@@ -39,7 +39,7 @@ def read(path: Path) -> list[Row]:
 
 
 def store(name: str, rows: list[Row], long: bool = False, took_s: float = 0.0, results: Path = RESULTS) -> None:
-    """Replace the stored result of benchmark `name`, including any caveat that described the earlier run."""
+    """Replace the stored result of benchmark `name`."""
     if not rows:
         raise SystemExit(f"{name} has no rows, so its stored result is unchanged")
     result = {"date": datetime.date.today().isoformat(), "machine": machine(), "long": long}
@@ -57,9 +57,7 @@ def load(name: str, results: Path = RESULTS) -> dict[str, Any]:
 def stored_section(name: str, results: Path = RESULTS) -> str:
     if not (result := load(name, results)):
         return f"`python -m benchmarks {name}` has not been run."
-    return section(
-        name, result["rows"], result["long"], f"{result['date']}: {result['machine']}", result.get("caveat", "")
-    )
+    return section(name, result["rows"], result["long"], f"{result['date']}: {result['machine']}")
 
 
 def machine() -> str:
@@ -78,7 +76,7 @@ def machine() -> str:
     )
 
 
-def section(name: str, rows: list[Row], long: bool, measured_on: str, caveat: str = "") -> str:
+def section(name: str, rows: list[Row], long: bool, measured_on: str) -> str:
     """Return the Markdown for one benchmark: its table, each distinct method once, its command and its hardware."""
     methods = list(dict.fromkeys(filter(None, map(_method, rows))))
     lines = ["| Measurement | Result | Target | Runs (range) | Medians |", "|---|--:|---|---|---|"]
@@ -89,7 +87,6 @@ def section(name: str, rows: list[Row], long: bool, measured_on: str, caveat: st
         cells = [row["name"].removeprefix(f"{name}: ") + note, f"{row['ratio']:g}", _target(row), _runs(row), medians]
         lines.append("| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |")
     notes = [f"Method{f' [{i}]' if len(methods) > 1 else ''}: {method}." for i, method in enumerate(methods, 1)]
-    notes += [caveat] if caveat else []
     notes.append(f"`python -m benchmarks {name}{' --long' if long else ''}` on {measured_on}.")
     wrapper = textwrap.TextWrapper(120, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
     return "\n".join([*lines, "", *map(wrapper.fill, notes)])

@@ -124,12 +124,9 @@ def test_the_pages_and_the_readme_show_the_stored_results() -> None:
         assert page.read_text("utf-8") == text, "run `make docs`"
 
 
-def test_a_new_result_reaches_its_table_and_the_readme_and_ends_the_old_caveat(tmp_path: Path) -> None:
+def test_a_new_result_reaches_its_table_and_the_readme(tmp_path: Path) -> None:
     results = Path(shutil.copytree(report.RESULTS, tmp_path / "results"))
-    stored = results / "scaling_gpt.json"
-    stored.write_text(json.dumps(json.loads(stored.read_text("utf-8")) | {"caveat": "A weak baseline."}))
     before = pages.rendered(results)
-    assert "A weak baseline." in before[pages.SPEED]
 
     name, sides = "scaling_gpt: a GPT, one process / paceline", ("one process", "paceline")
     new = row(name, ([777.0], [100.0]), 9.0, cases=sides, how="", higher_is_better=True)
@@ -137,7 +134,6 @@ def test_a_new_result_reaches_its_table_and_the_readme_and_ends_the_old_caveat(t
     after = pages.rendered(results)
     assert "| a GPT, one process / paceline | 7.77 | ≥ 9, **missed** |" in after[pages.SPEED]
     assert "| **7.77×** (one run) | 100 s; one process: 777 s |" in after[pages.README]
-    assert "A weak baseline." not in after[pages.SPEED]
     assert after[pages.REFERENCE] == before[pages.REFERENCE]
 
 
