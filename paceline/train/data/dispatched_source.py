@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from paceline.exchange.client.connection import Client
+from paceline.model.random_states import seed_python
 from paceline.protocol import messages as m
-from paceline.train import rng_state
 from paceline.train.data.batch_sources import (
     SEEDS_PER_JOB,
     WHOLE,
@@ -22,6 +22,7 @@ from paceline.train.data.batch_sources import (
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_views import drawing_from
+from paceline.train.rng_state import derived_seed
 
 Ranges = tuple[tuple[int, int], ...]
 
@@ -160,6 +161,8 @@ class DispatchedSource(BatchSource):
 
 def _seed_process(ranks: tuple[int, int], script_init: Callable[[int], None] | None, process: int) -> None:
     """Seed a loader's subprocess by rank. In a seeded script, those of all workers would draw the same numbers."""
-    rng_state.seed(rng_state.derived_seed(torch.initial_seed(), *ranks))
+    seed = derived_seed(torch.initial_seed(), *ranks)
+    seed_python(seed)  # `rng_state.seed` takes a lock, which another thread may have held at the fork.
+    torch.manual_seed(seed)
     if script_init is not None:
         script_init(process)
