@@ -14,6 +14,7 @@ import schedulefree
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
+from paceline import launch
 from paceline.errors import OptimizerError, TrainError
 from paceline.exchange.servers.optimizer_rebuild_check import rebuild_problem
 from paceline.model.describe import can_rebuild
@@ -163,9 +164,9 @@ def test_random_updates_are_the_same_on_all_workers(tmp_path: Path) -> None:
                 p.grad += torch.randn_like(p)
             super().step()
 
-    found = []
-    launch_threads(lambda worker: found.append(fit(Noisy, worker)), runs=str(tmp_path))
-    assert difference(*found) == 0
+    # Threads share a generator, from which one worker's loader could draw during the other's step.
+    launch(lambda worker: torch.save(fit(Noisy, worker), tmp_path / f"{worker.rank}.pt"), workers=2, runs=str(tmp_path))
+    assert difference(torch.load(tmp_path / "0.pt"), torch.load(tmp_path / "1.pt")) == 0
 
 
 @pytest.mark.parametrize("how", ["two steps", "closure", "after the step"])
