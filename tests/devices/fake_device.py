@@ -32,9 +32,9 @@ class Guard(torch._C._acc.DeviceGuard):
     """PyTorch also asks for the device's type while a hook's exception propagates, which would end the process. So
     that exception is taken off, and `_run_backward` raises it again."""
 
-    def type_(self) -> Any:
+    def type_(self, raise_pending: Any = ctypes.pythonapi.Py_IsInitialized) -> Any:
         try:
-            ctypes.pythonapi.Py_IsInitialized()  # This raises the pending exception.
+            raise_pending()  # Looking up an attribute first would clear the exception if Python's type cache missed.
         except BaseException as error:
             books.errors.append(error)
         return torch._C._autograd.DeviceType.PrivateUse1

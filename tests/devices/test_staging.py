@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator
 
@@ -32,6 +33,17 @@ def fetch(tensor: Tensor) -> HostCopy:
 
 
 # The device itself ----------------------------------------------------------------------------------------------------
+
+
+def test_a_hooks_exception_reaches_the_script_with_an_empty_type_cache(device: torch.device) -> None:
+    def fail(_: Tensor) -> None:
+        sys._clear_type_cache()
+        raise ValueError("from the hook")
+
+    weight = torch.ones(2, device=device, requires_grad=True)
+    weight.register_post_accumulate_grad_hook(fail)
+    with pytest.raises(ValueError, match="from the hook"):
+        weight.sum().backward()
 
 
 def test_it_computes_as_the_cpu_does(device: torch.device) -> None:
