@@ -22,7 +22,7 @@ test: lint
 ## make cluster: real SLURM, mpirun and torchrun in network namespaces; needs root, and installs Debian's packages
 cluster: $(READY)
 	tests/cluster/install.sh
-	$(BIN)/python -m pytest -n 3 -rsfE tests/cluster
+	$(BIN)/python -m pytest -n 3 -rsfE --timeout 900 tests/cluster
 
 ## make ray: runs on a Ray cluster of several nodes, all on this host
 ray: $(READY)

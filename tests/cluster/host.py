@@ -16,6 +16,9 @@ from tests.support.processes import descendants, signal_all
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 
+COMMAND_HANGS_S = 3 * HANGS_S
+"""Each process under a launcher imports PyTorch itself, which together can take minutes on two busy cores."""
+
 
 class Host:
     """Starts processes in `folder`. On exit, it kills them and prints their output for pytest's report."""
@@ -38,12 +41,12 @@ class Host:
     def run(self, *command: str) -> str:
         """Return the standard output of a command that must succeed."""
         process = self._start(command, {}, is_piped=True)
-        printed, _ = process.communicate(timeout=HANGS_S)
+        printed, _ = process.communicate(timeout=COMMAND_HANGS_S)
         assert process.returncode == 0, printed
         return printed
 
     def wait(self, process: subprocess.Popen[str]) -> int:
-        return process.wait(HANGS_S)
+        return process.wait(COMMAND_HANGS_S)
 
     def wait_for_pause(self, process: subprocess.Popen[str]) -> int:
         """Wait until `preempted.train` is ready for SIGTERM, and return rank 0's process id."""

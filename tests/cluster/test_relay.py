@@ -13,7 +13,7 @@ import pytest
 from safetensors.torch import load_file
 
 from paceline.comm.emulation import namespaces
-from tests.cluster.host import ROOT, Host
+from tests.cluster.host import COMMAND_HANGS_S, ROOT, Host
 from tests.support.models import HANGS_S, difference, wait_for
 from tests.support.processes import descendants, signal_all
 
@@ -54,7 +54,7 @@ class Network:
     def train(self, name: str, flags: str, address: str = namespaces.address(0)) -> Path:
         """Train on hosts 1 and 2, and return the model's file."""
         processes = [self.serve(name, flags, address), self.join(1), self.join(2)]
-        assert [process.wait(2 * HANGS_S) for process in processes] == [0, 0, 0]
+        assert [process.wait(COMMAND_HANGS_S) for process in processes] == [0, 0, 0]
         return self.folder / "runs" / name / "model.safetensors"
 
     def notices(self) -> list[int]:
@@ -106,9 +106,9 @@ def test_workers_join_fail_and_return_behind_firewalls(network: Network) -> None
         late = network.join(2)
         wait_for((network.folder / "stepped-1").exists)
         signal_all([late.pid, *descendants(late.pid)], signal.SIGKILL)
-        late.wait(HANGS_S)
+        late.wait(COMMAND_HANGS_S)
     (network.folder / "hold").unlink()
-    assert [process.wait(HANGS_S) for process in (server, first)] == [0, 0]
+    assert [process.wait(COMMAND_HANGS_S) for process in (server, first)] == [0, 0]
     assert network.notices() == [1, 1, 2]
 
 
@@ -122,7 +122,7 @@ def test_a_route_that_vanishes_during_training_is_replaced_by_the_relay(network:
     (network.folder / "stepped-1").unlink()
     wait_for((network.folder / "stepped-1").exists)
     (network.folder / "hold").unlink()
-    assert [process.wait(HANGS_S) for process in processes] == [0, 0, 0]
+    assert [process.wait(COMMAND_HANGS_S) for process in processes] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("via", ["allreduce:torch", "gossip:ring"])
