@@ -12,6 +12,9 @@ from paceline.comm.emulation import namespaces
 from tests.scripts import preempted
 from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all
+from tests.support.warm_python import WarmPython
+
+Process = subprocess.Popen[str] | WarmPython
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -29,14 +32,20 @@ class Host:
         self.log.touch()
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
         self.variables = os.environ | {"PYTHONPATH": str(ROOT), "PATH": path, "OMP_NUM_THREADS": "1"}
-        self._started: list[subprocess.Popen[str]] = []
+        self._started: list[Process] = []
 
     @property
     def output(self) -> str:
         return self.log.read_text()
 
-    def start(self, *command: str, **variables: str) -> subprocess.Popen[str]:
-        return self._start(command, variables, is_piped=False)
+    def start(self, *command: str, **variables: str) -> Process:
+        """Start a command. `paceline` is forked with PyTorch imported, unless another program starts it."""
+        if command[0] != "paceline":
+            return self._start(command, variables, is_piped=False)
+        with self.log.open("a") as log:
+            process = WarmPython(["-m", *command], log, self.folder, self.variables | variables, self.namespace)
+        self._started.append(process)
+        return process
 
     def run(self, *command: str) -> str:
         """Return the standard output of a command that must succeed."""
@@ -45,10 +54,10 @@ class Host:
         assert process.returncode == 0, printed
         return printed
 
-    def wait(self, process: subprocess.Popen[str]) -> int:
+    def wait(self, process: Process) -> int:
         return process.wait(COMMAND_HANGS_S)
 
-    def wait_for_pause(self, process: subprocess.Popen[str]) -> int:
+    def wait_for_pause(self, process: Process) -> int:
         """Wait until `preempted.train` is ready for SIGTERM, and return rank 0's process id."""
         wait_for(lambda: preempted.paused_pid(self.folder) or process.poll() is not None)
         assert process.poll() is None

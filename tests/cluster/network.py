@@ -6,7 +6,6 @@ import contextlib
 import re
 import shlex
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,7 @@ import torch
 
 import paceline
 from paceline.comm.emulation import namespaces
-from tests.cluster.host import ROOT, Host
+from tests.cluster.host import ROOT, Host, Process
 from tests.scripts import full_batch
 from tests.support.models import wait_for
 
@@ -99,22 +98,22 @@ class Network(contextlib.ExitStack):
     def _listening(self, host: Host, port: int, *command: str) -> None:
         self._wait_for_port(host, port, host.start(*command))
 
-    def _wait_for_port(self, host: Host, port: int, process: subprocess.Popen[str]) -> None:
+    def _wait_for_port(self, host: Host, port: int, process: Process) -> None:
         wait_for(lambda: process.poll() is not None or host.run("ss", "-Hltn", f"sport = :{port}"))
         assert process.poll() is None
 
     # The run ----------------------------------------------------------------------------------------------------------
 
-    def serve(self, *flags: str, prefix: tuple[str, ...] = ()) -> subprocess.Popen[str]:
+    def serve(self, *flags: str, prefix: tuple[str, ...] = ()) -> Process:
         serving = self.server.start(*prefix, "paceline", "serve", TARGET, "--name", "run", "--threads", "1", *flags)
         wait_for(lambda: (self.run_folder / "invitation").exists() or serving.poll() is not None)
         self.invitation = (self.run_folder / "invitation").read_text().strip()
         return serving
 
-    def join(self, host: Host, prefix: tuple[str, ...] = (), **variables: str) -> subprocess.Popen[str]:
+    def join(self, host: Host, prefix: tuple[str, ...] = (), **variables: str) -> Process:
         return host.start(*prefix, "paceline", "join", TARGET, PACELINE_INVITATION=self.invitation, **variables)
 
-    def assert_trained(self, *processes: subprocess.Popen[str]) -> None:
+    def assert_trained(self, *processes: Process) -> None:
         """All processes succeed, and the run has the weights of plain PyTorch."""
         wait_for(lambda: any(each.poll() for each in processes) or all(each.poll() == 0 for each in processes))
         assert [process.poll() for process in processes] == [0] * len(processes)

@@ -13,7 +13,7 @@ import pytest
 from safetensors.torch import load_file
 
 from paceline.comm.emulation import namespaces
-from tests.cluster.host import COMMAND_HANGS_S, ROOT, Host
+from tests.cluster.host import COMMAND_HANGS_S, ROOT, Host, Process
 from tests.support.models import HANGS_S, difference, wait_for
 from tests.support.processes import descendants, signal_all
 
@@ -41,14 +41,14 @@ class Network:
     def configure(self, host: int, *command: str) -> None:
         subprocess.run(["ip", "netns", "exec", self.hosts[host].namespace, *command], check=True, timeout=HANGS_S)
 
-    def serve(self, name: str, flags: str, address: str = namespaces.address(0)) -> subprocess.Popen[str]:
+    def serve(self, name: str, flags: str, address: str = namespaces.address(0)) -> Process:
         self._invitation = self.folder / "runs" / name / "invitation"
         common = f"--threads 1 --listen {address}:7000 --name {name}"
         process = self.hosts[0].start("paceline", "serve", SCRIPT, *common.split(), *flags.split())
         wait_for(lambda: self._invitation.exists() or process.poll() is not None)
         return process
 
-    def join(self, host: int) -> subprocess.Popen[str]:
+    def join(self, host: int) -> Process:
         return self.hosts[host].start("paceline", "join", SCRIPT, PACELINE_INVITATION=self._invitation.read_text())
 
     def train(self, name: str, flags: str, address: str = namespaces.address(0)) -> Path:

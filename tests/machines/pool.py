@@ -2,8 +2,6 @@
 
 import contextlib
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import torch
@@ -12,6 +10,7 @@ import paceline
 from paceline.artifacts import checkpoint_folder
 from tests.machines import script
 from tests.support.deployment import wait_for
+from tests.support.warm_python import WarmPython
 
 TARGET = f"{script.__file__}:train"
 
@@ -39,7 +38,7 @@ class Pool(contextlib.ExitStack):
         self.invitation = self.serving.invitation
         return self.serving
 
-    def join(self, disk, *flags, is_far=True, invitation=None, prefix=()):
+    def join(self, disk, *flags, is_far=True, invitation=None, namespace=""):
         (folder := self.root / disk).mkdir(exist_ok=True)
         command = [script.__file__] if is_far else ["-m", "paceline", "join"]
         env = os.environ | {
@@ -47,9 +46,7 @@ class Pool(contextlib.ExitStack):
             "PYTHONPATH": str(Path(__file__).parents[2]),
         }
         with (folder / "output").open("ab") as output:
-            process = subprocess.Popen(
-                [*prefix, sys.executable, *command, *flags], cwd=folder, env=env, stdout=output, stderr=output
-            )
+            process = WarmPython([*command, *flags], output, folder, env, namespace)
         self.callback(lambda: print(f"--- {disk}\n{self.output(disk)}"))
         self.callback(process.wait, 30)
         self.callback(process.kill)

@@ -42,7 +42,7 @@ def test_two_hosts_equal_one_process_with_one_open_port(tmp_path, alone, has_fir
         with namespaces.inside(hosts[0]):
             pool.serve(listen=f"{namespaces.address(0)}:{PORT}")
         assert pool.invitation.startswith("tls:")
-        machines = [pool.join(host, prefix=("ip", "netns", "exec", host)) for host in hosts[1:]]
+        machines = [pool.join(host, namespace=host) for host in hosts[1:]]
         assert_weights(pool.serving.wait().weights(), alone, 1e-10)
         assert [process.wait(60) for process in machines] == [0, 0]
         assert f"reached {route}" in pool.output(hosts[1]) + pool.output(hosts[2])

@@ -25,6 +25,7 @@ from paceline.runtime.process.interpreter import THREADS
 from tests.scripts import trains
 from tests.support.models import wait_for
 from tests.support.raw_events import read
+from tests.support.warm_python import WarmPython
 
 ROOT = Path(__file__).parents[2]
 
@@ -33,13 +34,18 @@ def settings(tmp_path: Path, **more: Any) -> dict[str, Any]:
     return {"runs": str(tmp_path), "name": "served", "threads": 1, "lease_s": 1000, "progress": False} | more
 
 
-def python(*words: str, **variables: str) -> subprocess.Popen[str]:
+def python(*words: str, **variables: str) -> WarmPython:
     """A process of its own, as on another machine."""
+    return WarmPython(["-m", *words], cwd=ROOT, env=os.environ | variables)
+
+
+def new_python(*words: str, **variables: str) -> subprocess.Popen[str]:
+    """A process that starts exactly as a user's does."""
     command = [sys.executable, "-m", *words]
     return subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stderr=subprocess.PIPE, text=True)
 
 
-def end(process: subprocess.Popen[str]) -> tuple[int, str]:
+def end(process: WarmPython | subprocess.Popen[str]) -> tuple[int, str]:
     _, said = process.communicate(timeout=200)
     return process.returncode, said
 
@@ -56,9 +62,11 @@ def test_a_plain_script_and_a_function_train_as_launched_workers_do(tmp_path: Pa
     with paceline.serve(workers=2, tls="on", **settings(tmp_path)) as served:
         place = served.invitation.partition(":")[2].partition("#")[0]
         assert served.invitation.startswith(f"tls:{place}#")
-        script = python("tests.scripts.joins", PACELINE_INVITATION=served.invitation)
+        script = new_python("tests.scripts.joins", PACELINE_INVITATION=served.invitation)
         wait_for(lambda: (served.folder / "events" / "worker-0.jsonl").exists())
-        command = python("paceline", "join", place, "tests.scripts.trains:fit", PACELINE_INVITATION=served.invitation)
+        command = new_python(
+            "paceline", "join", place, "tests.scripts.trains:fit", PACELINE_INVITATION=served.invitation
+        )
         run = served.wait()
     assert [end(process) for process in (script, command)] == [(0, joined(served, rank, 2)) for rank in range(2)]
     launched = paceline.launch(trains.fit, workers=2, **settings(tmp_path, name="launched"))
@@ -99,7 +107,7 @@ def test_workers_come_and_go_while_others_train(tmp_path: Path) -> None:
                 part[0] == rank for event in read(events) if event["kind"] == "update" for part in event["parts"]
             )
 
-        def start(*words: str) -> subprocess.Popen[str]:
+        def start(*words: str) -> WarmPython:
             return python("tests.scripts.joins", *words, PACELINE_INVITATION=served.invitation)
 
         first = start()

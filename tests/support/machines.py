@@ -2,9 +2,6 @@
 
 import contextlib
 import os
-import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import torch
@@ -13,14 +10,9 @@ import paceline
 from paceline.artifacts import checkpoint_folder
 from tests.scripts import left_running
 from tests.support.models import HANGS_S, wait_for
+from tests.support.warm_python import WarmPython
 
 TARGET = "tests.scripts.left_running:train"
-
-
-def _as_in_a_terminal():
-    """Background jobs ignore SIGINT, and `nohup` ignores SIGHUP."""
-    for number in signal.SIGINT, signal.SIGHUP:
-        signal.signal(number, signal.SIG_DFL)
 
 
 class Machines(contextlib.ExitStack):
@@ -35,17 +27,7 @@ class Machines(contextlib.ExitStack):
         (folder := self.root / machine).mkdir(exist_ok=True)
         env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])} | variables
         with (folder / log).open("ab") as file:
-            output = file if terminal is None else terminal
-            process = subprocess.Popen(
-                [sys.executable, *map(str, words)],
-                cwd=folder,
-                env=env,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-                preexec_fn=_as_in_a_terminal,
-            )
+            process = WarmPython(words, file if terminal is None else terminal, folder, env)
         self.callback(lambda: (folder / log).exists() and print(f"--- {machine}\n{self.output(machine, log)}"))
         self.callback(process.wait, HANGS_S)
         self.callback(process.kill)
