@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import BinaryIO, Protocol
 
 import msgspec
 
@@ -82,6 +82,13 @@ class Checkpoint:
     def path_of(self, file: str) -> Path:
         """Return the path of one of its files, or of its manifest."""
         return _manifest_path(self.folder) if file == MANIFEST else self.folder / file
+
+    def open(self, file: str) -> BinaryIO:
+        """Open one of its files, or its manifest, which `complete` may rename at any moment. Raises OSError."""
+        if file == MANIFEST:
+            with contextlib.suppress(FileNotFoundError):
+                return (self.folder / PENDING).open("rb")
+        return (self.folder / file).open("rb")
 
     def state_file_for(self, rank: int) -> str:
         """Return the name of a worker's state file. A rank that was not saved borrows another rank's file."""
@@ -204,7 +211,13 @@ def save(run: Folder, number: int, files: Mapping[str, Writer]) -> m.CheckpointS
 
 def load(folder: Path) -> Checkpoint:
     """Open a checkpoint, verifying only its manifest. Raises SaveError, or JobError for a newer format."""
-    return Checkpoint(folder, integrity.read_manifest(_manifest_path(folder)))
+    path = _manifest_path(folder)
+    try:
+        return Checkpoint(folder, integrity.read_manifest(path))
+    except SaveError:
+        if path == _manifest_path(folder):
+            raise
+    return load(folder)  # `complete` has renamed the manifest meanwhile.
 
 
 def verify_download(path: Path) -> None:
@@ -218,13 +231,12 @@ def read_chunk(checkpoint: Checkpoint, file: str, start: int) -> tuple[bytes, in
     """Return a file's bytes from offset `start`, and its total size. Raises FrameError for an unknown file."""
     if file != MANIFEST and not any(part.file == file for part in checkpoint.manifest.parts):
         raise FrameError(f"the checkpoint has no file {file!r}")
-    path = checkpoint.path_of(file)
     try:
-        with path.open("rb") as opened:
+        with checkpoint.open(file) as opened:
             opened.seek(start)
-            return opened.read(CHUNK_BYTES), path.stat().st_size
+            return opened.read(CHUNK_BYTES), os.fstat(opened.fileno()).st_size
     except OSError as error:
-        raise FrameError(f"cannot read {path} from byte {start}: {error.strerror}") from error
+        raise FrameError(f"cannot read {checkpoint.path_of(file)} from byte {start}: {error.strerror}") from error
 
 
 def committed(run: Path) -> list[int]:
@@ -238,8 +250,9 @@ def pending(run: Path) -> list[Checkpoint]:
     for number in _numbers(run):
         if _is_committed(run, number):
             break
-        with contextlib.suppress(SaveError):  # It is being written or removed.
-            found.append(load(folder_of(run, number)))
+        folder = folder_of(run, number)
+        with contextlib.suppress(SaveError):  # It is being written, completed or removed.
+            found.append(Checkpoint(folder, integrity.read_manifest(folder / PENDING)))
     return found
 
 

@@ -156,3 +156,28 @@ def test_a_heartbeat_after_closing_reads_no_deleted_file() -> None:
     folder.close()
     folder.flush()
     client.send_to_server.assert_not_called()
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("reader", ["load", "download"])
+def test_a_manifest_is_readable_while_its_checkpoint_completes(run, monkeypatch, reader, moment) -> None:
+    """Another thread renames the pending manifest just before or after a reader opens it."""
+    checkpoint = checkpoint_folder.newest(run)
+    manifest, plain_open = checkpoint.folder / MANIFEST, Path.open
+    data, pending = manifest.read_bytes(), manifest.rename(checkpoint.folder / checkpoint_folder.PENDING)
+
+    def open_during_rename(path, *args, **kwargs):
+        monkeypatch.undo()
+        if moment == "before":
+            pending.rename(manifest)
+        file = plain_open(path, *args, **kwargs)
+        if moment == "after":
+            pending.rename(manifest)
+        return file
+
+    monkeypatch.setattr(Path, "open", open_during_rename)
+    if reader == "load":
+        assert checkpoint_folder.load(checkpoint.folder) == checkpoint
+    else:
+        assert checkpoint_folder.read_chunk(checkpoint, MANIFEST, 0) == (data, len(data))
+    assert not pending.exists()

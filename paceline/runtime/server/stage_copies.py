@@ -110,8 +110,10 @@ class StageCopies:
     def stop(self, has_finished: bool) -> None:
         """Stop copying. The machines of a finished run delete their files, so pending checkpoints are useless."""
         self._machines = ()
-        for checkpoint in checkpoints.pending(self._folder) if has_finished else ():
-            checkpoints.remove(self._folder, checkpoint.manifest.number)
+        if has_finished:
+            self._copying = None
+            for checkpoint in checkpoints.pending(self._folder):
+                checkpoints.remove(self._folder, checkpoint.manifest.number)
 
     def receive(self, rank: int, body: bytes, answer: Post) -> None:
         """Handle a machine's upload or download. Raises FrameError if it is invalid."""
@@ -128,11 +130,11 @@ class StageCopies:
             self._uploads.receive((rank, 0), request, data, written)
 
     def _on_written(self, number: int | None, size: int, written: m.FileWritten) -> None:
-        if number is not None and number == self._copying and (written.problem or written.size == size):
-            is_whole = not written.problem and not checkpoints.load(self._folder_of(number)).missing_stages
-            if (is_whole or written.problem) and number not in self._completing:
-                self._completing.add(number)
-                self.complete(number)
+        if number is None or number != self._copying or number in self._completing:
+            return  # The thread that completes a checkpoint may also remove it.
+        if written.problem or (written.size == size and not checkpoints.load(self._folder_of(number)).missing_stages):
+            self._completing.add(number)
+            self.complete(number)
 
     def _advance(self) -> None:
         """Choose the checkpoint to copy, delete those that are superseded, and tell the machines."""

@@ -15,7 +15,7 @@ def copy_to_followers(mesh: RankMesh, folder: str, worker: int, cleanup: context
     if mesh.is_leader:
         checkpoint = checkpoint_folder.load(Path(folder))
         for name in (checkpoint_folder.MANIFEST, *([checkpoint.state_file_for(worker)] if checkpoint.workers else [])):
-            with checkpoint.path_of(name).open("rb") as source:
+            with checkpoint.open(name) as source:
                 while data := source.read(checkpoint_folder.CHUNK_BYTES):
                     mesh.broadcast((name, data), name="checkpoint files")
         mesh.broadcast(None, name="checkpoint files")
