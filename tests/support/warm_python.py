@@ -8,6 +8,7 @@ their start have no effect, except PYTHONPATH. A test of how a process starts mu
 import functools
 import gc
 import importlib
+import io
 import os
 import runpy
 import signal
@@ -105,6 +106,8 @@ def _set_up_process(outputs, cwd, env, namespace):
     for number, output in enumerate(outputs, 1):
         os.dup2(output, number)
         os.close(output)
+    sys.stdout = sys.__stdout__ = _reopened(sys.stdout)
+    sys.stderr = sys.__stderr__ = _reopened(sys.stderr)
     os.setsid()
     os.chdir(cwd)
     os.environ.clear()
@@ -117,6 +120,13 @@ def _set_up_process(outputs, cwd, env, namespace):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     torch.seed()
     np.random.seed()
+
+
+def _reopened(stream):
+    """A stream remembers whether its first file could seek, which a terminal or a pipe cannot."""
+    binary = open(stream.fileno(), "wb", 0 if stream.write_through else -1, closefd=False)  # noqa: SIM115
+    by_line = stream.line_buffering or binary.isatty()
+    return io.TextIOWrapper(binary, stream.encoding, stream.errors, "\n", by_line, stream.write_through)
 
 
 def _start_fork_server(otherwise):
