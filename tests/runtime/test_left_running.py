@@ -1,9 +1,11 @@
 """A run keeps its work when the terminal closes, at Ctrl-C and at `paceline stop`, also if a worker hangs."""
 
+import contextlib
 import os
 import pty
 import re
 import signal
+import termios
 
 import pytest
 
@@ -62,6 +64,32 @@ def test_closing_the_terminal_of_the_server_and_its_worker_saves_a_checkpoint(ma
         os.killpg(process.pid, signal.SIGHUP)
     assert [server.wait(HANGS_S), worker.wait(HANGS_S)] == [75, 75]
     machines.assert_resumes_exactly(machines.folder, workers=1)
+
+
+def test_a_terminal_that_nothing_reads_holds_up_neither_the_run_nor_paceline_stop(machines):
+    """Output is suspended as by Ctrl-S. A silent SSH link has the same effect once the display has filled it."""
+    ours, theirs = pty.openpty()
+    machines.callback(os.close, ours)
+    machines.callback(os.close, theirs)
+    termios.tcflow(theirs, termios.TCOOFF)
+    server, worker = machines.serve("--workers", 1, terminal=theirs, TERM="xterm"), machines.join("worker")
+    machines.wait_until_training()
+    assert cli.run(["stop", str(machines.folder), "--wait-s", str(HANGS_S)]) == 0
+    assert worker.wait(HANGS_S) == 0
+    assert saved_updates(machines.folder) >= SLOW_FROM
+
+    termios.tcflow(theirs, termios.TCOON)
+    os.set_blocking(ours, False)
+    shown = bytearray()
+
+    def has_shown_the_end():
+        with contextlib.suppress(BlockingIOError):
+            shown.extend(os.read(ours, 1 << 16))
+        return b"--resume" in shown
+
+    wait_for(has_shown_the_end)
+    assert shown.index(b"waits for 1 worker") < shown.index(b"--resume")
+    assert server.wait(HANGS_S) == 130
 
 
 @pytest.mark.parametrize("flags", [["--via", "allreduce"], ["--servers", "colocated"]], ids=" ".join)

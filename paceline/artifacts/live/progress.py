@@ -6,7 +6,7 @@ import contextlib
 import io
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -37,10 +37,13 @@ NOTEBOOK_PAGE = '<pre style="line-height: normal; white-space: pre">{code}</pre>
 
 
 class Progress:
-    """The display, as a context manager. Call `update()` regularly. Without a terminal, it prints status lines."""
+    """The display, as a context manager. Call `update()` regularly. Without a terminal, it prints status lines.
 
-    def __init__(self, folder: Path, console: Console) -> None:
-        self._folder, self._console = folder, console
+    The table is not redrawn while `is_read` returns False, so that old tables do not pile up for a stalled terminal.
+    """
+
+    def __init__(self, folder: Path, console: Console, is_read: Callable[[], bool] = lambda: True) -> None:
+        self._folder, self._console, self._is_read = folder, console, is_read
         self._followers: dict[str, LogFollower] = {}
         self._totals = RunTotals()
         self._count = "{} updates"
@@ -96,7 +99,7 @@ class Progress:
         self._poll()
         unfinished = unfinished or {}
         if self._live is not None:
-            self._live.update(Group(self._table(), *_bars(unfinished)), refresh=True)
+            self._live.update(Group(self._table(), *_bars(unfinished)), refresh=self._is_read())
         elif now_s - self._printed_s > PLAIN_PERIOD_S:
             self._printed_s = now_s
             self._print(self._line())

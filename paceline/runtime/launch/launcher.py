@@ -22,7 +22,7 @@ from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.reader import last
-from paceline.artifacts.live.closed_terminal import BestEffortStderr
+from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report.summary import write_metrics
 from paceline.artifacts.report.summary_tables import print_text
@@ -104,14 +104,15 @@ class Launcher:
         self._keeps_credentials = job.is_open and token is None
         self._earlier = credentials.load(resume) if resume and self._keeps_credentials and not new_invitation else None
         self._token = self._earlier.token if self._earlier else token or secrets.token_bytes(32)
-        self._console = Console(file=cast(IO[str], BestEffortStderr()), quiet=not progress)
+        self._stderr = BestEffortStderr()
+        self._console = Console(file=cast(IO[str], self._stderr), quiet=not progress)
         self._deadline_s: float | None = None
         self._is_interrupted = self._is_preempted = self._is_suspending = False
 
     def run(self) -> Run:
         """Return the finished run, or raise its error."""
         try:
-            with on_sigterm(self._on_sigterm if any(self.job.saves) else None):
+            with self._stderr.without_blocking(), on_sigterm(self._on_sigterm if any(self.job.saves) else None):
                 return self._run()
         except (Suspended, Interrupted):
             use_exit_codes()
@@ -136,7 +137,7 @@ class Launcher:
                 way = "interfaces" if self._hosts.places else "connections"
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
             status, error = "failed", None
-            self._progress = Progress(folder, self._console)
+            self._progress = Progress(folder, self._console, self._stderr.catch_up)
             self._processes = Supervisor(self._progress.print_line)
             try:
                 with self._progress, on_sigterm(self._on_sigterm):

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
-from paceline.artifacts.live.closed_terminal import discard_closed_output
+from paceline.artifacts.live.best_effort_stderr import discard_closed_output
 from paceline.config.cpu_count import cores
 from paceline.model.allocator import keep_freed_memory
 from paceline.runtime.cluster.cpu_binding import threads_per_worker
