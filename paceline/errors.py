@@ -135,6 +135,16 @@ class StopRequested(Interrupted):
     exit_code = 130
 
 
+class LeftOffline(Interrupted):
+    """A signal has ended a joined worker while it was trying to reconnect to its run."""
+
+
+class InterruptedOffline(LeftOffline):
+    """Ctrl-C has ended a joined worker while it was trying to reconnect to its run."""
+
+    exit_code = 130
+
+
 class Suspended(PacelineError):
     """The run was preempted, and saved a checkpoint from which it can resume."""
 

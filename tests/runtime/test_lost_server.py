@@ -95,17 +95,65 @@ def test_a_mirror_without_a_checkpoint_says_so(tmp_path):
         paceline.serve(resume=tmp_path)
 
 
-def test_each_machine_of_a_pipeline_keeps_its_stage(machines):
-    server = machines.serve("--machines", 2, "--pipeline", 2, "--reconnect-s", 0.5)
-    joined = [machines.join(name) for name in "ab"]
+def assert_all_weights_were_kept(machines, files):
+    kept = [load_file(file) for file in machines.root.glob("[ab]/runs/r.worker-0.rank-?.safetensors")]
+    assert len(kept) == files
+    assert {name for part in kept for name in part} == {f"{i}.{kind}" for i in (0, 2, 3) for kind in ("bias", "weight")}
+
+
+def lose_server(machines, *flags, is_direct=True):
+    """Return machines 0 and 1, which are "a" and "b" in either order, once both know that the server is gone."""
+    server = machines.serve("--machines", 2, *flags)
+    joined = {name: machines.join(name, SAME_HOST="1" * is_direct) for name in "ab"}
     machines.wait_until_training()
     vanish(machines, server)
+    wait_for(lambda: all("reconnecting" in machines.output(name) for name in joined))
+    return [joined[name] for name in sorted(joined, key=lambda name: "as machine 1" in machines.output(name))]
+
+
+@pytest.mark.parametrize("is_direct", [True, False], ids=["direct", "relayed"])
+def test_each_machine_of_a_pipeline_keeps_its_stage(machines, is_direct):
+    joined = lose_server(machines, "--pipeline", 2, "--reconnect-s", 3, is_direct=is_direct)
     assert [process.wait(HANGS_S) for process in joined] == [4, 4]
-    stages = [load_file(file) for file in machines.root.glob("[ab]/runs/r.worker-0.rank-?.safetensors")]
-    assert len(stages) == 2
-    assert sorted(name for stage in stages for name in stage) == [
-        f"{layer}.{kind}" for layer in (0, 2, 3) for kind in ("bias", "weight")
-    ]
+    assert_all_weights_were_kept(machines, 2)
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)], ids=["kill", "Ctrl-C"])
+@pytest.mark.parametrize(("way", "is_direct"), [(("--pipeline", 2), False), (("--shares", "1,1"), True)], ids=str)
+def test_a_signal_ends_machines_that_wait_for_the_server(machines, way, is_direct, number, code):
+    joined = lose_server(machines, *way, is_direct=is_direct)
+    for process in joined:
+        process.send_signal(number)
+    assert [process.wait(HANGS_S) for process in joined] == [code, code]
+    assert_all_weights_were_kept(machines, 2)
+
+
+@pytest.mark.parametrize("signalled", [0, 1])
+def test_ctrl_c_on_one_waiting_machine_keeps_both_stages(machines, signalled):
+    joined = lose_server(machines, "--pipeline", 2)
+    joined[signalled].send_signal(signal.SIGINT)
+    assert [process.wait(HANGS_S) for process in joined] == [130, 130]
+    assert "saving a checkpoint" not in machines.output("a") + machines.output("b")
+    assert_all_weights_were_kept(machines, 2)
+
+
+def test_a_machine_keeps_its_stage_and_waits_on_when_the_other_one_gets_sigterm(machines):
+    leader, follower = lose_server(machines, "--pipeline", 2)
+    follower.terminate()
+    assert follower.wait(HANGS_S) == 143
+    wait_for(lambda: "restarting this worker" in machines.output("a") + machines.output("b"))
+    assert leader.poll() is None
+    assert_all_weights_were_kept(machines, 2)
+
+
+def test_each_rank_of_a_joined_pipeline_keeps_its_stage_at_sigterm(machines):
+    server, worker = machines.serve("--workers", 1, "--pipeline", 2), machines.join("a")
+    machines.wait_until_training()
+    vanish(machines, server)
+    wait_for(lambda: "reconnecting" in machines.output("a"))
+    worker.terminate()
+    assert worker.wait(HANGS_S) == 143
+    assert_all_weights_were_kept(machines, 2)
 
 
 def test_sigterm_while_waiting_for_the_server_keeps_the_newest_weights(machines):

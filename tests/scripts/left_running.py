@@ -56,5 +56,6 @@ if __name__ == "__main__":
     from paceline.runtime.process import preemption
 
     preemption.UNWIND_S = 1.0 if "QUICK_UNWIND" in os.environ else preemption.UNWIND_S
-    transport.host = lambda: f"far away at {os.getcwd()}"
+    if not os.environ.get("SAME_HOST"):  # Otherwise machines reach each other only through the server.
+        transport.host = lambda: f"far away at {os.getcwd()}"
     cli.main(["join", *sys.argv[1:]])

@@ -45,7 +45,14 @@ class Interrupts:
         self.request_checkpoint: Callable[[Callable[[], object]], object] = lambda done: done()
         self.saves_first: Callable[[], bool] = lambda: False
         """Whether the first Ctrl-C waits for a checkpoint. A launcher does that itself, before it interrupts."""
+        self.is_machine_offline: Callable[[], bool] = lambda: False
+        """Whether a machine has lost server 0, which its worker's connection does not show."""
         self._is_saving = False
+
+    @property
+    def was_requested(self) -> bool:
+        """Whether Ctrl-C was pressed, even if it still waits for a checkpoint."""
+        return self.was_received or self._is_saving
 
     @contextlib.contextmanager
     def handling(self) -> Iterator[None]:
@@ -77,7 +84,7 @@ class Interrupts:
             raise KeyboardInterrupt
 
     def _on_signal(self, _number: int, frame: FrameType | None) -> None:
-        if not (self.was_received or self._is_saving) and self.saves_first():
+        if not self.was_requested and self.saves_first() and not self.is_machine_offline():
             self._is_saving = True  # The interrupted code may hold a lock that the request needs.
             threading.Thread(target=self._save, name="paceline-interrupt", daemon=True).start()
             return

@@ -10,7 +10,16 @@ import time
 
 from paceline.comm import transport
 from paceline.comm.transport.dialer import DOCTOR
-from paceline.errors import AddressError, AuthError, FrameError, Interrupted, ServerLost, TimedOut, WorkerLost
+from paceline.errors import (
+    AddressError,
+    AuthError,
+    FrameError,
+    InterruptedOffline,
+    LeftOffline,
+    ServerLost,
+    TimedOut,
+    WorkerLost,
+)
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.job import Job
 from paceline.protocol import messages as m
@@ -42,8 +51,10 @@ class RankTaken(RestartRequired):
     """Another worker took this worker's rank while it was disconnected. Other ranks are free."""
 
 
-class LeftOffline(Interrupted):
-    """A signal has ended this worker while it was waiting for its run."""
+def left_offline(who: str, is_sigterm: bool) -> LeftOffline:
+    """Return the error of a worker or machine that a signal ends while it is disconnected."""
+    kind, how = (LeftOffline, "ended by SIGTERM") if is_sigterm else (InterruptedOffline, "interrupted")
+    return kind(f"{who} was {how} while it was disconnected", RESTART_FIX)
 
 
 class Backoff:
@@ -105,15 +116,13 @@ class Reconnector:
 
     def _wait_for_attempt(self) -> None:
         if self.is_terminated:
-            raise LeftOffline("this worker was ended by SIGTERM while it was disconnected", RESTART_FIX)
+            raise left_offline("this worker", is_sigterm=True)
         if self._backoff is None:
             self._backoff = Backoff(self.limit_s)
             if self.reason:
                 logger.warning("%s; reconnecting for up to %g s (reconnect_s)", self.reason, self.limit_s)
         elif self._interrupts.was_received:
-            interrupted = LeftOffline("this worker was interrupted while it was disconnected", RESTART_FIX)
-            interrupted.exit_code = 130
-            raise interrupted
+            raise left_offline("this worker", is_sigterm=False)
         elif not self._backoff.sleep():
             what = f"could not reconnect within {self.limit_s:g} s: {self.reason}"
             raise ServerLost(what, GIVE_UP_FIX)

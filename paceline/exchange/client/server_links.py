@@ -258,7 +258,7 @@ class ServerLinks:
     def abort(self, error: PacelineError) -> None:
         """Make the current wait and all later ones raise `error`. Any thread may call this."""
         self.aborted = True
-        self._loop.call(self._fail, error)
+        self._loop.call(self._set_error, error)
 
     def is_local(self, server: int) -> bool:
         """Whether a server is on this host and can share memory with this worker."""
@@ -398,6 +398,9 @@ class ServerLinks:
     def _fail(self, error: PacelineError) -> None:
         if isinstance(error, ServerLost) and self.restarts_with_run:
             error = RestartRequired(error.what, f"the run restarts from its last checkpoint: {RESTART_FIX}")
+        self._set_error(error)
+
+    def _set_error(self, error: PacelineError) -> None:
         self.error = self.error or error
         self.abort_group()
 

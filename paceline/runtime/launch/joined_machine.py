@@ -111,4 +111,4 @@ def _forward_signals(group: MachineGroup, saves: bool) -> None:
         signal.signal(signal.SIGINT, on_interrupt)
     if saves:
         use_exit_codes()
-        _until_exit.enter_context(deferring_sigterm(group.report_sigterm, GUEST_DELAY_S))
+        _until_exit.enter_context(deferring_sigterm(lambda: group.report_sigterm(GUEST_DELAY_S)))

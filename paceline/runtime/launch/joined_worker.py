@@ -90,9 +90,11 @@ class JoinedRank(NamedTuple):
         return None if self.group is None else self.group.mesh
 
     def connect(self, interrupts: Interrupts) -> Interrupts:
-        """Let the SIGTERM of any of the worker's machines reach `interrupts`, and return that."""
-        if isinstance(self.group, MachineGroup):
-            self.group.on_preempted = lambda: interrupts.on_suspend()
+        """Share signals between the worker's machines and `interrupts`, and return that."""
+        if isinstance(group := self.group, MachineGroup):
+            group.on_preempted = lambda: interrupts.on_suspend()
+            group.is_interrupted = lambda: interrupts.was_requested
+            interrupts.is_machine_offline = lambda: group.links.is_offline
         return interrupts
 
     def run(self, find: Callable[[], Callable[[Any], Any]], interrupts: Interrupts, in_script: bool = False) -> None:

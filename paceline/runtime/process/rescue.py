@@ -8,8 +8,8 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from paceline.errors import PacelineError, SaveError, ServerLost
-from paceline.exchange.client.reconnection import LeftOffline, RestartRequired
+from paceline.errors import LeftOffline, PacelineError, SaveError, ServerLost
+from paceline.exchange.client.reconnection import RestartRequired
 
 logger = logging.getLogger(__name__)
 

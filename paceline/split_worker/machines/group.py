@@ -19,8 +19,8 @@ import torch
 
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
-from paceline.errors import DataError, PacelineError, ServerLost, Suspended, TimedOut, by_name
-from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired
+from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, Suspended, TimedOut, by_name
+from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired, left_offline
 from paceline.job import Job
 from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
 from paceline.parallel.failure import FirstFailure
@@ -33,6 +33,7 @@ from paceline.train.device import select_device
 
 logger = logging.getLogger(__name__)
 
+SIGNAL_POLL_S = 0.25
 IDLE_POLL_S = 0.1
 IDLE_HINT = "Training continues if you stop it, but a restart after a failure waits until it joins again"
 
@@ -58,6 +59,7 @@ class MachineGroup(GroupLifetime):
     Attributes:
         on_files: Receives server 0's messages about checkpoint files, in the links' thread.
         on_preempted: Is called on the leader when any machine has received SIGTERM.
+        is_interrupted: Returns whether this machine has received Ctrl-C.
         is_preempted: Whether this machine has received SIGTERM.
         is_peer_preempted: Whether another one has.
         has_finished: Whether server 0 has reported that the run has ended without an error.
@@ -82,6 +84,7 @@ class MachineGroup(GroupLifetime):
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
         self.on_preempted: Callable[[], object] = lambda: None
+        self.is_interrupted: Callable[[], bool] = lambda: False
         self.is_preempted = self.is_peer_preempted = self.has_finished = False
         self._job, self._is_launched = job, rank >= 0
         self._early: list[tuple[int, str, bytes]] = []
@@ -94,6 +97,7 @@ class MachineGroup(GroupLifetime):
         """An error that came from another process, and need not be passed on."""
         links.on_message, links.on_server, links.on_lost = self._on_message, self._on_server, self.failure.report
         links.on_tick = self._on_tick
+        links.loop.call_every(SIGNAL_POLL_S, self._leave_if_offline)
         self.failure.subscribe(self._spread)
         links.start()
 
@@ -152,15 +156,17 @@ class MachineGroup(GroupLifetime):
         assert self._tunnel is not None
         return self._tunnel.socket
 
-    def report_sigterm(self) -> None:
-        """Ask for a checkpoint, after which the worker ends."""
+    def report_sigterm(self, delay_s: float) -> None:
+        """Wait for `delay_s`, and ask for a checkpoint, after which the worker ends."""
         self.is_preempted = True
+        time.sleep(delay_s)
         self._tell_peers(PREEMPTED)
         if self.mesh.is_leader:
             self.on_preempted()
 
     def report_interrupt(self) -> None:
         """Pass a follower's Ctrl-C to the leader. A signal handler may call this."""
+        self.is_interrupted = lambda: True
         self.links.loop.call_soon(self.links.post, 0, INTERRUPTED, b"")
 
     def _on_leaving(self, machines: list[int]) -> None:
@@ -210,6 +216,10 @@ class MachineGroup(GroupLifetime):
             failed = m.Failed(name.__name__, error.what.encode(errors="backslashreplace").decode(), error.fix)
             self.links.loop.call_soon(self._tell_peers, FAILED, msgspec.msgpack.encode(failed))
 
+    @property
+    def _has_unsaved_weights(self) -> bool:
+        return self.links.is_offline and not (self._is_idle or self._is_launched)
+
     def _close_links(self) -> None:
         """Wait until the other machines and server 0 have this machine's messages, since they may still need them."""
         self._tell_peers(LEAVING)
@@ -253,9 +263,22 @@ class MachineGroup(GroupLifetime):
         if self._tunnel is not None:  # The links decide when server 0 is lost, so the worker's client must not.
             self._tunnel.inject(m.Heartbeat())
 
+    def _leave_if_offline(self) -> None:
+        """After a signal, stop waiting for server 0, without which no checkpoint can be saved."""
+        if self.links.is_offline and self.failure.error is None and (self.is_preempted or self.is_interrupted()):
+            self.links.stop_reconnecting()
+            if self.is_preempted:
+                self._tell_peers(PREEMPTED)
+            self.failure.report(left_offline(f"machine {self.mesh.machines[self.mesh.rank]}", self.is_preempted))
+
     def _fail(self, name: str, what: str, fix: str) -> None:
-        restarts = name == ServerLost.__name__ and self._job.restarts_servers and not self._is_launched
+        """Take over another process's error. Restarting would discard the weights, so an offline machine does not."""
         if self.failure.error is None:
-            is_restart = restarts or name == RestartRequired.__name__
+            is_restart = name == RestartRequired.__name__
+            if issubclass(by_name(name), ServerLost | LeftOffline):
+                if self.links.is_offline:
+                    self.links.stop_reconnecting()
+                else:
+                    is_restart = self._job.restarts_servers and not self._is_launched
             self._heard = RestartRequired(what, RESTART_FIX) if is_restart else by_name(name)(what, fix)
             self.failure.report(self._heard)

@@ -48,6 +48,7 @@ class MachineLinks:
         on_server: Receives server 0's `Roster`, `StandBy`, `Abort` and `Shutdown`.
         on_lost: Receives the error if server 0 stays unreachable.
         on_tick: Is called at every heartbeat.
+        is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
     """
 
     def __init__(self, job: Job, sock: socket.socket, address: str, token: bytes, hello: m.MachineHello) -> None:
@@ -55,6 +56,7 @@ class MachineLinks:
         self.on_server: Callable[[m.Message], object] = lambda _: None
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
         self.on_tick: Callable[[], object] = lambda: None
+        self.is_offline = False
         self.loop = transport.EventLoop()
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
@@ -89,6 +91,10 @@ class MachineLinks:
 
     def is_direct(self, peer: int) -> bool:
         return bool(self._direct.get(peer))
+
+    def stop_reconnecting(self) -> None:
+        """Stay offline. The direct connections remain until `close`."""
+        self._is_ending.set()
 
     def close(self) -> None:
         """Tell server 0 that this machine leaves, and close all connections."""
@@ -172,7 +178,10 @@ class MachineLinks:
         return self.loop.attach(sock, m.DECODER, self._on_frame, self._on_closed)
 
     def _attach_server(self, sock: socket.socket) -> None:
-        self._server = self._attach(sock)
+        if self._is_ending.is_set():
+            sock.close()
+            return
+        self._server, self.is_offline = self._attach(sock), False
         self._server.send(self._hello)
 
     def _on_roster(self, roster: m.Roster) -> None:
@@ -192,6 +201,7 @@ class MachineLinks:
         if link is self._server:
             self._server = None
             if not self._is_ending.is_set():
+                self.is_offline = True
                 reason = f"the link to server 0 was lost: {error or 'it closed'}"
                 threading.Thread(target=self._reconnect, args=(reason,), name="paceline-redial", daemon=True).start()
         elif link.peer is not None:

@@ -48,11 +48,18 @@ class GroupLifetime(ABC):
     def _close_links(self) -> None:
         """Leave without failing the other ranks."""
 
+    @property
+    def _has_unsaved_weights(self) -> bool:
+        """Whether this rank will write its weights once it leaves the script, which is worth a longer wait."""
+        return False
+
     def _on_failure(self, error: PacelineError) -> None:
         threading.Thread(target=self._exit_unless_closed, args=(error,), name="paceline-exit", daemon=True).start()
 
     def _exit_unless_closed(self, error: PacelineError) -> None:
-        if self._is_closed.wait(UNWIND_S) or (self.failure.is_handled and self._is_closed.wait(SHUTDOWN_S)):
+        if self._is_closed.wait(UNWIND_S):
+            return
+        if (self.failure.is_handled or self._has_unsaved_weights) and self._is_closed.wait(SHUTDOWN_S):
             return
         try:
             self.before_exit(error)
