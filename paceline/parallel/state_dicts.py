@@ -52,7 +52,7 @@ class WholeStateDicts:
 
     def __reduce__(self) -> NoReturn:
         raise ModelError(
-            "a split model cannot be copied or pickled, because each rank has only a part of it",
+            "the model cannot be copied or pickled after prepare(), because `parallel` or `machines` may split it",
             COPY_FIX,
         )
 

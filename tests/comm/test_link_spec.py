@@ -23,7 +23,7 @@ def test_rates_and_delays_by_worker_and_of_the_servers() -> None:
     ("text", "said"),
     [
         ("fast", "give a bandwidth"),
-        ("20ms", "and an optional latency"),
+        ("20ms", "lacks a bandwidth"),
         ("100mbit 20s", "20 s is too long"),
         ("100 MB/s", "a rate in bytes"),
         ("2: 10mbit", "no default bandwidth"),

@@ -91,6 +91,8 @@ def _parse_link(text: str, path: str) -> LinkSpec:
 
 
 def _parse_bandwidth(text: str, rate: str) -> float:
+    if not rate:
+        raise JobError(f"network = {text!r} lacks a bandwidth", FIX)
     if found := TC.fullmatch(rate):
         rate = f"{found[1]} {found[2].upper()}bit/s"
     try:
