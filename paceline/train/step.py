@@ -236,6 +236,8 @@ class Stepper:
             rates=_learning_rates(self.optimizers[optimizer_index]) if self.optimizers else (),
             position=context.progress.after_step(max(*steps, steps[optimizer_index] + 1)),
         )
+        if weight and not self.count:
+            self._compare_rows()
         self.padding_check.on_step()
         self.fetch_check.on_step()
         self.kept_check.on_step(optimizer_index, self.windows[optimizer_index].parameters)
@@ -248,6 +250,14 @@ class Stepper:
         self._version = context.exchange.version
         pace.on_step()
         context.exchange.steps[optimizer_index] += 1
+
+    def _compare_rows(self) -> None:
+        """A script that slices its own data may give the workers unequal batches, whose weights only it knows."""
+        rows = 0 if self.fingerprint is None else self.fingerprint.first_rows
+        is_unweighted = self._context.loader is None and not self._in_flight.is_weighted
+        is_compared = self._job.on_mismatch != "ignore" and self._job.parallel.ranks == 1 and self.shares_steps
+        if rows and is_unweighted and is_compared:
+            self._context.client.send(m.UnweightedRows(rows))
 
     def _compare_random_states(self, hashes: dict[str, str]) -> None:
         self._context.client.send(m.RandomStates(hashes))

@@ -1,4 +1,4 @@
-"""Warnings about identical data and unprepared models."""
+"""Warnings about identical data, unequal slices and unprepared models."""
 
 from __future__ import annotations
 
@@ -37,6 +37,31 @@ def test_duplicate_data_warns_despite_dropout(tmp_path: Path, settings: dict[str
     (text,) = notices(tmp_path, lambda worker: DATA, **settings)
     assert "train on the same data" in text
     assert not notices(tmp_path, lambda worker: DATA[worker.rank :: worker.world], **settings)
+
+
+@pytest.mark.parametrize("via", ["servers", "allreduce"])
+@pytest.mark.parametrize(("rows", "is_weighted"), [(6, False), (7, True), (7, False)])
+def test_slices_give_the_result_of_one_process_or_a_warning(tmp_path, via, rows, is_weighted):
+    def fit(worker=None):
+        model, x = nn.Linear(3, 1), DATA[: 25 * rows : 25]
+        for parameter in model.parameters():
+            nn.init.ones_(parameter)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        if worker:
+            (model, optimizer), x = worker.prepare(model, optimizer), x[worker.rank :: worker.world]
+        for _ in range(3):
+            model(x).square().mean().backward()
+            if worker and is_weighted:
+                worker.weight(len(x))
+            optimizer.step()
+            optimizer.zero_grad()
+        return model.state_dict()
+
+    run = launch_threads(fit, workers=3, via=via, runs=str(tmp_path))
+    warned = [event["text"] for event in read(run.folder / "events" / "server-0.jsonl") if event["kind"] == "mismatch"]
+    is_equal = all(torch.allclose(run.weights()[name], value, atol=1e-6) for name, value in fit().items())
+    assert is_equal == (is_weighted or rows == 6)
+    assert ["3 and 2 rows" in text and "worker.weight" in text for text in warned] == [True] * (not is_equal)
 
 
 def test_training_an_unprepared_model_warns(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

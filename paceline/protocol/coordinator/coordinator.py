@@ -137,7 +137,7 @@ class Coordinator:
                 ):
                     out = self._compare(index, message)
                     return out if self._has_ended else out + self._from_worker(index, incarnation, message, now_s)
-                case m.RandomStates() if role == "worker":
+                case m.RandomStates() | m.UnweightedRows() if role == "worker":
                     return self._compare(index, message)
                 case _ if role == "worker":
                     return self._from_worker(index, incarnation, message, now_s)
@@ -152,7 +152,7 @@ class Coordinator:
     def _has_ended(self) -> bool:
         return self.run.phase == "ended"
 
-    def _compare(self, rank: int, message: m.Announce | m.EndStage | m.Finished | m.RandomStates) -> list[Action]:
+    def _compare(self, rank: int, message: m.Compared) -> list[Action]:
         """Report differences during training. An error ends the whole run, because either worker may be at fault."""
         run = self.run
         if run.training is None or rank not in run.registered:

@@ -22,6 +22,7 @@ from paceline.protocol.actions import (
     broadcast,
     notice,
 )
+from paceline.protocol.agreement.batch_sizes import BatchSizeComparison
 from paceline.protocol.agreement.mismatch import Difference
 from paceline.protocol.agreement.random_numbers import RandomStateComparison
 from paceline.protocol.agreement.settings import SettingComparison
@@ -51,6 +52,7 @@ class Training:
         self._duplicates = DuplicateDataDetector()
         self._weights, self._settings = WeightComparison(), SettingComparison()
         self._random_states = RandomStateComparison("worker")
+        self._batch_sizes = BatchSizeComparison()
         self._joining: dict[int, int] = {}  # batch sizes of the workers that the backend has yet to admit
         self._blocked: list[tuple[int, int, m.Announce]] = []  # announcements that wait for a checkpoint
         self._resumed: Manifest | None = None
@@ -195,12 +197,12 @@ class Training:
                 return self.backend.command(m.SendOptimizerState(rank))
         return []
 
-    def compare(
-        self, rank: int, message: m.Announce | m.EndStage | m.Finished | m.RandomStates, spec: ModelSpec
-    ) -> Iterator[Difference]:
+    def compare(self, rank: int, message: m.Compared, spec: ModelSpec) -> Iterator[Difference]:
         """Yield how the summaries that travel with a message differ from those of other workers."""
         if isinstance(message, m.RandomStates):
             yield from self._random_states.add(rank, message.hashes)
+        elif isinstance(message, m.UnweightedRows):
+            yield from self._batch_sizes.add(rank, message.rows)
         elif message.spans:
             yield from self._settings.add(rank, message.spans)
         edits = self.updates.edits

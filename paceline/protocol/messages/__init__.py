@@ -35,7 +35,10 @@ MESSAGES = (
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
     | StandBy | ProposeBackend | BackendChosen | Mismatch | Version | RelayRequest | RelayReply | Unreachable | Notice
-    | RandomStates
+    | RandomStates | UnweightedRows
 )  # fmt: skip
+
+Compared = Announce | EndStage | Finished | RandomStates | UnweightedRows
+"""The messages that can carry a summary of their worker."""
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

@@ -73,6 +73,12 @@ class RandomStates(Message, frozen=True, tag="RandomStates"):
     hashes: dict[str, str]
 
 
+class UnweightedRows(Message, frozen=True, tag="UnweightedRows"):
+    """The rows in the first step of a worker that has neither a loader nor a stated weight."""
+
+    rows: int
+
+
 class Mismatch(Message, frozen=True, tag="Mismatch"):
     """A warning from the coordinator that this worker differs from another."""
 

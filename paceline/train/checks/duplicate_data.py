@@ -28,6 +28,8 @@ class InputFingerprint:
         self._models, self._modules = set(map(id, models)), set(map(id, modules))
         self._on_inputs = on_inputs
         self._steps = 0
+        self.first_rows = 0
+        """The rows that the model was called with in the first step."""
         self._of_model = self._of_layer = self._previous_of_layer = ""
         self._hooks = contextlib.ExitStack()
         if not any(type(module).__name__ == "OptimizedModule" for module in modules):
@@ -61,6 +63,7 @@ class InputFingerprint:
         """Global pre-hooks do not receive keyword arguments. Another thread's call may omit them during `close`."""
         if id(module) in self._models and torch.is_grad_enabled():
             self._on_inputs((args, kwargs))
+            self.first_rows += 0 if self._steps else trees.count_examples((args, kwargs))
             self._of_model = _extended(self._of_model, kwargs)
 
 

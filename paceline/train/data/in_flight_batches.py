@@ -95,7 +95,7 @@ class InFlightBatches:
         self._batches = [Batch(self._pass_index, self._usual_size, count=0)]
         self._passes_per_batch: dict[int, int] = {}
         self._draws_first = False
-        self._is_weighted = self._is_unsized = False
+        self.is_weighted = self._is_unsized = False
         self._has_rows = True
         """Whether the last batch's size was counted, and not assumed."""
         self._uncounted_steps = self._uncounted_surplus = 0
@@ -217,7 +217,7 @@ class InFlightBatches:
 
     def add_weight(self, amount: float) -> None:
         """Add to the stated weight of the current batch."""
-        self._is_weighted = True
+        self.is_weighted = True
         self._batches[-1].stated_weight = (self._batches[-1].stated_weight or 0.0) + amount
 
     def add_examples(self, examples: float) -> None:
@@ -267,7 +267,7 @@ class InFlightBatches:
                 batch.grant = None
         drawn = _examples([batch for batch in self._batches if batch.count and optimizer_index not in batch.stepped])
         self.examples = weight if weight == drawn else _examples(used)  # a loop that merges batches states their rows
-        if self._is_unsized and not self._is_weighted:
+        if self._is_unsized and not self.is_weighted:
             notice(UNSIZED)
         self._check_uncounted(used)
         self._step_past(optimizer_index, used)
@@ -279,7 +279,7 @@ class InFlightBatches:
         uncounted = sum(batch.count for batch in earlier if not (batch.reached or batch.stepped))
         self._uncounted_steps += bool(uncounted)
         self._uncounted_surplus += uncounted - sum(batch.count for batch in used if not batch.stepped)
-        if self._uncounted_steps >= UNCOUNTED_STEPS and self._uncounted_surplus >= 0 and not self._is_weighted:
+        if self._uncounted_steps >= UNCOUNTED_STEPS and self._uncounted_surplus >= 0 and not self.is_weighted:
             notice(UNCOUNTED)
 
     def _step_past(self, optimizer_index: int, used: Sequence[Batch]) -> None:
