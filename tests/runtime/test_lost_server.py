@@ -119,9 +119,11 @@ def test_each_machine_of_a_pipeline_keeps_its_stage(machines, is_direct):
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)], ids=["kill", "Ctrl-C"])
-@pytest.mark.parametrize(("way", "is_direct"), [(("--pipeline", 2), False), (("--shares", "1,1"), True)], ids=str)
+@pytest.mark.parametrize(
+    ("way", "is_direct"), [("--pipeline 2", False), ("--shares 1,1", True), ("--pipeline 2 --workers 1:2", True)]
+)
 def test_a_signal_ends_machines_that_wait_for_the_server(machines, way, is_direct, number, code):
-    joined = lose_server(machines, *way, is_direct=is_direct)
+    joined = lose_server(machines, *way.split(), is_direct=is_direct)
     for process in joined:
         process.send_signal(number)
     assert [process.wait(HANGS_S) for process in joined] == [code, code]

@@ -21,7 +21,7 @@ def train(worker):
     model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(args.get("dropout", 0.2)), nn.Linear(8, 8), nn.Linear(8, 1))
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.9)
-    data = torch.randn(2 * BATCHES * worker.world, 4)
+    data = torch.randn(2 * BATCHES * worker.job.workers, 4)
     if args.get("loader", True):
         loader = DataLoader(data, 2, shuffle=True, num_workers=args.get("num_workers", 0))
         model, optimizer, loader = worker.prepare(model, optimizer, loader, shard=args.get("shard", True))
