@@ -245,7 +245,8 @@ class MachineGroup(GroupLifetime):
             self.is_peer_preempted = True
             threading.Thread(target=self.on_preempted, name="paceline-preempted", daemon=True).start()
         elif topic == INTERRUPTED:
-            os.kill(os.getpid(), signal.SIGINT)
+            if self.failure.error is None:  # Otherwise the signal could cut short the writing of the weights.
+                os.kill(os.getpid(), signal.SIGINT)
         elif topic == LEAVING:
             self._left.add(peer)
             self.links.acknowledge(peer)
