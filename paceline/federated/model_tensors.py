@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 import torch
@@ -11,11 +12,15 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError, nearest
 from paceline.federated.messages import Initial, Tensors
+from paceline.log import notice
 from paceline.model.sparse.embedding import Embedding
 from paceline.model.tensor_hashes import digest_of
 
 WRAPPED = (["_orig_mod"], ["_module"])
 """The children of the wrappers of `torch.compile` and Opacus, which are left out of names."""
+
+BY_TYPE = "type:"
+"""Starts a pattern that selects modules by their class."""
 
 
 class ModelTensors:
@@ -23,7 +28,8 @@ class ModelTensors:
 
     Args:
         model: The model.
-        local_layers: Names or glob patterns of modules and tensors.
+        local_layers: Names or glob patterns of modules and tensors. After "type:", a pattern matches the name of a
+            module's class or base class, without leading underscores.
         sent: The names in the global model. These count as shared even if they are frozen here.
 
     Raises:
@@ -34,8 +40,11 @@ class ModelTensors:
         self.model = model
         if model._state_dict_pre_hooks:  # Such hooks bring the weights up to date, as for a Keras model.
             model.state_dict()
-        self.all = dict(_named_tensors(model))
-        local = {id(self.all[name]) for pattern in local_layers for name in self._matching(pattern)}
+        self._modules = list(_named_modules(model))
+        self.all = dict(_named_tensors(self._modules))
+        local = {id(tensor) for pattern in local_layers for tensor in self._matching(pattern)}
+        if not all(pattern.startswith(BY_TYPE) for pattern in local_layers):
+            self._warn_of_shared_statistics(local)
         self.parameters: Tensors = {}
         self.buffers: Tensors = {}
         self.local: Tensors = {}
@@ -60,16 +69,59 @@ class ModelTensors:
         aliases = {name: same for name, same in self.aliases.items() if same in self.shared}
         return Initial(copies(self.shared), tuple(self.buffers), aliases, self.frozen_hash())
 
-    def frozen_hash(self) -> str:
-        """Return one hash of all frozen parameters, or "" if there is none."""
-        digests = "".join(digest_of(self.frozen[name]) for name in sorted(self.frozen))
-        return digests and hashlib.sha256(digests.encode()).hexdigest()
+    def frozen_digests(self) -> dict[str, str]:
+        """Return a digest of each frozen parameter that the model uses.
 
-    def _matching(self, pattern: str) -> list[str]:
-        prefix = f"{pattern.rstrip('.')}.*"
-        if found := [name for name in self.all if fnmatchcase(name, pattern) or fnmatchcase(name, prefix)]:
+        PEFT trains a copy of each of its `modules_to_save`. The unused original is often a head with random weights.
+        """
+        unused = tuple(f"{prefix}original_module." for prefix, module in self._modules if _is_replaced(module))
+        used = {id(tensor) for name, tensor in self.all.items() if not name.startswith(unused)}
+        return {name: digest_of(tensor) for name, tensor in self.frozen.items() if id(tensor) in used}
+
+    def frozen_hash(self) -> str:
+        """Return one hash of the frozen parameters that the model uses, or "" if there is none."""
+        return combined_hash(self.frozen_digests())
+
+    def released_frozen_hash(self) -> str:
+        """Return the hash that older checkpoints hold, which also covers the unused parameters."""
+        return combined_hash({name: digest_of(tensor) for name, tensor in self.frozen.items()})
+
+    def _matching(self, pattern: str) -> list[Tensor]:
+        if pattern.startswith(BY_TYPE):
+            modules = [module for _, module in self._modules if _has_type(module, pattern)]
+            found = [tensor for module in modules for _, tensor in _named_tensors(_named_modules(module))]
+        else:
+            prefix = f"{pattern.rstrip('.')}.*"
+            found = [each for name, each in self.all.items() if fnmatchcase(name, pattern) or fnmatchcase(name, prefix)]
+        if found:
             return found
-        raise ModelError(f"local_layers has {pattern!r}, which matches no tensor", nearest(pattern, list(self.all)))
+        known = self._types() if pattern.startswith(BY_TYPE) else list(self.all)
+        raise ModelError(f"local_layers has {pattern!r}, which matches no tensor", nearest(pattern, known))
+
+    def _types(self) -> list[str]:
+        """Return a pattern for each class of module that has tensors."""
+        holders = (module for _, module in self._modules if any(_named_tensors(_named_modules(module))))
+        return sorted({BY_TYPE + type(module).__name__.lstrip("_") for module in holders})
+
+    def _warn_of_shared_statistics(self, local: Collection[int]) -> None:
+        """Warn if only some layers of a kind are local, as when "*.bn*" misses a ResNet's `downsample.1`."""
+        means = [(prefix, each, each._buffers.get("running_mean")) for prefix, each in self._modules if each._buffers]
+        for kind in ("BatchNorm", "InstanceNorm"):
+            pattern = BY_TYPE + kind
+            layers = {name: mean for name, each, mean in means if mean is not None and _has_type(each, pattern)}
+            shared = [prefix.rstrip(".") for prefix, mean in layers.items() if id(mean) not in local]
+            if 0 < len(shared) < len(layers):
+                names = ", ".join(shared[:8]) + (f" and {len(shared) - 8} more" if shared[8:] else "")
+                notice(
+                    f"local_layers keeps some {kind} layers at the site, but the running statistics of {names} are "
+                    f'sent to the server and averaged. Add "{pattern}" to local_layers to keep them all'
+                )
+
+
+def combined_hash(digests: Mapping[str, str]) -> str:
+    """Return one hash of the values of `ModelTensors.frozen_digests`, or "" if there is none."""
+    text = "".join(digests[name] for name in sorted(digests))
+    return text and hashlib.sha256(text.encode()).hexdigest()
 
 
 def copies(tensors: Mapping[str, Tensor]) -> Tensors:
@@ -92,16 +144,39 @@ def load(targets: Tensors, values: Tensors, source: str) -> None:
             target.copy_(value).grad = None
 
 
-def _named_tensors(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, Tensor]]:
-    """Yield the parameters and persistent buffers. A simulation cannot afford `state_dict` for each client."""
+def _named_modules(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """Yield each module with the prefix of its tensors' names."""
     if isinstance(module, Embedding):
         raise ModelError("paceline.nn.Embedding needs parameter servers", "use torch.nn.Embedding in a federation")
-    for name, tensor in (*module._parameters.items(), *module._buffers.items()):
-        if nn.parameter.is_lazy(tensor):  # type: ignore[arg-type]
-            raise ModelError(f"{prefix}{name} is not initialized", "call the model once before prepare()")
-        if tensor is not None and name not in module._non_persistent_buffers_set:
-            yield prefix + name, tensor
+    yield prefix, module
     is_wrapper = isinstance(module, nn.DataParallel) or list(module._modules) in WRAPPED
     for name, child in module._modules.items():
         if child is not None:
-            yield from _named_tensors(child, prefix if is_wrapper else f"{prefix}{name}.")
+            yield from _named_modules(child, prefix if is_wrapper else f"{prefix}{name}.")
+
+
+def _named_tensors(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, Tensor]]:
+    """Yield the parameters and persistent buffers. A simulation cannot afford `state_dict` for each client."""
+    for prefix, module in modules:
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+            if nn.parameter.is_lazy(tensor):  # type: ignore[arg-type]
+                raise ModelError(f"{prefix}{name} is not initialized", "call the model once before prepare()")
+            if tensor is not None and name not in module._non_persistent_buffers_set:
+                yield prefix + name, tensor
+
+
+def _has_type(module: object, pattern: str) -> bool:
+    kind: type = type(module)
+    return _is_subclass(kind, pattern)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_subclass(kind: type, pattern: str) -> bool:
+    wanted = pattern.removeprefix(BY_TYPE).lstrip("_")
+    return any(fnmatchcase(base.__name__.lstrip("_"), wanted) for base in kind.__mro__)
+
+
+def _is_replaced(module: nn.Module) -> bool:
+    """Return whether this is PEFT's wrapper of a module to save, and calls a copy in place of the original."""
+    saved = module._modules.get("modules_to_save")
+    return isinstance(saved, nn.ModuleDict) and any(name in saved for name in getattr(module, "active_adapters", ()))
