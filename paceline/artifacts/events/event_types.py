@@ -367,14 +367,21 @@ class ClientEvent(_Tagged):
     round: int = 0
     client: str = ""
     reason: str = ""
+    phase: str = "train"
 
 
 class ClientUpdate(ClientEvent, tag="update"):
+    """A valid update. A masked one has no `weight`."""
+
     seconds: float = 0.0
+    weight: float | None = None
+    metrics: dict[str, float | None] = {}
 
 
 class Dropout(ClientEvent):
-    """A client did not answer."""
+    """A client did not answer. One whose limits forbid the task explains that in `detail`."""
+
+    detail: str = ""
 
 
 class Rejected(ClientEvent):
@@ -383,6 +390,36 @@ class Rejected(ClientEvent):
 
 class Revoked(ClientEvent):
     """A client's key was revoked."""
+
+
+class RefusedMetric(ClientEvent):
+    """A client's value was left out of a metric."""
+
+    metric: str = ""
+
+
+class Initial(_Tagged):
+    """A client supplied the untrained model."""
+
+    client: str = ""
+
+
+class Check(_Tagged):
+    """The `clients` were compared before training. A difference has the subject, a site, its value and the others'."""
+
+    round: int = 0
+    passed: bool = False
+    clients: list[str] = []
+    differences: list[list[Any]] = []
+
+
+class Statistics(_Tagged):
+    """Statistics were pooled over `clients` sites, of which `withheld` left out values because of their `min_count`."""
+
+    name: str = ""
+    clients: int = 0
+    withheld: int = 0
+    masked: bool = False
 
 
 class Outcome(_Tagged):
@@ -395,24 +432,47 @@ class Outcome(_Tagged):
 
     @property
     def privacy(self) -> dict[str, Any]:
-        """The stated guarantee, if any. An infinite ε is None."""
-        return {key: self.fields[key] for key in (*EPSILONS, "delta", "not_covered") if key in self.fields}
+        """The stated guarantee, if any, or why it was `withdrawn`. An infinite ε is None."""
+        return {key: self.fields[key] for key in (*EPSILONS, "delta", "not_covered", "withdrawn") if key in self.fields}
 
 
 class Round(Outcome):
-    status: str = ""
+    """An attempt at a round. Earlier releases wrote no `attempt`, and never repeated a round."""
+
+    status: str = "applied"
+    attempt: int | None = None
+    offline: list[str] | None = None
     updates: int = 0
     seconds: float = 0.0
     bytes_up: int = 0
     bytes_down: int = 0
 
+    @property
+    def closed(self) -> int:
+        """The number of rounds that will not be attempted again."""
+        return self.round - (self.status != "applied" and self.attempt is not None)
+
 
 class Evaluation(Outcome):
     """The metrics of the global model."""
 
+    is_best: bool = False
+
 
 class Finish(Outcome):
     failure: str | None = None
+
+    def status(self, has_all_rounds: bool) -> str:
+        """Return how the run ended. Earlier releases gave the reason "completed" even if no round was applied."""
+        if self.failure and self.reason != "paused":
+            return "failed"
+        return "incomplete" if self.reason == "completed" and not has_all_rounds else self.reason
+
+
+def applied_rounds(attempts: Iterable[Round], closed: int) -> int:
+    """Count the applied rounds among the first `closed`. A server killed after its checkpoint writes no event."""
+    statuses = {each.round: each.status for each in attempts if each.round <= closed}
+    return closed - sum(status != "applied" for status in statuses.values())
 
 
 _TRAINING = msgspec.json.Decoder(
@@ -423,8 +483,8 @@ _TRAINING = msgspec.json.Decoder(
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(
-    (Start | Resume | Connected | Disconnected)
-    | (ClientUpdate | Dropout | Rejected | Revoked | Round | Evaluation | Finish),
+    (Start | Resume | Connected | Disconnected | Initial | Check | Statistics)
+    | (ClientUpdate | Dropout | Rejected | Revoked | RefusedMetric | Round | Evaluation | Finish),
     strict=False,
 )
 _UNKNOWN = msgspec.json.Decoder(TypedEvent)

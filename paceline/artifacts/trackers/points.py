@@ -30,7 +30,7 @@ class PointReader:
     def __init__(self, path: Path, until_s: float = 0.0) -> None:
         self.until_s = until_s
         self.has_failure = False
-        """Whether a federation finished because its clients failed."""
+        """Whether a federation has paused or failed."""
         self.was_rolled_back = False
         self._follower, self._is_skipping = LogFollower(path), True
         self._window: list[ev.Update] = []
@@ -65,7 +65,12 @@ class PointReader:
                 self.has_failure = bool(event.failure)
             case ev.Round():
                 fields = {k: v for k, v in event.fields.items() if v is not None and k not in ("t", "round")}
-                values = _numbers("train/{}", event.metrics) | _numbers("round/{}", fields)
+                if event.offline is not None:
+                    fields["offline"] = len(event.offline)
+                if "withdrawn" in fields:  # Otherwise the tracker would keep showing the last ε.
+                    fields["example_epsilon"] = None
+                metrics = event.metrics if event.closed == event.round else {}  # The next attempt has the same step.
+                values = _numbers("train/{}", metrics) | _numbers("round/{}", fields)
                 yield Point("step/round", event.round, event.t, values)
             case ev.Evaluation():
                 yield Point("step/round", event.round, event.t, _numbers("evaluation/{}", event.metrics))

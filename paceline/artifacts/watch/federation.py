@@ -15,6 +15,9 @@ from paceline.artifacts.watch.sampled_log import SampledLog
 from paceline.artifacts.watch.snapshot import FIGURES, MAX_METRICS, Chart, Mark, Points, Snapshot
 
 SILENT_S = 600.0
+MAX_NAMES = 4
+STATUSES = {"completed": "finished", "stopped early": "finished", "privacy budget spent": "stopped"}
+"""The reasons for a run's end that have another name as its status."""
 
 
 def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
@@ -24,9 +27,15 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
     planned = start.rounds if isinstance(start, ev.Start | ev.Resume) else 0
     run = Snapshot(axis="round", status="running" if last.round else "starting")
     run.settings = f"federated, {algorithm}" + (f", {planned} rounds planned" if planned else "")
-    if isinstance(end := log.last(ev.Start, ev.Resume, ev.Finish), ev.Finish):
-        run.error = end.failure or ""
-        run.status = "failed" if run.error or end.reason == "failed" else "finished"
+    end = log.last(ev.Start, ev.Resume, ev.Finish)
+    applied = ev.applied_rounds([*rounds, last], max(last.closed, getattr(end, "round", 0)))
+    if isinstance(end, ev.Finish):
+        status = end.status(applied >= planned)
+        run.status, run.error = STATUSES.get(status, status), end.failure or ""
+        if status == "incomplete":
+            run.error = f"Only {applied:,} of the {planned:,} planned rounds were applied."
+        elif status == "paused":
+            run.notes.append("Remove the cause of the pause, and resume the run. `paceline show` prints the command.")
     elif log.tail and now_s - log.tail[-1].t > max(SILENT_S, 3 * last.seconds):
         run.status = "silent"
     clock = LoopClock()
@@ -35,10 +44,10 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
         for event in [*(e for e in known if e.t < start.t), start, *(e for e in known if e.t >= start.t)]:
             clock.add(event)
             if isinstance(event, ev.Round):
-                clock.advance(event.t, ev.Position("round", event.round, planned))
+                clock.advance(event.t, ev.Position("round", event.closed, planned))
     run.progress = estimate_run([clock] if run.status == "running" else [], [clock])
     run.figures = {
-        "rounds": last.round,
+        "rounds": applied,
         "sent_bytes": sum(e.bytes_up for e in rounds),
         "received_bytes": sum(e.bytes_down for e in rounds),
         "failures": log.counts[ev.Dropout] + log.counts[ev.Rejected],
@@ -51,13 +60,17 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
         run.notes.append(
             f"ε is stated at δ = {privacy['delta']}. It does not cover {', '.join(privacy['not_covered'])}."
         )
+    if "withdrawn" in privacy:
+        run.notes.append(f"The example-level ε is withdrawn: {privacy['withdrawn']}")
     closed = [e for e in log.tail if isinstance(e, ev.ClientUpdate) and e.round <= last.round]
     if algorithm.startswith("fedbuff"):
         run.verdict = "Asynchronous rounds do not wait for stragglers."
     elif (findings := diagnose_clients(closed)) is not None:
         run.findings, run.verdict = findings, "" if findings else "No straggler delays the recent rounds."
-    run.charts = list(_charts(_thinned(rounds), _thinned(log.rare(ev.Evaluation))))
-    run.timeline = sorted(_timeline(log), key=lambda mark: mark.at)
+    last_attempts = list({e.round: e for e in rounds}.values())
+    epsilons = [key for key in ev.EPSILONS if key in privacy]
+    run.charts = list(_charts(_thinned(last_attempts), _thinned(log.rare(ev.Evaluation)), epsilons))
+    run.timeline = _timeline(log)
     return run
 
 
@@ -69,7 +82,7 @@ def _curve(events: list[ev.Round], key: str, scale: float = 1.0) -> Points:
     return averaged([(e.round, y * scale) for e in events if (y := e.fields.get(key)) is not None])
 
 
-def _charts(rounds: list[ev.Round], evaluations: list[ev.Evaluation]) -> Iterator[Chart]:
+def _charts(rounds: list[ev.Round], evaluations: list[ev.Evaluation], epsilons: list[str]) -> Iterator[Chart]:
     phases: dict[str, Sequence[ev.Outcome]] = {"training": rounds, "evaluation": evaluations}
     names = {name for e in (*rounds, *evaluations) for name in e.metrics}
     for name in ordered(names)[:MAX_METRICS]:
@@ -79,20 +92,54 @@ def _charts(rounds: list[ev.Round], evaluations: list[ev.Evaluation]) -> Iterato
             chart.series[phase] = binned([e.round for e in events], [e.metrics[name] for e in events])
             chart.has_gaps |= any(e.metrics[name] is None for e in events)
         yield chart
-    yield Chart("Privacy spent, ε", {FIGURES[key]: _curve(rounds, key) for key in ev.EPSILONS})
+    yield Chart("Privacy spent, ε", {FIGURES[key]: _curve(rounds, key) for key in epsilons})
     yield Chart("Clients", {key: _curve(rounds, key) for key in ("sampled", "updates", "dropouts", "rejected")})
     yield Chart("Round time, s", {"round": _curve(rounds, "seconds")})
     yield Chart("Traffic per round, MB", {way: _curve(rounds, f"bytes_{way}", 1e-6) for way in ("up", "down")})
 
 
-def _timeline(log: SampledLog) -> Iterator[Mark]:
-    for kind, verb in ((ev.Dropout, "dropped out"), (ev.Rejected, "was rejected")):
-        yield from (Mark(e.round, "failure", f"Client {e.client} {verb}: {e.reason}") for e in log.rare(kind))
-    for e in log.rare(ev.Round)[-BINS:]:
-        if e.status == "applied":
-            yield Mark(e.round, "checkpoint", f"Applied {e.updates} updates and saved a checkpoint")
-        else:
-            yield Mark(e.round, "failure", f"The round was not applied: {e.reason or e.status}")
-    yield from (Mark(e.round, "info", f"Client {e.client} was revoked") for e in log.rare(ev.Revoked))
-    yield from (Mark(e.round, "info", "The run resumed") for e in log.rare(ev.Resume))
-    yield from (Mark(e.round, "info", f"The run ended: {e.reason}") for e in log.rare(ev.Finish))
+def _timeline(log: SampledLog) -> list[Mark]:
+    kinds: list[type[ev.TypedEvent]] = [ev.Initial, ev.Check, ev.Statistics, ev.Dropout, ev.Rejected, ev.RefusedMetric]
+    kinds += [ev.Revoked, ev.Resume, ev.Finish]
+    events = [e for kind in kinds for e in log.rare(kind)]
+    events += [*log.rare(ev.Round)[-BINS:], *[e for e in log.rare(ev.Evaluation) if e.is_best][-1:]]
+    marks, at = [], 0
+    for event in sorted(events, key=lambda e: (e.t, isinstance(e, ev.Finish))):
+        at = max(at, getattr(event, "round", 0))  # A pause has the number of the round before its failed attempts.
+        marks.append(Mark(at, *_mark(event, log)))
+    return marks
+
+
+def _mark(e: ev.TypedEvent, log: SampledLog) -> tuple[str, str]:
+    """Return the kind and the text of an event's entry in the timeline."""
+    match e:
+        case ev.Initial():
+            return "info", f"Client {e.client} supplied the initial model"
+        case ev.Check(passed=True):
+            return "info", f"The check of {len(e.clients):,} clients passed"
+        case ev.Check():
+            subjects = "; ".join(f"{row[1]}: {row[0]}" for row in e.differences[:MAX_NAMES])
+            return "failure", "The check failed" + (subjects and f" ({subjects})")
+        case ev.Statistics():
+            return "info", f"Pooled the statistics {e.name!r} of {e.clients:,} clients, without noise"
+        case ev.Dropout() | ev.Rejected():
+            verb = "dropped out" if isinstance(e, ev.Dropout) else "was rejected"
+            return "failure", f"Client {e.client} {verb}: {e.reason}"
+        case ev.RefusedMetric():
+            return "failure", f"The metric {e.metric!r} of client {e.client} was refused: {e.reason}"
+        case ev.Revoked():
+            return "info", f"Client {e.client} was revoked"
+        case ev.Round():
+            names = e.offline or []
+            offline = f"; offline: {', '.join(names[:MAX_NAMES])}{', …' * (len(names) > MAX_NAMES)}" if names else ""
+            if e.status == "applied":
+                return "checkpoint", f"Applied {e.updates} updates and saved a checkpoint{offline}"
+            subject = "The round" if e.attempt is None else f"Attempt {e.attempt + 1}"
+            return "failure", f"{subject} was not applied: {e.reason or e.status}{offline}"
+        case ev.Evaluation():
+            return "info", "This round has the best model so far"
+        case ev.Finish():
+            status = e.status(ev.applied_rounds(log.rare(ev.Round), e.round) == e.round)
+            kind = "failure" if status in ("paused", "failed", "incomplete") else "info"
+            return kind, "The run paused" if status == "paused" else f"The run ended: {status}"
+    return "info", "The run resumed"

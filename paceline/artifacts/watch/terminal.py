@@ -41,8 +41,7 @@ def _sections(run: Snapshot) -> Iterator[RenderableType]:
         bar = "" if run.progress.ratio is None else "█" * filled + "░" * (PROGRESS_WIDTH - filled) + " "
         yield _plain(f"{bar}{run.progress}")
     yield _plain(" | ".join(f"{label} {value}" for label, value in headline(run).items()))
-    if run.error:
-        yield _plain(run.error, "red")
+    yield from (_plain(line, "red") for line in run.error.splitlines())
     yield ""
     for finding in run.findings:
         yield _plain(f"{finding.title}. ", "bold yellow") + _plain(f"{finding.evidence} {finding.advice}")
