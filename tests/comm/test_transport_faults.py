@@ -8,6 +8,7 @@ import selectors
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -197,6 +198,21 @@ def test_a_link_closed_in_mid_send_drops_its_queue_and_reports_once() -> None:
     link.send(Note(2))
     assert (link.pending_bytes, box.closed) == (0, [None])
     there.close()
+
+
+def test_a_closed_link_frees_its_unfinished_payload() -> None:
+    here, there = socket.socketpair()
+    box, buffers = Box(), []
+
+    def allocate(_message: object, nbytes: int) -> memoryview:
+        buffers.append(weakref.ref(buffer := np.empty(nbytes, np.uint8)))
+        return buffer.data
+
+    link = box.attach(here, allocate=allocate, on_closed=nothing)
+    with there:
+        there.sendall(frame(1, bytes(1000))[:-1])
+    box.run_until(lambda: link.closed)
+    assert [buffer() for buffer in buffers] == [None]
 
 
 @pytest.mark.parametrize("where", ["on_message", "on_drained"])

@@ -101,7 +101,7 @@ class Link:
         self.closed = False
         self._loop = loop
         self._sock = sock
-        self._reader = FrameReader(decoder, allocate, max_meta_bytes)
+        self._reader: FrameReader | None = FrameReader(decoder, allocate, max_meta_bytes)
         self._on_message = on_message
         self._on_closed = on_closed
         self._on_drained = on_drained
@@ -169,6 +169,7 @@ class Link:
     def abandon(self) -> None:
         """Mark the link as closed, without closing the socket or calling `on_closed`."""
         self.closed = True
+        self._reader = None  # A timer may keep the link, but must not keep its buffers and an unfinished payload.
         self._clear()
 
     def _clear(self) -> None:
@@ -186,13 +187,13 @@ class Link:
 
     def _read(self) -> None:
         turn_bytes = 0
-        while turn_bytes < TURN_BYTES and not self.closed:
+        while turn_bytes < TURN_BYTES and (reader := self._reader):
             try:
-                buffer = self._reader.buffer()
+                buffer = reader.buffer()
                 count = self._sock.recv_into(buffer)
                 if count == 0:
-                    self._reader.close()
-                frames = self._reader.received(count)
+                    reader.close()
+                frames = reader.received(count)
             except BlockingIOError:
                 if self._failure is not None:
                     self.close(self._failure)
@@ -213,7 +214,7 @@ class Link:
                     self._on_message(self, message, payload)
                 except Exception as error:
                     self._on_handler_error(error)
-            self._set_low_water()
+            self._set_low_water(reader.missing)
             if count < len(buffer) and self._failure is None:
                 return
         self._poll_tls_buffer()
@@ -223,9 +224,9 @@ class Link:
         if not self.closed and self._tls_pending():
             self._loop.call_soon(self._ready, selectors.EVENT_READ)
 
-    def _set_low_water(self) -> None:
+    def _set_low_water(self, missing_bytes: int) -> None:
         """During a large TCP payload, wake up once per `LOW_WATER_BYTES` instead of once per segment."""
-        is_large = self._is_tcp and self._reader.missing >= LOW_WATER_BYTES + TLS_READAHEAD_BYTES
+        is_large = self._is_tcp and missing_bytes >= LOW_WATER_BYTES + TLS_READAHEAD_BYTES
         # Linux also wakes a reader whose buffer is full. macOS would wait for a mark that the sender cannot reach.
         wanted = LOW_WATER_BYTES if is_large and sys.platform == "linux" else 1
         if wanted != self._low_water and not self.closed:  # A handler may have closed the link.
