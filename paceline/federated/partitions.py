@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sized
@@ -40,6 +41,9 @@ def dirichlet(
 ) -> list[list[int]]:
     """Divide each class among the clients in shares drawn from Dirichlet(alpha), which skews labels and sizes.
 
+    A class's shares depend on its label and `seed`, but not on the rows. With one seed, a training set and its test
+    set therefore give each client the same mix of classes.
+
     Args:
         labels: The class of each row.
         clients: The number of partitions.
@@ -53,15 +57,17 @@ def dirichlet(
     Raises:
         DataError: `alpha` is not positive, a label is missing, or there are too few rows for `min_size`.
     """
-    classes = _group(labels, "labels").values()
-    _check_counts(examples=sum(map(len, classes)), clients=clients, min_size=min_size, seed=seed)
+    classes = _group(labels, "labels")
+    _check_counts(examples=sum(map(len, classes.values())), clients=clients, min_size=min_size, seed=seed)
     if not (isinstance(alpha, Real) and 0 < alpha < math.inf):
         raise DataError(f"alpha = {alpha!r}", "give a finite number above 0")
     generator = np.random.default_rng(seed)
     partitions: list[list[int]] = [[] for _ in range(clients)]
-    for rows in classes:
-        owners = generator.choice(clients, len(rows), p=generator.dirichlet(np.full(clients, alpha)))
-        for row, owner in zip(rows, owners, strict=True):
+    for key, rows in sorted((_key(label, rows), rows) for label, rows in classes.items()):
+        shares = np.random.default_rng([seed, key]).dirichlet(np.full(clients, alpha))
+        # Evenly spaced points give each client its share to within one row.
+        points = (generator.permutation(len(rows)) + generator.random()) / len(rows)
+        for row, owner in zip(rows, shares.cumsum()[:-1].searchsorted(points, "right"), strict=True):
             partitions[owner].append(row)
     sizes = np.array([len(rows) for rows in partitions])
     for client, rows in enumerate(partitions):
@@ -102,6 +108,14 @@ def _group(values: Iterable[Any], name: str) -> dict[Any, list[int]]:
         if not is_valid:
             raise DataError(f"{name}[{row}] is {value!r:.60}", "give one number or string for each row")
     return dict(groups)
+
+
+def _key(label: Any, rows: list[int]) -> int:
+    """Return a number for a class that is the same in every process, and for equal labels such as 1 and 1.0."""
+    if type(label).__repr__ is object.__repr__:  # Its text would hold a memory address.
+        return rows[0]
+    is_whole = isinstance(label, int) or (isinstance(label, float) and label.is_integer())
+    return int.from_bytes(hashlib.sha256(repr(int(label) if is_whole else label).encode()).digest()[:8])
 
 
 def _plain(value: Any) -> Any:

@@ -32,6 +32,19 @@ def test_alpha_sets_the_skew_and_the_seed_sets_the_split() -> None:
     assert by_id(torch.tensor([7, 3, 7])) == {7: [0, 2], 3: [1]}
 
 
+@pytest.mark.parametrize("classes", [[0, 1, 2, 3], ["cat", "dog", "elk", "fox"]])
+def test_a_classs_shares_depend_on_neither_the_rows_nor_the_other_classes(classes: list[Any]) -> None:
+    def shares(labels: Any) -> Any:
+        split = dirichlet(labels, 8, 0.3, min_size=0)
+        return np.array([[np.sum(labels[rows] == each) / np.sum(labels == each) for rows in split] for each in kept])
+
+    kept = classes[1:]
+    train, test = np.repeat(classes, 1000), np.random.default_rng(0).permutation(np.repeat(kept, 100))
+    assert shares(test) == pytest.approx(shares(train), abs=0.011)
+    assert np.ptp(shares(train), axis=0).max() > 0.2
+    assert dirichlet([0, 1] * 50, 4) == dirichlet([0.0, 1.0] * 50, 4) == dirichlet([False, True] * 50, 4)
+
+
 @pytest.mark.parametrize(
     ("split", "message"),
     [
