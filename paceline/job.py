@@ -519,10 +519,23 @@ def to_toml(value: Job) -> str:
         raise JobError(f"args = {value.args!r}", fix) from None
 
 
+_BARE_POINT = re.compile(
+    r"""(?P<string>"{3}.*?"{3}|'{3}.*?'{3}|"(?:\\.|[^"\\])*"|'[^']*')"""
+    r"|(?<![\w.])(?:(?P<leading>\.(?=\d))|\d[\d_]*\.(?=[eE][+-]?\d|[\s,\]}]|$))",
+    re.DOTALL,
+)
+"""Matches a decimal point that lacks a digit on one side, or else a string, which must stay as it is."""
+
+
 def toml_value(text: str) -> Any:
-    """Read a flag's value as TOML, or else as text."""
+    """Read a flag's value as TOML, or else as text. As in Python, a number may start or end with its point.
+
+    >>> [toml_value(text) for text in (".1", "1.", "-.5", "1e-3", "1.e2", "[.9, '.9']", "007", "1.2.3", "v1.", ".")]
+    [0.1, 1.0, -0.5, 0.001, 100.0, [0.9, '.9'], '007', '1.2.3', 'v1.', '.']
+    """
+    padded = _BARE_POINT.sub(lambda found: found["string"] or ("0." if found["leading"] else found[0] + "0"), text)
     try:
-        return parse_nested(f"value = {text}", tomllib.loads, f"{text[:20]}...")["value"]
+        return parse_nested(f"value = {padded}", tomllib.loads, f"{text[:20]}...")["value"]
     except ValueError:
         return text
 
