@@ -5,41 +5,23 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence, Sized
 from contextvars import ContextVar
 from typing import Any
 
-import numpy as np
 from opacus import PrivacyEngine
 from opacus.optimizers import DPOptimizer, DPPerLayerOptimizer
 from opacus.utils.uniform_sampler import UniformWithReplacementSampler
 from torch import Tensor, nn
+from torch.utils.data import BatchSampler, DataLoader
 
 from paceline.errors import OptimizerError
 from paceline.federated.privacy import noise
 from paceline.federated.privacy.accounting import Release
-from paceline.log import notice
-
-NO_CREDIT = (
-    "ε has no credit for sampling, because not every step used one new Poisson batch. Loop over the loader that "
-    "make_private() returns, and pass it to prepare() if that comes later"
-)
+from paceline.federated.privacy.batches import Batches, SecretSampler
+from paceline.train.data.loader_views import LoaderView, SamplerProxy
 
 _active: ContextVar[DpSgd | None] = ContextVar("dp_sgd", default=None)
-
-
-class SecretSampler(UniformWithReplacementSampler):
-    """Opacus's Poisson sampler with secret random numbers. It records the size of each batch."""
-
-    def __init__(self, original: Any) -> None:
-        super().__init__(num_samples=original.num_samples, sample_rate=original.sample_rate, steps=original.steps)
-        self.sizes: list[int] = []
-
-    def __iter__(self) -> Iterator[list[int]]:
-        for _ in range(self.steps):
-            batch = np.flatnonzero(noise.uniform(self.num_samples) < self.sample_rate).tolist()
-            self.sizes.append(len(batch))
-            yield batch
 
 
 class DpSgd:
@@ -63,22 +45,20 @@ class DpSgd:
         self.steps: list[tuple[float, int]] = []
         self.sampler: SecretSampler | None = None
         self._wrap_loader, self._cleanup = wrap_loader, cleanup
-        self._clipped = 0
+        self._batches = Batches()
         self._expected: dict[Tensor, Tensor] = {}
         for each in prepared:
             if isinstance(each, nn.Module):
                 self._remember(each.parameters())
             self._adopt(each)
+        for each in prepared if self.has_optimizer else ():
+            self._record(each)
         _patch_make_private()
         cleanup.callback(_active.reset, _active.set(self))
 
     def releases(self) -> Counter[Release]:
-        """Return the steps, with credit for sampling only if their batch sizes occur in order among the sampler's."""
-        rate, drawn = (self.sampler.sample_rate, iter(self.sampler.sizes)) if self.sampler else (1.0, iter([]))
-        if not all(size in drawn for _, size in self.steps):
-            notice(NO_CREDIT)
-            rate = 1.0
-        return Counter(Release(multiplier, float(rate)) for multiplier, _ in self.steps)
+        """Describe the steps to the accountant."""
+        return self._batches.releases(self.steps)
 
     def find_edits(self, parameters: Iterable[Tensor]) -> None:
         """Add to `edited` the parameters that have changed since their last noisy step, or else since `prepare`."""
@@ -93,6 +73,7 @@ class DpSgd:
         before = self.sampler
         for each in result:
             self._adopt(each)
+        self._record(loader)
         return result if self.sampler is before else (*others, self._wrap_loader(loader))
 
     def _adopt(self, thing: Any) -> None:
@@ -106,8 +87,18 @@ class DpSgd:
             fix = 'use clipping="flat" or "per_layer", without ghost clipping or DDP'
             raise OptimizerError(f"paceline cannot account for Opacus's {type(thing).__name__}", fix)
         elif type(getattr(thing, "batch_sampler", None)) is UniformWithReplacementSampler:
-            self.sampler = SecretSampler(thing.batch_sampler)
+            self.sampler = self._batches.poisson(thing.batch_sampler, thing.dataset)
             self._replace(thing, "batch_sampler", self.sampler)
+
+    def _record(self, loader: Any) -> None:
+        """Follow the indices of a loader without Poisson sampling, which may repeat an example in a batch."""
+        loader = loader._loader if isinstance(loader, LoaderView) else loader
+        if not isinstance(loader, DataLoader) or isinstance(batches := loader.batch_sampler, SecretSampler):
+            return
+        # Opacus reads the length of a BatchSampler only if that keeps its class.
+        holder, name = (batches, "sampler") if type(batches) is BatchSampler else (loader, "batch_sampler")
+        if isinstance(sampler := getattr(holder, name), Sized) and not isinstance(sampler, SamplerProxy):
+            self._replace(holder, name, self._batches.recorded(loader))
 
     def _remember(self, parameters: Iterable[Tensor]) -> None:
         self._expected.update((each, each.detach().clone()) for each in parameters if each.requires_grad)
@@ -118,7 +109,7 @@ class DpSgd:
 
     def _clip(self, optimizer: Any) -> None:
         type(optimizer).clip_and_accumulate(optimizer)
-        self._clipped += len(optimizer.grad_samples[0])
+        self._batches.add_gradients(optimizer.grad_samples, optimizer.accumulated_iterations)
 
     def _add_noise(self, optimizer: Any) -> None:
         self.find_edits(optimizer.params)
@@ -127,8 +118,7 @@ class DpSgd:
             drawn = noise.gaussian(parameter.numel(), optimizer.noise_multiplier * optimizer.max_grad_norm)
             parameter.grad = drawn.add_(parameter.summed_grad.cpu().flatten()).view_as(parameter).to(parameter)
         self.parameters.update(optimizer.params)
-        self.steps.append((float(optimizer.noise_multiplier), self._clipped))
-        self._clipped = 0
+        self.steps.append((float(optimizer.noise_multiplier), self._batches.end_step()))
 
 
 @functools.cache

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from paceline import codecs
 from paceline.errors import JobError
 from paceline.federated.privacy import noise
 from paceline.federated.privacy.accounting import Ledger, Release
@@ -26,6 +27,9 @@ def round_release(settings: Settings, population: int) -> Release:
             notice("ε has no credit for sampling with min_clients, secure_aggregation or secret_sampling = false")
         elif settings.sampling == "poisson":
             return Release(settings.noise_multiplier, settings.sampling_rate)
+        elif settings.local_layers or (settings.codec != "none" and codecs.parse(settings.codec).feedback):
+            # The state of the other clients would record whom the protected client has displaced in earlier rounds.
+            notice('ε has no credit for "fixed" sampling with local_layers or error feedback: use sampling = "poisson"')
         else:
             return Release(settings.noise_multiplier, settings.clients_per_round / population, population)
     return Release(settings.noise_multiplier)

@@ -13,6 +13,7 @@ from paceline.errors import JobError, PacelineError, SaveError
 from paceline.federated import Limits, Settings, simulate
 from paceline.federated.messages import Failure, Update
 from paceline.federated.privacy import accounting, epsilon, noise
+from paceline.federated.server.private_mechanism import round_release
 from tests.federated.server.driver import Driver
 
 DP = {"clip_norm": 1, "noise_multiplier": 1}
@@ -55,6 +56,16 @@ def test_the_accountant_matches_the_sampling(given, spent, is_secret):
     sizes = driver.events("round", "sampled")
     assert sum(sizes) == pytest.approx(10_000, abs=700)
     assert (set(sizes) == {100}) == (given["sampling"] == "fixed")
+
+
+@pytest.mark.parametrize(
+    ("given", "has_credit"),
+    [({"codec": "fp16"}, True), ({"codec": "topk"}, False), ({"local_layers": ["head"]}, False)],
+)
+def test_fixed_sampling_has_no_credit_if_clients_keep_state(given, has_credit):
+    settings = Settings(clients=1000, clients_per_round=100, **DP, **given)
+    assert round_release(settings, 1000) == ((1, 0.1, 1000) if has_credit else (1, 1, 0))
+    assert round_release(settings.replace(sampling="poisson"), 1000) == (1, 0.1, 0)
 
 
 @pytest.mark.parametrize("sampling", ["fixed", "poisson"])

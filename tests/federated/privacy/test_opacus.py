@@ -12,7 +12,15 @@ import torch
 from opacus import PrivacyEngine
 from opacus.optimizers import DPOptimizer
 from opacus.utils.batch_memory_manager import wrap_data_loader
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    RandomSampler,
+    Subset,
+    TensorDataset,
+    WeightedRandomSampler,
+    random_split,
+)
 
 from paceline.errors import PacelineError, SaveError
 from paceline.federated import Limits, Settings, simulate
@@ -27,21 +35,21 @@ either_order = pytest.mark.parametrize("prepare_first", [False, True])
 WIDTH = 10_000
 
 
-def build(batch_size=32):
+def build(batch_size=32, load=DataLoader):
     """Example i has a gradient of 10 in weight i. All other weights see only noise."""
     model = torch.nn.Linear(WIDTH, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
-    loader = DataLoader(TensorDataset(10 * torch.eye(64, WIDTH)), batch_size)
+    loader = load(TensorDataset(10 * torch.eye(64, WIDTH)), batch_size)
     return model, torch.optim.SGD(model.parameters(), lr=1), loader
 
 
-def train(worker, prepare_first=False, batch_size=32, edit=lambda *given: given, **options):
+def train(worker, prepare_first=False, batch_size=32, edit=lambda *given: given, load=DataLoader, **options):
     def private(model, optimizer, loader):
         given = {"noise_multiplier": 1.0, "max_grad_norm": 2.0} | options
         return PrivacyEngine().make_private(module=model, optimizer=optimizer, data_loader=loader, **given)
 
     first, second = (worker.prepare, private) if prepare_first else (private, worker.prepare)
-    model, optimizer, loader = second(*first(*build(batch_size)))
+    model, optimizer, loader = second(*first(*build(batch_size, load)))
     optimizer, loader = edit(optimizer, loader)
     torch.manual_seed(0)
     for (x,) in loader:
@@ -101,6 +109,70 @@ def split_batches(optimizer, loader):
 )
 def test_the_ledger_counts_what_the_loop_really_did(prepare_first, given, rate, steps):
     assert update(prepare_first=prepare_first, **given).epsilon == epsilon(1, rate, steps)
+
+
+def sampled(sampler):
+    return {"poisson_sampling": False, "load": lambda data, size: DataLoader(data, size, sampler=sampler)}
+
+
+def changed(change):
+    return {"edit": lambda optimizer, loader: (optimizer, (change(x) for (x,) in loader))}
+
+
+def accumulated(optimizer, loader):
+    for index, batch in enumerate(loader):
+        optimizer.signal_skip_step(index % 2 == 0)
+        yield batch
+
+
+TWICE = [0, 1, 0, 2]
+ROWS = 10 * torch.eye(64, WIDTH)
+
+
+@either_order
+@pytest.mark.parametrize(
+    ("given", "copies", "rate", "steps"),
+    [
+        (sampled(RandomSampler(range(64))), 1, 1, 2),
+        (sampled(RandomSampler(range(1), replacement=True, num_samples=3)), 3, 1, 1),
+        (sampled(WeightedRandomSampler([1, 0], 2)), 2, 1, 1),
+        (sampled(TWICE) | {"edit": split_batches}, 2, 1, 1),
+        (sampled(TWICE) | {"batch_size": 2}, 1, 1, 2),
+        (sampled(TWICE) | {"batch_size": 2, "edit": lambda o, loader: (o, accumulated(o, loader))}, 2, 1, 1),
+        ({"poisson_sampling": False, "load": lambda data, _: DataLoader(data, batch_sampler=[TWICE, [5]])}, 2, 1, 2),
+        ({"poisson_sampling": False, "load": lambda data, size: DataLoader(Subset(data, TWICE), size)}, 2, 1, 1),
+        ({"load": lambda data, _: DataLoader(ConcatDataset([data, Subset(data, range(8))]), 36)}, 2, 0.75, 2),
+        ({"load": lambda data, size: DataLoader(ConcatDataset(random_split(data, [32, 32])), size)}, 1, 0.5, 2),
+        (changed(lambda x: [torch.cat([x, x + 1, x + 2])]), 3, 1, 2),
+        ({"edit": lambda optimizer, _: (optimizer, [[ROWS[TWICE]], [ROWS[:4]]])}, 2, 1, 2),
+    ],
+)
+def test_an_example_that_occurs_twice_in_a_step_halves_the_noise(prepare_first, given, copies, rate, steps):
+    assert update(prepare_first=prepare_first, **given).epsilon == pytest.approx(epsilon(1 / copies, rate, steps))
+
+
+def test_skipped_batches_lose_credit():
+    def skipping(sizes):
+        def edit(optimizer, loader):
+            return optimizer, [steps.append(x) or [x] for _ in range(2) for (x,) in loader if len(x) not in sizes]
+
+        steps = []
+        return update(batch_size=1, edit=edit).epsilon, len(steps)
+
+    # A batch that is known to have rows holds each example with a higher probability.
+    assert skipping({0})[0] == pytest.approx(epsilon(1, (1 / 64) / (1 - (63 / 64) ** 64), 128))
+    spent, steps = skipping({1})
+    assert spent == epsilon(1, 1, steps)
+
+
+@pytest.mark.parametrize("round", [1, 2, 3])
+def test_a_look_at_one_batch_and_a_limit_on_steps_keep_the_credit(round):
+    def edit(optimizer, loader):
+        next(iter(loader))
+        return optimizer, loader
+
+    site = Site(functools.partial(train, batch_size=16, edit=edit), "a", seed=0)
+    assert site.handle(task(round, local_steps=3))[0].epsilon == epsilon(1, 0.25, 3)
 
 
 def test_a_skipped_round_costs_nothing():
