@@ -6,7 +6,7 @@ import peft
 import pytest
 import torch
 import transformers
-from torch.utils.data import DataLoader, default_collate
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from paceline.errors import ScriptError
 from paceline.federated import messages as m
@@ -15,6 +15,7 @@ from paceline.federated.simulation import simulate
 from paceline.federated.site import Site
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
+from paceline.log import notice
 from paceline.model.serialization.weights_file import load_weights
 from tests.integrations import scripts
 from tests.support.models import difference
@@ -136,6 +137,68 @@ def test_a_trainer_reads_other_rows_in_each_round(tmp_path, monkeypatch):
     simulate(train, [scripts.rows(50)], rounds=2, local_steps=2, processes=1, progress=False)
     assert [steps for steps, _ in rounds] == [2, 2]
     assert rounds[0][1] != rounds[1][1]
+
+
+class Probe(torch.nn.Linear):
+    """Records the first row of each batch, and a random number."""
+
+    def __init__(self, seen):
+        super().__init__(1, 1)
+        self.record = seen.append
+
+    def forward(self, input_ids):
+        self.record((input_ids[0, 0].item(), torch.rand(()).item()))
+        return {"loss": super().forward(input_ids.float()).mean()}
+
+
+NUMBERED = [{"input_ids": torch.tensor([row])} for row in range(200)]
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(NUMBERED)
+
+
+@pytest.mark.parametrize(
+    ("data", "given", "repeats"),
+    [
+        (NUMBERED, {"data_seed": 3}, False),
+        (NUMBERED, {"train_sampling_strategy": "group_by_length"}, False),
+        (NUMBERED, {"train_sampling_strategy": "batch_rebalance"}, False),
+        (NUMBERED, {"train_sampling_strategy": "sequential"}, True),
+        (Stream(), {}, True),
+    ],
+)
+def test_a_trainer_with_max_steps_reads_other_rows_or_warns(data, given, repeats, tmp_path, monkeypatch, capsys):
+    def train(worker):
+        args = transformers.TrainingArguments("out", per_device_train_batch_size=1, max_steps=1, **given)
+        distributed(transformers.Trainer, worker)(Probe(seen), args, default_collate, data).train()
+
+    monkeypatch.chdir(tmp_path)
+    notice.cache_clear()
+    seen = []
+    simulate(train, clients=1, rounds=2, evaluate_every=0, processes=1, progress=False)
+    rows, draws = map(set, zip(*seen, strict=True))
+    assert (len(rows), len(draws)) == (1 if repeats else 2, 2)
+    assert ("the same first rows" in capsys.readouterr().err) == repeats
+
+
+def test_seed_everything_does_not_repeat_a_round(tmp_path, monkeypatch):
+    class Seeded(Module):
+        def training_step(self, batch):
+            return self.probe(**batch)["loss"]
+
+    def train(worker):
+        lightning.seed_everything(42, workers=True)
+        model = Seeded()
+        model.probe = Probe(seen)
+        trainer = lightning.Trainer(strategy=PacelineStrategy(worker), max_steps=1, barebones=True)
+        trainer.fit(model, DataLoader(NUMBERED, shuffle=True))
+
+    monkeypatch.chdir(tmp_path)
+    seen = []
+    simulate(train, clients=1, rounds=2, evaluate_every=0, processes=1, progress=False)
+    assert [len(set(each)) for each in zip(*seen, strict=True)] == [2, 2]
 
 
 def test_a_local_checkpoint_cannot_replace_the_global_model(tmp_path, monkeypatch):

@@ -10,8 +10,10 @@ from typing import Any, TypeVar, cast
 
 import transformers
 from torch import Tensor
+from transformers.trainer_pt_utils import BatchRebalanceSampler
 
 from paceline.errors import ScriptError
+from paceline.federated.repetition import has_repeated
 from paceline.integrations.huggingface import devices, fused_head, process_state
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
@@ -29,6 +31,10 @@ OWN_CHECKPOINT = "the checkpoint of the run"
 LOGGED_AT_EACH_STEP = ("loss", "learning_rate")
 SEEDS_PER_ROUND = 1000
 """Trainer adds the epoch to the seed of its sampler."""
+SAME_ROWS = (
+    "every round trains on the same first rows, because training ends within an epoch whose order does not change. "
+    "Shuffle the data with the seed worker.seed + worker.round"
+)
 
 
 def distributed(trainer_class: type[T], worker: BaseWorker | None = None, *, divide_evaluation: bool = True) -> type[T]:
@@ -143,9 +149,20 @@ class DistributedTrainer(TrainerFiles):
         self.accelerator.weigh = self._weigh
         uses_objects = self.args.eval_use_gather_object
         self.gather_function = functools.partial(self.accelerator.gather_for_metrics, use_gather_object=uses_objects)
-        if self._lockstep.loop.round:  # Otherwise a client would read the same rows first in every round.
+        if self._lockstep.loop.round:
             seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
-            self.accelerator.dataloader_config.data_seed = seed + (self._lockstep.loop.round - 1) * SEEDS_PER_ROUND
+            self.accelerator.dataloader_config.data_seed = seed + self._seed_offset
+
+    @property
+    def _seed_offset(self) -> int:
+        """Keeps a federation's client from reading the same rows first in every round."""
+        return max(self._lockstep.loop.round - 1, 0) * SEEDS_PER_ROUND
+
+    def _get_train_sampler(self, *args: Any, **kwargs: Any) -> Any:
+        sampler = super()._get_train_sampler(*args, **kwargs)
+        if isinstance(sampler, BatchRebalanceSampler):  # It ignores data_seed.
+            sampler.seed += self._seed_offset
+        return sampler
 
     # Training ---------------------------------------------------------------------------------------------------------
 
@@ -296,6 +313,15 @@ class LockstepCallback(transformers.TrainerCallback):
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._lockstep.end_epoch()
         control.should_training_stop |= self._lockstep.worker.stopped
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        worker, round, loader = self._lockstep.worker, self._lockstep.loop.round, kwargs["train_dataloader"]
+        if not (round and state.global_step and loader.digest) or loader.epoch:
+            return
+        is_stream = loader.sizes[0] is None  # local_steps starts further on in each round, except in a stream.
+        is_cut_short = is_stream or (state.epoch < 1 and not worker.stopped)
+        if is_cut_short and has_repeated((worker.rank, loader.digest), round):
+            notice(SAME_ROWS)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         logs = {str(name): value for name, value in kwargs["logs"].items() if name not in LOGGED_AT_EACH_STEP}

@@ -28,6 +28,10 @@ UNCOUNTED = (
     "the model's train_step does not count its examples, so all batches get the same weight. Update a Mean metric "
     'named "loss" with sample_weight set to the batch size'
 )
+SAME_ROWS = (
+    "local_steps ends each round within its first epoch, and Keras shuffles arrays in the same way in every fit(). "
+    "Unless the script shuffles its data with the seed worker.seed + worker.round, every round reads the same rows"
+)
 
 
 class StepNumbers:
@@ -35,15 +39,15 @@ class StepNumbers:
 
     def __init__(self, length: int) -> None:
         self.is_open = True
-        self._length = length
+        self.length = length
 
     def __iter__(self) -> Iterator[int]:
         return itertools.takewhile(lambda _: self.is_open, itertools.count())
 
     def __len__(self) -> int:
-        if not self._length:
+        if not self.length:
             raise TypeError("the dataset's length is unknown")
-        return self._length
+        return self.length
 
 
 class PacelineCallback(keras.callbacks.Callback):
@@ -157,6 +161,9 @@ class PacelineCallback(keras.callbacks.Callback):
 
     def on_train_end(self, logs: Any = None) -> None:
         self.model._initial_epoch = None
+        is_cut_short = self._has_trained and not self._epoch and self._step < self._numbers.length
+        if is_cut_short and self._is_federated and self._worker.stopped:
+            notice(SAME_ROWS)
         if not self._has_trained:
             self._load()  # With use_ema, Keras has just assigned an empty moving average.
         if self.model.stop_training and not self._worker.stopped:
