@@ -214,7 +214,7 @@ class Link:
                     self._on_message(self, message, payload)
                 except Exception as error:
                     self._on_handler_error(error)
-            self._set_low_water(reader.missing)
+            self._set_low_water()
             if count < len(buffer) and self._failure is None:
                 return
         self._poll_tls_buffer()
@@ -224,12 +224,14 @@ class Link:
         if not self.closed and self._tls_pending():
             self._loop.call_soon(self._ready, selectors.EVENT_READ)
 
-    def _set_low_water(self, missing_bytes: int) -> None:
+    def _set_low_water(self) -> None:
         """During a large TCP payload, wake up once per `LOW_WATER_BYTES` instead of once per segment."""
-        is_large = self._is_tcp and missing_bytes >= LOW_WATER_BYTES + TLS_READAHEAD_BYTES
+        if self._reader is None:  # A handler has closed the link.
+            return
+        is_large = self._is_tcp and self._reader.missing >= LOW_WATER_BYTES + TLS_READAHEAD_BYTES
         # Linux also wakes a reader whose buffer is full. macOS would wait for a mark that the sender cannot reach.
         wanted = LOW_WATER_BYTES if is_large and sys.platform == "linux" else 1
-        if wanted != self._low_water and not self.closed:  # A handler may have closed the link.
+        if wanted != self._low_water:
             self._low_water = wanted
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
 
