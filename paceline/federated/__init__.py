@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from paceline.federated.settings import Settings
     from paceline.federated.simulation import SimulatedRun, simulate
     from paceline.federated.site import FederatedWorker
+    from paceline.federated.statistics import Statistics
 
 _HOMES = {
     "simulate": "simulation",
@@ -32,6 +33,7 @@ _HOMES = {
     "SimulatedRun": "simulation",
     "Limits": "boundary",
     "Settings": "settings",
+    "Statistics": "statistics",
 }
 
 __all__ = [
@@ -41,6 +43,7 @@ __all__ = [
     "Limits",
     "Settings",
     "SimulatedRun",
+    "Statistics",
     "add_site",
     "join",
     "list_sites",

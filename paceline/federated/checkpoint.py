@@ -16,14 +16,15 @@ from paceline.federated.server import State
 from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, write_tensors
 from paceline.model.tensor_bytes import as_bytes
 
-FORMAT_VERSION = 1
-TENSOR_FIELDS = ("weights", "algorithm")
+FORMAT_VERSION = 2
+TENSOR_FIELDS = ("weights", "algorithm", "best_weights")
 
 
 def save(state: State, path: Path, synced: bool = True) -> None:
     """Replace the file atomically. Raises SaveError."""
     tensors = {f"{field}/{name}": value for field in TENSOR_FIELDS for name, value in getattr(state, field).items()}
-    text = msgspec.json.encode((list(tensors), dataclasses.replace(state, weights={}, algorithm={}))).decode()
+    plain = dataclasses.replace(state, weights={}, algorithm={}, best_weights={})
+    text = msgspec.json.encode((list(tensors), plain)).decode()
     metadata = {FORMAT_KEY: str(FORMAT_VERSION), "state": text, "crc32": _checksum(text, tensors)}
     write_tensors(tensors, path, metadata, synced)
 

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 from torch import Tensor
 
 from paceline.errors import FrameError, PacelineError
+from paceline.federated.declaration import Declaration, Name
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
 
 Tensors = dict[str, Tensor]
@@ -24,7 +25,46 @@ Metrics = dict[str, tuple[float, float]]
 Shape = Annotated[list[Annotated[int, Meta(ge=0)]], Meta(max_length=64)]
 """The length is limited because the product of a long list takes quadratic time."""
 
+Count = Annotated[int, Meta(ge=0, le=2**53)]
+LedgerRows = list[tuple[Annotated[float, Meta(ge=0, le=1e300)], Annotated[float, Meta(ge=0, le=1)], Count, Count]]
+Ledgers = dict[Name, tuple[LedgerRows, LedgerRows]]
+"""The example-level and client-level ledgers of each folder that a site has had, by a random id of that folder."""
+
 ALIGNMENT_BYTES = 16
+MAX_DETAIL = 500
+
+
+class Query(Struct, frozen=True, forbid_unknown_fields=True):
+    """A call of `worker.statistics` or `worker.class_counts`.
+
+    Attributes:
+        shape: The number of columns, or nothing for a single one.
+        edges: The edges of the bins: one row for all columns, or one for each.
+    """
+
+    name: Name
+    shape: Annotated[tuple[Count, ...], Meta(max_length=1)] = ()
+    edges: tuple[tuple[float, ...], ...] = ()
+    classes: tuple[Name, ...] = ()
+
+
+class Pooled(Struct, frozen=True):
+    """The answer to a `Query` over all sites. `cells` has the counts of the classes, or of each column's bins."""
+
+    query: Query
+    clients: int
+    withheld: int
+    count: list[int]
+    mean: list[float]
+    variance: list[float]
+    cells: list[int]
+
+
+class Notice(Struct, frozen=True):
+    """Tells a site why the server has not used something. `is_refusal` means that the site's update was at fault."""
+
+    text: str
+    is_refusal: bool = False
 
 
 class Message(Struct, frozen=True, tag=True, forbid_unknown_fields=True):
@@ -42,6 +82,14 @@ class Task(Message, frozen=True):
         accepted: The round of this client's last update that the server has applied, or 0.
         run: Identifies the federation across resumes, so that a client never mixes the state of two.
         frozen: The hash of the frozen parameters that every client must have, if the server knows it.
+        agreed: The digests of the declaration, adapter and script on which the checked sites have agreed.
+        statistics: The pooled statistics by name.
+        study: The name of the server's run folder.
+        args: The values that the server asks to put in `worker.args`.
+        attempt: The number of earlier attempts at the current round.
+        accepted_at_best: The value that `accepted` had after the best round.
+        ledgers: The server's copy of this client's ledgers. It can only add to the client's own.
+        notices: What the server has not used of this client's earlier answers.
     """
 
     settings: dict[str, Any]
@@ -51,6 +99,28 @@ class Task(Message, frozen=True):
     accepted: int = 0
     run: str = ""
     frozen: str = ""
+    agreed: dict[str, str] = {}
+    statistics: dict[str, Pooled] = {}
+    study: str = ""
+    args: dict[str, Any] = {}
+    attempt: int = 0
+    accepted_at_best: int = 0
+    ledgers: Ledgers = {}
+    notices: tuple[Notice, ...] = ()
+
+
+class Check(Task, frozen=True, tag="check"):
+    """Asks for a dry run and a `Description`. `cohort` is the number of clients that a round will ask."""
+
+    cohort: int = 1
+
+
+class Summarize(Task, frozen=True, tag="summarize"):
+    """Asks for the `Sums` of the script's next statistic, which must be `query`. The other fields are as in `Train`."""
+
+    query: Query | None = None
+    cohort: int = 1
+    shares: dict[int, bytes] = {}
 
 
 class Initialize(Task, frozen=True, tag="initialize"):
@@ -75,7 +145,50 @@ class Evaluate(Task, frozen=True, tag="evaluate"):
 
 
 class Finish(Task, frozen=True, tag="finish"):
-    """Delivers the final model. It has no answer."""
+    """Delivers the final model, or the reason for a pause. It has no answer.
+
+    Attributes:
+        paused: Why the run has paused. There are no weights then.
+        blamed: Whether this client is a cause of the pause.
+        best: The weights after `best_round`, if the run has chosen a best model.
+    """
+
+    paused: str = ""
+    blamed: bool = False
+    best: Tensors = {}
+    best_round: int = 0
+
+
+class Description(Message, frozen=True, tag="description"):
+    """What must be the same at all sites. None of it depends on the batch of the dry run.
+
+    Attributes:
+        script, function: The hashes of the script's file and of the train function's source, where they are known.
+        query: The statistic at which the script has stopped. Then the model is not described.
+        tensors: The type and shape of each shared tensor.
+        frozen: The digest of each frozen parameter.
+        adapter: The configuration of a PEFT adapter, as JSON.
+        own_args: The names of the server's arguments for which this site has its own value.
+    """
+
+    round: int
+    declaration: Declaration = Declaration()
+    script: Name = ""
+    function: Name = ""
+    query: Query | None = None
+    tensors: dict[str, Name] = {}
+    frozen: dict[str, Name] = {}
+    adapter: Annotated[str, Meta(max_length=1 << 20)] = ""
+    own_args: tuple[str, ...] = ()
+    uses_opacus: bool = False
+
+
+class Sums(Message, frozen=True, tag="sums"):
+    """A site's share of a statistic, as the int64 words of `statistics.sums`."""
+
+    round: int
+    words: Tensor
+    is_masked: bool = False
 
 
 class Initial(Message, frozen=True, tag="initial"):
@@ -103,6 +216,7 @@ class Update(Message, frozen=True, tag="update"):
         buffers: The values of the buffers.
         extras: The algorithm's tensors.
         epsilon: The example-level ε of all updates of this site. It is infinite without Opacus.
+        ledgers: The site's privacy ledgers, of which the server keeps a copy.
     """
 
     round: int
@@ -112,20 +226,23 @@ class Update(Message, frozen=True, tag="update"):
     extras: Tensors = {}
     metrics: Metrics = {}
     epsilon: float = inf
+    ledgers: Ledgers = {}
 
 
 class Evaluation(Message, frozen=True, tag="evaluation"):
-    """The global model's metrics on the client's data."""
+    """The global model's metrics on the client's data. `arrays` is the result of `ArrayReports.tensors`."""
 
     round: int
     metrics: Metrics = {}
+    arrays: Tensors = {}
 
 
 class Failure(Message, frozen=True, tag="failure"):
-    """The client has failed or refused a task. `error` is the name of the exception's class."""
+    """The client has failed or refused a task. `error` is the exception's class, and `detail` explains a refusal."""
 
     round: int
     error: Annotated[str, Meta(pattern=r"\A\w{1,80}\Z")]
+    detail: Annotated[str, Meta(max_length=MAX_DETAIL)] = ""
 
 
 class RequestKeys(Message, frozen=True, tag="request_keys"):
@@ -162,6 +279,7 @@ class MaskedUpdate(Message, frozen=True, tag="masked_update"):
     round: int
     words: Tensor
     epsilon: float = inf
+    ledgers: Ledgers = {}
 
 
 class Unmask(Message, frozen=True, tag="unmask"):
@@ -179,8 +297,8 @@ class Revealed(Message, frozen=True, tag="revealed"):
 
 
 SecureRequest = RequestKeys | RequestShares | Unmask
-ToSite = Initialize | Train | Evaluate | Finish | SecureRequest
-ToServer = Initial | Update | Evaluation | Failure | Keys | Shares | MaskedUpdate | Revealed
+ToSite = Check | Summarize | Initialize | Train | Evaluate | Finish | SecureRequest
+ToServer = Description | Sums | Initial | Update | Evaluation | Failure | Keys | Shares | MaskedUpdate | Revealed
 
 
 def pack(message: Message) -> tuple[bytes, list[memoryview]]:

@@ -20,20 +20,25 @@ from paceline.artifacts import folder_lock
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.trackers.process import tracking
 from paceline.atomic_files import atomic_write, sync
-from paceline.errors import JobError
-from paceline.federated import checkpoint
+from paceline.errors import JobError, SaveError
+from paceline.federated import adapter, checkpoint
 from paceline.federated.messages import Tensors
-from paceline.federated.server import Journal, Server, State
+from paceline.federated.server import Journal, Server, State, best
 from paceline.federated.server.private_mechanism import check_first_round
 from paceline.federated.settings import Settings
+from paceline.federated.statistics import result as statistics
+from paceline.log import notice
 from paceline.model.serialization.tensor_file import save_tensors
 from paceline.model.serialization.weights_file import encode_header, load_weights
+from paceline.user_input import read_toml
 from paceline.utf8 import to_utf8
 
 SETTINGS = "federation.toml"
 EVENTS = "events/server.jsonl"
 CHECKPOINT = "checkpoint.safetensors"
 WEIGHTS = "model.safetensors"
+BEST = "best.safetensors"
+ADAPTERS = {WEIGHTS: "adapter", BEST: "best-adapter"}
 SIMULATION = "simulation.json"
 
 
@@ -69,6 +74,8 @@ class RunFolder(Journal):
         if not (path / SETTINGS).is_file():
             raise JobError(f"{path} has no {SETTINGS}", "give the run folder of a federation")
         before = Settings.load(path / SETTINGS)
+        if "same_script" not in read_toml(path / SETTINGS, "federation file"):  # Its sites could choose their scripts.
+            before = before.replace(same_script=False)
         settings = before.replace(**changes)
         _check_resumable(before, settings)
         pause_s = time.time() - (path / EVENTS).stat().st_mtime if (path / EVENTS).exists() else 0.0
@@ -87,10 +94,14 @@ class RunFolder(Journal):
             with tracking(settings.log_with, path / SETTINGS), contextlib.closing(folder._events):
                 yield folder
 
-    def server(self) -> Server:
+    def server(self, deployed: bool = False) -> Server:
         """Return a server that continues from this folder's checkpoint and writes to this folder."""
-        state = self.load()
-        return Server(self.settings, self, state, None if state.weights else _read_initial_weights(self.settings))
+        state, weights, inherited = self.load(), None, None
+        if self.settings.initial_weights and not state.weights:
+            path, weights = Path(self.settings.initial_weights).expanduser(), _read_initial_weights(self.settings)
+            if path.is_dir() or path.name in (WEIGHTS, BEST):
+                inherited = statistics.load(path if path.is_dir() else path.parent)
+        return Server(self.settings, self, state, weights, inherited, self.path.name, deployed)
 
     def load(self) -> State:
         """Read the checkpoint. Raises SaveError."""
@@ -110,10 +121,23 @@ class RunFolder(Journal):
                 sync(self.path)
 
     def export(self, state: State) -> None:
-        tensors = state.weights | {alias: state.weights[name] for alias, name in state.aliases.items()}
+        self._export(state, state.weights, state.round, WEIGHTS)
+        if found := best.current(state, self.settings):
+            self._export(state, state.best_weights, found.round, BEST)
+
+    def export_statistics(self, state: State) -> None:
+        statistics.write(self.path, state.declaration, state.statistics)
+
+    def _export(self, state: State, weights: Tensors, round: int, file: str) -> None:
+        tensors = weights | {alias: weights[name] for alias, name in state.aliases.items()}
         pairs = [name for name, value in tensors.items() if value.dtype == torch.complex128]
-        header = encode_header({"version": state.round, "aliases": state.aliases, "plain": {}, "complex128": pairs})
-        save_tensors(tensors, self.path / WEIGHTS, header)
+        header = encode_header({"version": round, "aliases": state.aliases, "plain": {}, "complex128": pairs})
+        save_tensors(tensors, self.path / file, header)
+        if state.adapter:
+            try:
+                adapter.write(self.path / ADAPTERS[file], state.adapter, tensors)
+            except SaveError as error:
+                notice(f"the server has written no PEFT adapter: {error}")
 
 
 def _make_folder(settings: Settings) -> Path:

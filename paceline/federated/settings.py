@@ -36,15 +36,21 @@ class Settings:
     """
 
     script: str = ""
-    """The train function of a simulation: `path/to/script.py:function`. A real site chooses its own."""
+    """A simulation's train function, as `script.py:function`. A server only names one that its sites have approved."""
     argv: list[str] = field(default_factory=list)
     """The script's command-line arguments in a simulation."""
     args: dict[str, Any] = field(default_factory=dict)
-    """The values of `worker.args` in a simulation."""
+    """The values of `worker.args`. A real site takes only those that its limits allow, and its own values win."""
+    schedule: dict[str, list[Any]] = field(default_factory=dict)
+    """Values of `worker.args` by round, as {"lr": [0.1, 0.05]}. The last one holds for all later rounds."""
     clients: int = 2
     """The number of simulated clients, or of sites that must connect before round 1."""
     rounds: int = 10
-    """The number of training rounds."""
+    """The number of rounds to apply. With 0, the sites only compute statistics and evaluate the initial model."""
+    check: bool = True
+    """Before round 1, compare the sites' declarations and models, and dry-run one batch at each."""
+    same_script: bool = True
+    """Require the same script at all sites."""
     clients_per_round: int = 0
     """The cohort size, or its expectation with Poisson sampling. 0 selects all connected clients."""
     sampling: Literal["fixed", "poisson"] = "fixed"
@@ -53,6 +59,10 @@ class Settings:
     """The fewest valid updates with which a round changes the model."""
     deadline_s: float = 0.0
     """The time after which a client counts as a dropout of its round. With 0, only `serve`'s `timeout_s` applies."""
+    max_attempts: int = 20
+    """The most attempts at one round before the run pauses. A site's repeated error pauses it sooner."""
+    rejoin_s: float = 20.0
+    """How long the next round waits for a site that has disconnected, if all sites take part in every round."""
     local_epochs: int = 0
     """The most passes over its data that a client makes in a round. 0 leaves that to the script."""
     local_steps: int = 0
@@ -66,7 +76,7 @@ class Settings:
     weighting: Literal["auto", "examples", "uniform"] = "auto"
     """The weight of a client's update. "auto" is its number of examples, unless another setting needs equal weights."""
     local_layers: list[str] = field(default_factory=list)
-    """Patterns such as "head.*" for the parameters and buffers that never leave a client."""
+    """The parameters and buffers that never leave a client, by name as in "head.*" or as in "type:BatchNorm"."""
     codec: str = "none"
     """Compression for the updates that clients send."""
     secure_aggregation: bool = False
@@ -91,8 +101,14 @@ class Settings:
     """Clients evaluate the global model after every so many rounds, and after the last. 0 turns evaluation off."""
     evaluate_clients: int = 0
     """The cohort size of an evaluation. 0 means `clients_per_round`, and all clients after the last round."""
+    maximize: str = ""
+    """Keep the model with the highest value of this evaluation metric, in `best.safetensors`."""
+    minimize: str = ""
+    """Keep the model with the lowest value of this evaluation metric, in `best.safetensors`."""
+    patience: int = 0
+    """Stop after this many evaluations without a better model. 0 never stops early."""
     initial_weights: str = ""
-    """A safetensors file or run folder with the weights to start from. By default the first client supplies them."""
+    """A safetensors file or run folder to start from, with that run's statistics. By default a client supplies them."""
     seed: int = 0
     """The seed of client sampling and local training. Privacy noise and masks never depend on it."""
     name: str = ""
@@ -108,7 +124,7 @@ class Settings:
             if name == "local_layers" and isinstance(value, str):
                 value = value.replace(",", " ").split()
             value = values.convert(name, kind, value)
-            least = 1 if name in ("clients", "rounds", "min_clients") else 0
+            least = 1 if name in ("clients", "min_clients", "max_attempts") else 0
             if kind in (int, float) and not least <= value < math.inf:
                 raise JobError(f"{name} = {value}", f"give a finite number of at least {least}")
             object.__setattr__(self, name, value)
@@ -118,6 +134,8 @@ class Settings:
         self._check_aggregation()
         self._check_secure_aggregation()
         self._check_privacy()
+        self._check_schedule()
+        self._check_best()
 
     @cached_property
     def method(self) -> algorithms.Algorithm:
@@ -138,6 +156,15 @@ class Settings:
     def uniform(self) -> bool:
         """Whether all clients that have data count equally."""
         return self.weighting == "uniform" or bool(self._needs_equal_weights())
+
+    @property
+    def best_metric(self) -> str:
+        """The metric that chooses the best model, or ""."""
+        return self.maximize or self.minimize
+
+    def scheduled(self, round: int) -> dict[str, Any]:
+        """Return the values of `schedule` in a round. Round 0 has those of round 1."""
+        return {name: by_round[min(max(round, 1), len(by_round)) - 1] for name, by_round in self.schedule.items()}
 
     def threshold(self, cohort: int) -> int:
         """Return the fewest clients with which a round that has sampled `cohort` clients changes the model."""
@@ -253,6 +280,22 @@ class Settings:
         ):
             if self.noise_multiplier and is_unsound:
                 raise self._conflict("noise_multiplier", other, fix)
+
+    def _check_schedule(self) -> None:
+        for name, by_round in self.schedule.items():
+            if name in self.args:
+                raise JobError(f"both args and schedule have {name!r}", "remove it from args")
+            if not by_round or not all(type(value) in (bool, int, float, str) for value in by_round):
+                what = f"schedule.{name} = {by_round!r:.60}"
+                raise JobError(what, "give a list of plain numbers or texts, one for each round")
+
+    def _check_best(self) -> None:
+        if self.maximize and self.minimize:
+            raise self._conflict("maximize", "minimize", "choose one metric")
+        if self.patience and not self.best_metric:
+            raise JobError(f"patience = {self.patience} needs a metric", "name one in `maximize` or `minimize`")
+        if self.best_metric and not self.evaluate_every:
+            raise self._conflict("maximize" if self.maximize else "minimize", "evaluate_every", "turn evaluation on")
 
     def _conflict(self, first: str, second: str, fix: str) -> JobError:
         return JobError(f"{first} = {getattr(self, first)!r} conflicts with {second} = {getattr(self, second)!r}", fix)

@@ -25,7 +25,7 @@ def test_a_file_with_overrides(tmp_path):
         ({"fsdp": 2}, "federation does not support split models"),
         ({"machines": 2}, "federation does not support split models"),
         ({"preset": "auto"}, "federation does not support auto"),
-        ({"rounds": 0}, "rounds = 0"),
+        ({"rounds": -1}, "rounds = -1"),
         ({"deadline_s": float("nan")}, "deadline_s = nan"),
         ({"trim": 0.3}, "trim = 0.3 conflicts with aggregator"),
         ({"clients_per_round": 0.5}, "whole number"),

@@ -147,7 +147,7 @@ def test_a_failed_client_drops_out_and_a_broken_script_raises(processes: int, ca
     assert capfd.readouterr().err.count("client b failed") == 1
     assert "Alice" not in (run.folder / "events/server.jsonl").read_text()
     assert '"own":1' in (run.folder / "clients/1/events.jsonl").read_text()
-    with pytest.raises(TrainError, match=r"client 0 failed in round 1: ValueError.*Alice"):
+    with pytest.raises(TrainError, match=r"client \d+ failed in round 1: ValueError.*Alice"):
         simulate(shift, lambda _: "Alice", clients=5000, rounds=1000, processes=processes)
     with pytest.raises(ModelError, match="prepare"):
         simulate(lambda worker: None, processes=processes)

@@ -376,7 +376,7 @@ def test_only_the_client_chooses_its_random_numbers():
     ],
 )
 def test_the_server_cannot_undercut_a_limit(limits, given):
-    assert Site(one_epoch, "a", limits=limits).handle(task(**given)) == [m.Failure(1, "LimitError")]
+    assert [each.error for each in Site(one_epoch, "a", limits=limits).handle(task(**given))] == ["LimitError"]
 
 
 def test_a_server_with_initial_weights_learns_only_shapes(tmp_path):
@@ -420,7 +420,7 @@ def test_limits_are_validated_and_can_be_met():
         (lambda worker: worker.keep("model", counter(worker)[0].model), ModelError, "local_layers"),
         (lambda worker: counter(worker)[0].model.add_module("new", nn.PReLU()), ModelError, "was added"),
         (lambda worker: worker.report(name="12"), DataError, "name is a str"),
-        (lambda worker: worker.report(rows=torch.ones(2)), DataError, "one-element"),
+        (lambda worker: worker.log(rows=torch.ones(2)), DataError, "one-element"),
         (lambda worker: worker.weight(-1), DataError, "-1"),
         (lambda worker: worker.all_gather("x"), ScriptError, "report"),
         (lambda worker: sys.exit(3), ScriptError, "exit"),

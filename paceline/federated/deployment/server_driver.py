@@ -59,7 +59,7 @@ class ServerDriver:
     """Serves a run folder's federation in the thread that calls `run`."""
 
     def __init__(self, folder: RunFolder, listener: socket.socket, credentials: keys.Credentials) -> None:
-        self.server = folder.server()
+        self.server = folder.server(deployed=True)
         self._folder, self._credentials = folder, credentials
         self._sites: dict[str, str] = {}
         self._peers: dict[str, Peer] = {}
@@ -171,7 +171,9 @@ class ServerDriver:
             peer.link.close(error)
             return
         self._reload_sites()
-        if not peer.link.closed:
+        if peer.waiting is not None:  # Another attempt at the same round must not take this answer for its own.
+            self.server.note_late(peer.name, message)
+        elif not peer.link.closed:
             self._call(self.server.handle, peer.name, message, time.monotonic())
 
     def _call(self, method: Callable[..., list[tuple[str, Any]]], *args: Any) -> None:
@@ -187,7 +189,7 @@ class ServerDriver:
         if (message := peer.waiting) is None:
             return
         peer.waiting, state = None, self.server.state
-        if isinstance(message, m.Initialize) or not state.weights:
+        if isinstance(message, m.Initialize | m.Check | m.Summarize) or not state.weights:
             peer.max_meta_bytes, peer.max_answer_bytes = INITIAL_META_BYTES, self._credentials.max_model_bytes
         else:
             peer.max_meta_bytes = 1024 * (256 + len(state.weights) + len(state.clients))

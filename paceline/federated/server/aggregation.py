@@ -73,6 +73,16 @@ def usable(metrics: Metrics) -> Metrics:
     return {name: pair for name, pair in metrics.items() if 0 < pair[1] <= MAX_WEIGHT and abs(pair[0]) < 1e200}
 
 
+def refusals(metrics: Metrics) -> dict[str, str]:
+    """Return the reason for each metric that has a weight, but is not usable."""
+    valid = usable(metrics)
+    return {
+        name: f"{mean} is not finite or too large" if 0 < weight <= MAX_WEIGHT else f"its weight is {weight}"
+        for name, (mean, weight) in metrics.items()
+        if weight and name not in valid
+    }
+
+
 def means(metrics: Metrics) -> dict[str, float]:
     return {name: mean for name, (mean, _) in usable(metrics).items()}
 

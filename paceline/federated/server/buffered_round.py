@@ -68,7 +68,8 @@ class BufferedRound(TrainingRound):
         clients = sorted(list(self._arrived)[: self._method.buffer], key=state.clients.__getitem__)
         aggregator = Aggregator(self.context.settings, self.layout.size, clients)
         for client in clients:
-            vector, self.metrics[client], buffers = self._arrived.pop(client)
+            vector, metrics, buffers = self._arrived.pop(client)
+            self.take_metrics(client, metrics)
             origin = self._applied[client] = self.busy.pop(client)
             staleness = state.version - origin.version
             self.counts["max_staleness"] = max(self.counts["max_staleness"], staleness)

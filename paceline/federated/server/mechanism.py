@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from paceline.federated.messages import MaskedUpdate, Update
 from paceline.federated.privacy.clipping import clip
 from paceline.federated.server import sampling
 from paceline.federated.server.aggregation import Total
@@ -18,6 +19,7 @@ from paceline.federated.update_layout import UpdateLayout
 BUDGET_SPENT = "privacy budget spent"
 NOT_COVERED = ("metrics", "initial weights", "participation", "data set sizes", "timing")
 """What a run discloses without noise. Every event that states an ε lists it."""
+WITHDRAWN = "site {} has sent an update without Opacus's noise, in this study or an earlier one, or has lost its ledger"
 
 
 class Mechanism:
@@ -38,8 +40,10 @@ class Mechanism:
         return BUDGET_SPENT if len(enrolled - self.exhausted) < needed else ""
 
     def generator(self, number: int) -> np.random.Generator:
-        """Return the random source for the cohort of round `number`."""
-        return np.random.default_rng([self.settings.seed, number])
+        """Return the random source for the cohort of round `number`. Each attempt has another."""
+        return np.random.default_rng(
+            [self.settings.seed, number, *([2, self.state.attempt] if self.state.attempt else [])]
+        )
 
     def sample(self, candidates: Sequence[str], number: int) -> list[str]:
         """Return the cohort of round `number`."""
@@ -51,11 +55,24 @@ class Mechanism:
         """Return the cohort size that clients are told."""
         return cohort
 
-    def note_epsilon(self, client: str, epsilon: float) -> None:
-        """Keep the largest example-level ε that a site has stated, or None once an update had no guarantee."""
+    def note_update(self, client: str, update: Update | MaskedUpdate) -> None:
+        """Keep the largest example-level ε that a site has stated, or None once an update had no guarantee.
+
+        An update that is late, invalid or part of a void round has left its site too, so it counts.
+        """
+        privacy, is_covered = self.state.privacy, 0 <= update.epsilon < math.inf
+        if update.ledgers:
+            self.state.ledgers[client] = update.ledgers
+        if isinstance(update, Update) and not update.weight:
+            return
         self.exhausted.discard(client)
-        if (largest := self.state.privacy.get("example_epsilon", 0.0)) is not None:
-            self.state.privacy["example_epsilon"] = max(largest, epsilon) if 0 <= epsilon < math.inf else None
+        if is_covered or any(row[0] for example, _ in update.ledgers.values() for row in example):
+            privacy["uses_opacus"] = True
+        if (largest := privacy.get("example_epsilon", 0.0)) is not None:
+            privacy["example_epsilon"] = max(largest, update.epsilon) if is_covered else None
+            if not is_covered:
+                privacy["withdrawn"] = WITHDRAWN.format(client)
+                privacy["uses_opacus"] = bool(largest or privacy.get("uses_opacus"))
 
     def clip(self, vector: np.ndarray, layout: UpdateLayout) -> np.ndarray:
         """Bound one client's validated update, possibly in place."""
@@ -67,8 +84,12 @@ class Mechanism:
 
     def report(self) -> dict[str, Any]:
         """Return further fields for the `round` and `finish` events."""
-        spent = self.state.privacy.get("example_epsilon")
-        return self._guarantee(example_epsilon=spent) if spent else {}
+        privacy = self.state.privacy
+        if spent := privacy.get("example_epsilon"):
+            return self._guarantee(example_epsilon=spent)
+        return {"withdrawn": privacy["withdrawn"]} if "withdrawn" in privacy and privacy["uses_opacus"] else {}
 
     def _guarantee(self, **spent: float) -> dict[str, Any]:
-        return {**spent, "delta": self.settings.delta, "not_covered": NOT_COVERED}
+        optional = {"statistics": self.state.statistics, "the choice of the best round": self.settings.best_metric}
+        not_covered = (*NOT_COVERED, *(name for name, is_used in optional.items() if is_used))
+        return {**spent, "delta": self.settings.delta, "not_covered": not_covered}

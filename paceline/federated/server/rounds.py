@@ -11,6 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from paceline.errors import FrameError
+from paceline.federated import array_metrics
 from paceline.federated.boundary import BudgetError
 from paceline.federated.compression import decompress
 from paceline.federated.messages import (
@@ -19,15 +20,17 @@ from paceline.federated.messages import (
     Failure,
     Initial,
     Initialize,
+    MaskedUpdate,
     Message,
     Metrics,
+    Notice,
     Task,
     Tensors,
     Train,
     Update,
 )
 from paceline.federated.server import global_model
-from paceline.federated.server.aggregation import MAX_WEIGHT, Aggregator, Total, means
+from paceline.federated.server.aggregation import MAX_WEIGHT, Aggregator, Total, average_metrics, means, refusals
 from paceline.federated.server.mechanism import Mechanism
 from paceline.federated.server.state import Journal, State
 from paceline.federated.settings import Settings
@@ -35,6 +38,8 @@ from paceline.federated.update_layout import UpdateLayout
 
 Outgoing = list[tuple[str, Any]]
 """Messages, each with the name of the client to send it to."""
+
+MAX_NOTICES = 20
 
 _Task = TypeVar("_Task", bound=Task)
 
@@ -47,24 +52,39 @@ class Context:
     state: State
     journal: Journal
     mechanism: Mechanism
+    study: str = ""
+    args: dict[str, Any] = field(default_factory=dict)
     connected: set[str] = field(default_factory=set)
     outbox: Outgoing = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._sent_settings = self.settings.for_clients()
+        self._notices: dict[str, tuple[Notice, ...]] = {}
+
+    def tell(self, client: str, text: str, is_refusal: bool = False) -> None:
+        """Add a notice to the client's next task."""
+        self._notices[client] = (*self._notices.get(client, ()), Notice(text, is_refusal))[-MAX_NOTICES:]
 
     def task(self, kind: type[_Task], client: str, number: int, **fields: Any) -> _Task:
         """Build a message that carries the current global model."""
         state = self.state
         index, accepted = state.clients[client], state.accepted.get(client, 0)
+        fields.setdefault("weights", state.weights)
         return kind(
             settings=self._sent_settings,
             round=number,
             index=index,
-            weights=state.weights,
             accepted=accepted,
             run=state.run,
             frozen=state.frozen,
+            agreed=state.agreed,
+            statistics=state.statistics,
+            study=self.study,
+            args=self.args,
+            attempt=state.attempt,
+            accepted_at_best=state.best_accepted.get(client, 0),
+            ledgers=state.ledgers.get(client, {}),
+            notices=self._notices.pop(client, ()),
             **fields,
         )
 
@@ -88,8 +108,13 @@ class Round:
         self.pending: dict[str, Request] = {}
         self.metrics: dict[str, Metrics] = {}
         self.counts = Counter(sampled=len(cohort), dropouts=0, rejected=0, bytes_up=0, bytes_down=0)
-        self.problem = ""
-        """The last dropout or rejection."""
+        self.missing: dict[str, str] = {}
+        """The reason for each dropout and rejection."""
+        self.failed: dict[str, str] = {}
+        """Those among them that are the client's own error or an invalid answer, and so may well happen again."""
+        self.has_answers = False
+        """Whether an update has arrived, valid or not."""
+        self.offline = sorted(context.state.clients.keys() - context.state.revoked - context.connected)
         self.fields: dict[str, Any] = {}
         """Further fields of the round's event."""
 
@@ -128,22 +153,44 @@ class Round:
         if isinstance(message, Failure):
             if message.error == BudgetError.__name__:
                 self.context.mechanism.exhausted.add(client)
-            self.drop(client, message.error)
+            self.failed[client] = f"{message.error}: {message.detail}" if message.detail else message.error
+            self.drop(client, message.error, detail=message.detail)
         elif isinstance(message, self.answers):
             self.counts["bytes_up"] += payload_bytes(message)
+            self.has_answers |= isinstance(message, Update | MaskedUpdate)
             try:
                 self.receive(client, message, now)
                 del self.pending[client]
             except FrameError as error:
+                self.failed[client] = error.what
+                self._tell(client, f"was rejected: {error.what}")
                 self.drop(client, error.what, rejected=True)
 
-    def drop(self, client: str, reason: str, rejected: bool = False) -> None:
+    def drop(self, client: str, reason: str, rejected: bool = False, detail: str = "") -> None:
         if self.pending.pop(client, None):
             self.counts["rejected" if rejected else "dropouts"] += 1
-            self.problem = f"client {client}: {reason}"
-            kind = "rejected" if rejected else "dropout"
-            self.context.journal.write(kind, round=self.number, phase=self.phase, client=client, reason=reason)
+            self.missing[client] = self.failed.get(client, reason)
+            fields = {"round": self.number, "phase": self.phase, "client": client, "reason": reason}
+            self.context.journal.write(
+                "rejected" if rejected else "dropout", **fields, **{"detail": detail} if detail else {}
+            )
             self.on_dropout(client)
+
+    def take_metrics(self, client: str, metrics: Metrics) -> None:
+        """Keep a client's metrics, and refuse those that cannot enter a mean."""
+        self.metrics[client] = metrics
+        for name, reason in refusals(metrics).items():
+            self.refuse_metric(client, name, reason)
+
+    def refuse_metric(self, client: str, name: str, reason: str) -> None:
+        fields = {"round": self.number, "phase": self.phase, "client": client, "metric": name, "reason": reason}
+        self.context.journal.write("refused_metric", **fields)
+        self.context.tell(client, f"round {self.number}: the metric {name[:80]!r} was refused: {reason}")
+
+    def _tell(self, client: str, what: str) -> None:
+        is_update = isinstance(self, TrainingRound)
+        answer = "update" if is_update else f"answer ({self.phase})"
+        self.context.tell(client, f"round {self.number}: this site's {answer} {what}", is_update)
 
     @property
     def deadline(self) -> float:
@@ -153,11 +200,12 @@ class Round:
 
     def expire(self, now: float) -> None:
         while self.pending and self.deadline <= now:
-            self.drop(next(iter(self.pending)), "deadline")
+            self._tell(client := next(iter(self.pending)), "was not used, because it missed the deadline")
+            self.drop(client, "deadline")
 
 
 class InitialRound(Round):
-    """Asks one client after another for the untrained model, until one supplies it."""
+    """Asks one client after another for the untrained model, in the order of enrolment, until one supplies it."""
 
     phase, answers = "initialize", (Initial,)
 
@@ -183,11 +231,47 @@ class EvaluationRound(Round):
     phase, answers = "evaluate", (Evaluation,)
 
     def start(self, now: float) -> None:
+        self._arrays: dict[str, Tensors] = {}
         for client in self.cohort:
             self.ask(client, self.context.task(Evaluate, client, self.number), now)
 
     def receive(self, client: str, message: Evaluation, now: float) -> None:
-        self.metrics[client] = message.metrics
+        self.take_metrics(client, message.metrics)
+        if message.arrays:
+            self._arrays[client] = message.arrays
+
+    def clients_behind(self, name: str, results: dict[str, Any]) -> int:
+        """Return the number of clients whose values are in a metric of `results`."""
+        reported = [client for client, weights in results["weights"].items() if name in weights]
+        return sum(name not in refusals(self.metrics[client]) for client in reported)
+
+    def results(self) -> dict[str, Any]:
+        """Return the fields of the event. A metric that the script has reported itself wins over a pooled one."""
+        answered = [client for client in self.cohort if client in self.metrics]
+        metrics, clients = (
+            average_metrics(self.metrics.values()),
+            {each: means(self.metrics[each]) for each in answered},
+        )
+        weights = {
+            client: {name: weight for name, (_, weight) in self.metrics[client].items() if 0 < weight <= MAX_WEIGHT}
+            for client in answered
+        }
+        arrays = {}
+        if self._arrays:
+            pooled, own = array_metrics.pool(self._arrays), {name for each in weights.values() for name in each}
+            for refusal in pooled.refused:
+                self.refuse_metric(*refusal)
+            for ours, theirs in (clients, pooled.by_site), (weights, pooled.weights):
+                for client, values in theirs.items():
+                    ours[client] |= {name: value for name, value in values.items() if name not in own}
+            metrics, arrays = {k: v for k, v in pooled.scalars.items() if k not in own} | metrics, pooled.arrays
+        clients = {client: values for client, values in clients.items() if weights[client]}
+        return {
+            "metrics": metrics,
+            "clients": clients,
+            "weights": {k: v for k, v in weights.items() if v},
+            "arrays": arrays,
+        }
 
 
 class TrainingRound(Round):
@@ -212,7 +296,7 @@ class TrainingRound(Round):
 
     def receive(self, client: str, message: Any, now: float) -> None:
         self.aggregator.add(client, *self.validate(client, message, now))
-        self.metrics[client] = message.metrics
+        self.take_metrics(client, message.metrics)
 
     def on_dropout(self, client: str) -> None:
         self.aggregator.add(client)
@@ -235,8 +319,6 @@ class TrainingRound(Round):
         weight = float(update.weight > 0) if context.settings.uniform else update.weight
         fields = {"weight": weight, "seconds": now - self.pending[client].sent_s, "metrics": means(update.metrics)}
         context.journal.write("update", round=update.round, client=client, **fields)
-        if weight:
-            context.mechanism.note_epsilon(client, update.epsilon)
         return context.mechanism.clip(vector, self.layout), weight
 
 

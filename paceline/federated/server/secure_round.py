@@ -1,8 +1,9 @@
-"""A training round in which the server sees only the sum of the updates."""
+"""The phases of a secure sum, and the training round in which the server sees only the sum of the updates."""
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -13,77 +14,119 @@ from paceline.federated import messages as m
 from paceline.federated.secure_aggregation.fixed_point import HEADER_WORDS
 from paceline.federated.secure_aggregation.server import MaskedSum
 from paceline.federated.server.aggregation import Total
-from paceline.federated.server.rounds import Context, TrainingRound
+from paceline.federated.server.rounds import Context, Round, TrainingRound
 
-PHASES: dict[str, type[m.Message]] = {"keys": m.Keys, "shares": m.Shares, "train": m.MaskedUpdate, "unmask": m.Revealed}
-"""The phases in order, with their answers. Each has its own deadline."""
+
+class SecureSum:
+    """Takes a round's cohort through the phases, and ends when fewer clients than the threshold complete one.
+
+    Args:
+        owner: The round, which tracks the requests. Each phase has its own deadline.
+        size: The number of words.
+        threshold: The fewest clients that must complete each phase.
+        task: Builds the request for a client's masked words from its peers' shares.
+        answer: The type of the answer to that request.
+    """
+
+    def __init__(
+        self,
+        owner: Round,
+        size: int,
+        threshold: int,
+        task: Callable[[str, dict[int, bytes]], m.Task],
+        answer: type[m.Message],
+    ) -> None:
+        self.phase = "keys"
+        self._round, self._task, self._sum = owner, task, MaskedSum(size, threshold)
+        answers: tuple[type[m.Message], ...] = (m.Keys, m.Shares, answer, m.Revealed)
+        self._phases = zip(("keys", "shares", "train", "unmask"), answers, strict=True)
+        self._positions: dict[str, int] = {}
+
+    @property
+    def survivors(self) -> list[str]:
+        """The clients whose words are in the sum."""
+        return [client for client in self._round.cohort if self._positions.get(client) in self._sum.survivors]
+
+    def advance(self, now: float) -> None:
+        """Begin the next phase, if there is one. A phase in which all clients drop out at once is the last."""
+        if len(remaining := self._remaining()) >= self._sum.threshold and (phase := next(self._phases, None)):
+            self.phase, self._round.answers = phase[0], (phase[1],)
+            if isinstance(self._round, TrainingRound):
+                self._round.phase = self.phase
+            for client in remaining:
+                self._round.ask(client, self._request(client), now)
+
+    def receive(self, client: str, message: Any) -> None:
+        """Take the answer of the current phase. Raises FrameError."""
+        if self.phase == "keys":
+            self._positions[client] = self._sum.add_keys(message.keys)
+        elif self.phase == "shares":
+            self._sum.add_shares(self._positions[client], message.shares)
+        elif self.phase == "unmask":
+            self._sum.add_revealed(self._positions[client], message.shares)
+        elif message.words.dtype != torch.int64:
+            raise FrameError(f"the masked update is {message.words.dtype}, not torch.int64")
+        else:
+            self._sum.add_masked(self._positions[client], message.words.numpy())
+
+    def unmask(self) -> np.ndarray:
+        """Return the survivors' sum. Raises FrameError."""
+        if (count := len(self._remaining())) < self._sum.threshold:
+            raise FrameError(f"{count} clients remain, but the threshold is {self._sum.threshold}")
+        return self._sum.unmask()
+
+    def _remaining(self) -> list[str]:
+        return [client for client in self._round.cohort if client not in self._round.missing]
+
+    def _request(self, client: str) -> m.Message:
+        number = self._round.number
+        if self.phase == "keys":
+            return m.RequestKeys(number)
+        if self.phase == "shares":
+            return m.RequestShares(number, self._sum.keys, self._sum.threshold)
+        if self.phase == "train":
+            return self._task(client, self._sum.shares_for(self._positions[client]))
+        return m.Unmask(number, self._sum.survivors)
 
 
 class SecureRound(TrainingRound):
-    """Takes the cohort through the phases, and aborts when fewer clients than the threshold complete one."""
+    """A training round over a `SecureSum`."""
 
     def __init__(self, context: Context, number: int, cohort: list[str], now: float) -> None:
         super().__init__(context, number, cohort, now)
-        self._sum = MaskedSum(HEADER_WORDS + self.layout.size, context.settings.threshold(len(cohort)))
-        self._phases = iter(PHASES)
-        self._remaining = list(cohort)
-        self._positions: dict[str, int] = {}
+        size, threshold = HEADER_WORDS + self.layout.size, context.settings.threshold(len(cohort))
+        self._sum = SecureSum(self, size, threshold, self._task, m.MaskedUpdate)
 
     def start(self, now: float) -> None:
         self.advance(now)
 
     def advance(self, now: float) -> None:
-        if len(self._remaining) >= self._sum.threshold and (phase := next(self._phases, None)):
-            self.phase, self.answers = phase, (PHASES[phase],)
-            for client in list(self._remaining):
-                self.ask(client, self._request(client), now)
-
-    def _request(self, client: str) -> m.Message:
-        if self.phase == "keys":
-            return m.RequestKeys(self.number)
-        if self.phase == "shares":
-            return m.RequestShares(self.number, self._sum.keys, self._sum.threshold)
-        if self.phase == "train":
-            return self.train_task(client, len(self.cohort), shares=self._sum.shares_for(self._positions[client]))
-        return m.Unmask(self.number, self._sum.survivors)
+        self._sum.advance(now)
 
     def receive(self, client: str, message: Any, now: float) -> None:
-        if self.phase == "keys":
-            self._positions[client] = self._sum.add_keys(message.keys)
-        elif self.phase == "shares":
-            self._sum.add_shares(self._positions[client], message.shares)
-        elif self.phase == "train":
-            if message.words.dtype != torch.int64:
-                raise FrameError(f"the masked update is {message.words.dtype}, not torch.int64")
-            self._sum.add_masked(self._positions[client], message.words.numpy())
-            self.context.mechanism.note_epsilon(client, message.epsilon)
+        self._sum.receive(client, message)
+        if self.phase == "train":
             seconds = now - self.pending[client].sent_s
             self.context.journal.write("update", round=self.number, client=client, seconds=seconds, metrics={})
-        else:
-            self._sum.add_revealed(self._positions[client], message.shares)
 
     def on_dropout(self, client: str) -> None:
-        self._remaining.remove(client)
+        """The secure sum reads `missing`."""
 
     def total(self) -> Total:
-        settings, threshold = self.context.settings, self._sum.threshold
-        if len(self._remaining) < threshold:
-            return self._abort(f"{len(self._remaining)} clients remain, but the threshold is {threshold}")
         try:
-            total = settings.fixed_point(len(self.cohort)).decode(self._sum.unmask())
+            total = self.context.settings.fixed_point(len(self.cohort) or 1).decode(self._sum.unmask())
         except FrameError as error:
-            return self._abort(error.what)
+            self.fields.update(status="aborted", reason=error.what)
+            return Total(np.zeros(self.layout.size))
         self._report_saturation(total.saturated)
-        clients = [client for client in self.cohort if self._positions.get(client) in self._sum.survivors]
+        clients = self._sum.survivors
         return Total(total.vector, total.weight, clients, empty=len(clients) - total.contributors)
+
+    def _task(self, client: str, shares: dict[int, bytes]) -> m.Train:
+        return self.train_task(client, len(self.cohort), shares=shares)
 
     def _report_saturation(self, count: int) -> None:
         self.fields["saturated"] = count
         if count:
             what = f"secure aggregation has cut off values at secure_range = {self.context.settings.secure_range:g}"
             warnings.warn(f"{what}. Raise it. Round events count them as `saturated`", SettingWarning, stacklevel=1)
-
-    def _abort(self, reason: str) -> Total:
-        self.fields.update(status="aborted", reason=reason)
-        self.problem = f"an aborted secure sum: {reason}" + (f" ({self.problem})" if self.problem else "")
-        return Total(np.zeros(self.layout.size))

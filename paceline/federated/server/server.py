@@ -1,24 +1,38 @@
-"""The `Server`: membership, and the sequence of initialization, training and evaluation rounds."""
+"""The `Server`: membership, and the sequence of preparation, training and evaluation rounds."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from typing import Any
 
+import msgspec
 import numpy as np
 
-from paceline.federated.messages import Finish, Message, Tensors
-from paceline.federated.server import global_model, sampling
-from paceline.federated.server.aggregation import average_metrics, means
+from paceline.federated.messages import Finish, Ledgers, MaskedUpdate, Message, Tensors, Update
+from paceline.federated.privacy import site_ledgers
+from paceline.federated.server import best, global_model, sampling
+from paceline.federated.server.aggregation import average_metrics
 from paceline.federated.server.buffered_round import BufferedRound
+from paceline.federated.server.differences import listed, printable
 from paceline.federated.server.mechanism import Mechanism
+from paceline.federated.server.pauses import Pause, VoidRounds, because_of
+from paceline.federated.server.preparation import Preparation
 from paceline.federated.server.private_mechanism import PrivateMechanism
-from paceline.federated.server.rounds import Context, EvaluationRound, InitialRound, Outgoing, Round, TrainingRound
+from paceline.federated.server.rounds import Context, EvaluationRound, Outgoing, Round, TrainingRound
 from paceline.federated.server.secure_round import SecureRound
 from paceline.federated.server.state import Journal, State
 from paceline.federated.settings import Settings
+from paceline.federated.statistics.result import Stored
 
 RECONNECT_S = 60.0
 """Without `deadline_s`, a restarted server waits this long for the other clients after the first has reconnected."""
+
+VOID = {
+    "empty": "it has no update with a weight above 0",
+    "too_few": "it has fewer updates than min_clients",
+    "overflow": "its average makes a weight overflow",
+}
 
 
 class Server:
@@ -29,10 +43,13 @@ class Server:
         journal: Receives events, checkpoints and the final weights.
         state: A checkpoint to resume from.
         initial_weights: Values that replace those of the first client's untrained model.
+        inherited: The declaration and statistics that belong to `initial_weights`.
+        study: The name under which sites keep the run's results.
+        deployed: Whether the clients are real sites. All of those are checked, and they get the settings' `args`.
 
     Attributes:
-        done: The run is over.
-        failure: If the run ended without any training because clients failed, the last such failure.
+        done: The run is over, or has paused.
+        pause: Why the run has paused, if it has.
     """
 
     def __init__(
@@ -41,24 +58,65 @@ class Server:
         journal: Journal | None = None,
         state: State | None = None,
         initial_weights: Tensors | None = None,
+        inherited: Stored | None = None,
+        study: str = "",
+        deployed: bool = False,
     ) -> None:
         self.settings, self.journal, self.state = settings, journal or Journal(), state or State()
         self.mechanism = (PrivateMechanism if settings.noise_multiplier else Mechanism)(settings, self.state)
-        self.done, self.failure = False, ""
-        self._context = Context(settings, self.state, self.journal, self.mechanism)
+        self.done = False
+        self.pause: Pause | None = None
+        self._context = Context(
+            settings, self.state, self.journal, self.mechanism, study, settings.args if deployed else {}
+        )
         self.connected = self._context.connected
-        self._initial_weights = initial_weights
+        self._preparation = Preparation(self._context, initial_weights, inherited or Stored(), not deployed)
+        if not (self.state.weights and self._end_reason()):
+            self._preparation.check()
+        self._void = VoidRounds(settings)
+        self._expected_by_s: dict[str, float] = {}
+        self._rejoin_by_s = math.inf
         self._round: Round | None = None
         self._upcoming: BufferedRound | None = None  # FedBuff's next round already has clients in training.
         self._started, self._start_by_s = False, math.inf
-        self._evaluated = 0 if self._end_reason() else self.state.round
+        # The checkpoint of a round precedes its evaluation, so a resume repeats one that matters.
+        is_needed = settings.best_metric or self._end_reason()
+        self._evaluated = (0 if settings.rounds else -1) if is_needed else self.state.round
         self._roster_saved = True
-        self._problem = ""
+
+    @property
+    def is_paused(self) -> bool:
+        return self.pause is not None
+
+    @property
+    def failure(self) -> str:
+        """The reason for the pause, with the cause at each site, or ""."""
+        return "" if self.pause is None else self.pause.what + self.pause.details
+
+    @property
+    def fix(self) -> str:
+        """What to do before resuming a paused run."""
+        return "" if self.pause is None else self.pause.fix
+
+    @property
+    def ledgers(self) -> dict[str, Any]:
+        """The copies of the sites' privacy ledgers, as JSON values by site."""
+        return dict(self.state.ledgers)
+
+    def restore_ledgers(self, ledgers: Mapping[str, Any]) -> None:
+        """Add the `ledgers` of earlier studies with the same sites. Raises msgspec.ValidationError."""
+        for client, copy in msgspec.convert(ledgers, dict[str, Ledgers]).items():
+            self.state.ledgers[client] = site_ledgers.merge(self.state.ledgers.get(client, {}), copy)
+
+    def note_late(self, client: str, message: Message) -> None:
+        """Count the privacy cost of an update, even if no round will use it. `handle` calls this too."""
+        if isinstance(message, Update | MaskedUpdate) and client in self.state.clients:
+            self.mechanism.note_update(client, message)
 
     @property
     def deadline(self) -> float:
         """The time at which to call `tick`, or infinity."""
-        return min([self._start_by_s, *(each.deadline for each in self._open_rounds())])
+        return min([self._start_by_s, self._rejoin_by_s, *(each.deadline for each in self._open_rounds())])
 
     @property
     def open_round(self) -> Round | None:
@@ -79,14 +137,20 @@ class Server:
         """Make an authenticated client available from the next round on. A task of its old connection is dropped."""
         self.add(client)
         self.connected.add(client)
+        self._expected_by_s.pop(client, None)
         if self.done:
-            self._send_final_model([client])
+            self._send_finish([client])
         elif not self._started and self.state.weights:
             self._start_by_s = min(self._start_by_s, now + (self.settings.deadline_s or RECONNECT_S))
         return self.drop(client, now, "reconnected")
 
     def disconnect(self, client: str, now: float, reason: str = "disconnected") -> Outgoing:
         """Stop waiting for a client, and leave it out of cohorts until it connects again."""
+        settings = self.settings
+        if reason == "revoked":
+            self._expected_by_s.pop(client, None)
+        elif client in self.connected and not (settings.clients_per_round or settings.method.asynchronous):
+            self._expected_by_s[client] = now + min(settings.rejoin_s, settings.deadline_s or math.inf)
         self.connected.discard(client)
         return self.drop(client, now, reason)
 
@@ -107,6 +171,7 @@ class Server:
 
     def handle(self, client: str, message: Message, now: float) -> Outgoing:
         """Take a client's message. Late, repeated and unsolicited messages are ignored."""
+        self.note_late(client, message)
         for each in self._open_rounds():
             each.expire(math.nextafter(now, -math.inf))  # An answer exactly at the deadline is in time.
             each.handle(client, message, now)
@@ -143,23 +208,29 @@ class Server:
             if not self._round.poll(now):
                 break
             closed, self._round = self._round, None
-            if isinstance(closed, InitialRound):
-                self._close_initial(closed)
-            elif isinstance(closed, TrainingRound):
-                self._close_training(closed, now)
+            if isinstance(closed, TrainingRound):
+                self.pause = self._close_training(closed, now)
+            elif isinstance(closed, EvaluationRound):
+                self.pause = self._close_evaluation(closed, now)
             else:
-                self._close_evaluation(closed, now)
+                self.pause = self._close_preparation(closed, now)
+            if self.pause is not None:
+                self._finish("paused")
         return self._take_outbox()
 
     def _has_started(self, now: float) -> bool:
         state = self.state
-        expected = len(state.clients) - len(state.revoked) if state.weights else self.settings.clients
+        expected = enrolled = max(len(state.clients) - len(state.revoked), 1)
+        if not state.weights:
+            expected = min(self.settings.clients, enrolled) if state.revoked else self.settings.clients
         if len(self.connected) >= expected or now >= self._start_by_s:
             self._started, self._start_by_s = True, math.inf
         return self._started
 
     def _end_reason(self) -> str:
-        return "completed" if self.state.round >= self.settings.rounds else self.mechanism.stop_reason()
+        if self.state.round >= self.settings.rounds:
+            return "completed"
+        return "stopped early" if best.is_out_of_patience(self.state, self.settings) else self.mechanism.stop_reason()
 
     def _candidates(self) -> list[str]:
         busy = self._upcoming.busy if self._upcoming else {}
@@ -168,20 +239,23 @@ class Server:
     def _next_round(self, now: float) -> Round | None:
         """Return the next round, or None if the run is over or has to wait for clients."""
         settings, state = self.settings, self.state
-        if not state.weights:
-            return (
-                InitialRound(self._context, self._candidates(), now, self._initial_weights) if self.connected else None
-            )
+        self._rejoin_by_s = math.inf
+        if self._preparation.is_due:
+            return self._preparation.next_round(self._candidates(), now) if self.connected else None
         if end := self._end_reason():
             self._upcoming = None
         every = settings.evaluate_every
-        if every and self._evaluated < state.round and (end or state.round % every == 0):
-            size = settings.evaluate_clients or (0 if end else settings.clients_per_round)
-            cohort = sampling.fixed(self._candidates(), size, np.random.default_rng([settings.seed, state.round, 1]))
-            return EvaluationRound(self._context, state.round, cohort, now)
-        if end:
+        evaluates = state.weights and every and self._evaluated < state.round and (end or state.round % every == 0)
+        if end and not evaluates:
             self._finish(end)
             return None
+        if (rejoin_by_s := max(self._expected_by_s.values(), default=now)) > now:
+            self._rejoin_by_s = rejoin_by_s
+            return None
+        if evaluates:
+            size = settings.evaluate_clients or (0 if end or settings.best_metric else settings.clients_per_round)
+            cohort = sampling.fixed(self._candidates(), size, np.random.default_rng([settings.seed, state.round, 1]))
+            return EvaluationRound(self._context, state.round, cohort, now)
         return self._training_round(state.round + 1, now) if len(self.connected) >= settings.threshold(0) else None
 
     def _training_round(self, number: int, now: float) -> TrainingRound:
@@ -194,17 +268,17 @@ class Server:
         kind = SecureRound if self.settings.secure_aggregation else TrainingRound
         return kind(self._context, number, self.mechanism.sample(self._candidates(), number), now)
 
-    def _close_initial(self, closed: InitialRound) -> None:
-        if self.state.weights:
-            self._initial_weights = None
+    def _close_preparation(self, closed: Round, now: float) -> Pause | None:
+        pause = self._preparation.close(closed, now)
+        if self._preparation.is_interrupted:
+            self._started = False
+        elif pause is None and not self._preparation.is_due:
             self._save()
-        elif self.connected.intersection(closed.cohort):
-            self._problem = closed.problem
-            self._finish("failed")
+        return pause
 
-    def _close_training(self, closed: TrainingRound, now: float) -> None:
+    def _close_training(self, closed: TrainingRound, now: float) -> Pause | None:
         state, total = self.state, closed.total()
-        average = self.mechanism.average(total, closed.layout)
+        average, attempt = self.mechanism.average(total, closed.layout), state.attempt
         if average is None:
             status = "too_few" if total.weight else "empty"
         elif global_model.apply(state, self.settings.method, closed.layout, average, total.updates):
@@ -212,20 +286,48 @@ class Server:
             state.accepted.update({client: closed.task_round(client) for client in total.clients})
         else:
             status = "overflow"
-        state.round, self._problem = closed.number, closed.problem or self._problem
+        state.round, state.attempt = (closed.number, 0) if status == "applied" else (state.round, attempt + 1)
         self._save()
-        fields = {"status": status, "updates": total.updates, "weight": total.weight, **self.mechanism.report()}
-        self._record("round", closed, now, fields)
+        fields = {"status": status, "attempt": attempt, "updates": total.updates, "weight": total.weight}
+        reason = closed.fields.get("reason") or VOID.get(status)
+        self._record("round", closed, now, fields | ({"reason": reason} if reason else {}) | self.mechanism.report())
         if isinstance(closed, BufferedRound):
             self._upcoming = BufferedRound(self._context, state.round + 1, now, closed)
+        if not reason and (total.updates or not closed.failed):
+            self._void.reset()
+            return None
+        return None if self._end_reason() else self._after_void_round(closed, reason)
 
-    def _close_evaluation(self, closed: Round, now: float) -> None:
-        self._evaluated = closed.number
-        clients = {client: means(closed.metrics[client]) for client in closed.cohort if closed.metrics.get(client)}
-        self._record("evaluation", closed, now, {"clients": clients})
+    def _after_void_round(self, closed: TrainingRound, reason: str | None) -> Pause | None:
+        """Without a `reason`, client-level privacy has applied pure noise, because every client has failed."""
+        is_costly = not reason or (closed.has_answers and bool(self.state.privacy.get("example_epsilon")))
+        what = f"cannot be applied, as {reason}" if reason else "has added only noise to the model"
+        pause = self._void.add(closed, f"round {closed.number} {what}", is_costly, self.connected)
+        if pause is None and self._void.suspects and not self.settings.method.asynchronous:
+            self._preparation.check(self._void.suspects)
+        return pause
 
-    def _record(self, kind: str, closed: Round, now: float, fields: dict[str, object]) -> None:
-        common = {"metrics": average_metrics(closed.metrics.values()), "seconds": now - closed.started_s}
+    def _close_evaluation(self, closed: EvaluationRound, now: float) -> Pause | None:
+        self._evaluated, results, name = closed.number, closed.results(), self.settings.best_metric
+        if name:
+            clients = self.settings.evaluate_clients or closed.clients_behind(name, results)
+            results["is_best"] = best.consider(self.state, self.settings, results["metrics"].get(name), clients)
+            self._save()
+        self._record("evaluation", closed, now, results)
+        reported = sorted(
+            {each for weights in results["weights"].values() for each in weights} - results["arrays"].keys()
+        )
+        if name and self.state.best is None and name not in reported and (closed.metrics or closed.failed):
+            what = f"no site has reported {name!r}, which chooses the best model"
+            return Pause(what, f"the sites have reported {printable(listed(reported)) or 'nothing'}")
+        if not self.settings.rounds and closed.missing and not closed.metrics:
+            return because_of("no site has evaluated the model", "the log at that site has the details", closed.missing)
+        return None
+
+    def _record(self, kind: str, closed: Round, now: float, fields: dict[str, Any]) -> None:
+        common = {"seconds": now - closed.started_s, "offline": closed.offline}
+        if "metrics" not in fields:
+            common["metrics"] = average_metrics(closed.metrics.values())
         self.journal.write(kind, round=closed.number, **{**closed.counts, **common, **fields, **closed.fields})
 
     def _save(self) -> None:
@@ -233,15 +335,31 @@ class Server:
         self._roster_saved = True
 
     def _finish(self, reason: str) -> None:
-        self.done, self._round, self._upcoming, self._start_by_s = True, None, None, math.inf
-        if self._problem and not self.state.accepted:  # Noise alone does not count as a change.
-            self.failure = f"no round has changed the model; the last failure was {self._problem}"
-        if self.state.weights:
-            self.journal.export(self.state)
-        self.journal.write(
-            "finish", round=self.state.round, reason=reason, failure=self.failure, **self.mechanism.report()
-        )
-        self._send_final_model(self._candidates())
+        state = self.state
+        self.done, self._round, self._upcoming = True, None, None
+        self._start_by_s = self._rejoin_by_s = math.inf
+        if self.is_paused and not state.round:  # The repair may change the model, the declaration or the data.
+            state.weights, state.statistics, state.agreed, state.frozen = {}, {}, {}, ""
+        if state.privacy or self.is_paused:  # A late update may have raised ε since the last checkpoint.
+            self._save()
+        if state.weights:
+            self.journal.export(state)
+        fields = self.mechanism.report()
+        if found := best.current(state, self.settings):
+            fields["best"] = {"round": found.round, "metric": found.metric, "value": found.value}
+        self.journal.write("finish", round=state.round, reason=reason, failure=self.failure, fix=self.fix, **fields)
+        self._send_finish(self._candidates())
 
-    def _send_final_model(self, clients: list[str]) -> None:
-        self._context.outbox += [(client, self._context.task(Finish, client, self.state.round)) for client in clients]
+    def _send_finish(self, clients: list[str]) -> None:
+        state, pause, fields = self.state, self.pause, dict[str, Any]()
+        if found := best.current(state, self.settings):
+            fields = {"best": state.best_weights, "best_round": found.round}
+        for client in clients:
+            if pause is not None:
+                cause = pause.blamed.get(client)
+                fields = {
+                    "weights": {},
+                    "blamed": cause is not None,
+                    "paused": pause.what + (f": {cause}" if cause else ""),
+                }
+            self._context.outbox.append((client, self._context.task(Finish, client, state.round, **fields)))

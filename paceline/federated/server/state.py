@@ -5,7 +5,22 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.federated.messages import Tensors
+from paceline.federated.declaration import Declaration
+from paceline.federated.messages import Ledgers, Pooled, Tensors
+
+
+@dataclass
+class Best:
+    """The round with the best value of a metric, and the number of clients behind that value."""
+
+    metric: str
+    is_maximum: bool
+    round: int
+    value: float
+    clients: int
+    last_round: int
+    """The last round that was compared with it."""
+    evaluations_since: int = 0
 
 
 @dataclass
@@ -15,7 +30,7 @@ class State:
     run: str = ""
     """Identifies the federation across restarts."""
     round: int = 0
-    """The number of closed rounds."""
+    """The last applied round."""
     version: int = 0
     """The number of rounds that have changed the model."""
     weights: Tensors = field(default_factory=dict)
@@ -34,6 +49,20 @@ class State:
     """The round of each client's last applied update."""
     privacy: dict[str, Any] = field(default_factory=dict)
     """The JSON values of the `Mechanism`."""
+    attempt: int = 0
+    """The number of attempts at the next round that were not applied."""
+    ledgers: dict[str, Ledgers] = field(default_factory=dict)
+    """Each site's own privacy ledgers, which it gets back if it loses its folder."""
+    declaration: Declaration = field(default_factory=Declaration)
+    adapter: str = ""
+    """The configuration of the model's PEFT adapter, as JSON."""
+    agreed: dict[str, str] = field(default_factory=dict)
+    """The digests on which the sites have agreed in the last check."""
+    statistics: dict[str, Pooled] = field(default_factory=dict)
+    best: Best | None = None
+    best_weights: Tensors = field(default_factory=dict)
+    best_accepted: dict[str, int] = field(default_factory=dict)
+    """`accepted` after the best round, by which each client finds the local layers of that round."""
 
 
 class Journal:
@@ -47,3 +76,6 @@ class Journal:
 
     def export(self, state: State) -> None:
         """Store the final weights."""
+
+    def export_statistics(self, state: State) -> None:
+        """Store the declaration and the statistics."""

@@ -15,7 +15,7 @@ from typing import Any
 from torch import nn
 
 from paceline.atomic_files import atomic_write
-from paceline.errors import DataError, JobError, WorkerLost, nearest
+from paceline.errors import DataError, JobError, PacelineError, nearest
 from paceline.federated import checkpoint
 from paceline.federated.boundary import Limits
 from paceline.federated.messages import Finish
@@ -55,7 +55,8 @@ class SimulatedRun(FederatedRun):
         if not isinstance(name, str) or name not in state.clients:
             raise JobError(f"no client {client!r}", f"give an index below {len(names)}, or a name like {names[0]!r}")
         index, accepted = state.clients[name], state.accepted.get(name, 0)
-        task = Finish(self.settings.for_clients(), state.round, index, state.weights, accepted, state.run, state.frozen)
+        fields = state.round, index, state.weights, accepted, state.run, state.frozen
+        task = Finish(self.settings.for_clients(), *fields, statistics=state.statistics)
         with self._clients.loaded():
             return self._clients.site(index).model(task)
 
@@ -87,7 +88,8 @@ def simulate(
         JobError: A setting is invalid, or does not fit the resumed run.
         DataError: `data` has none of the forms above.
         ScriptError: The train function cannot be loaded.
-        TrainError: Clients failed, and no round changed the model. Otherwise a failed client is a dropout.
+        TrainError: The run has paused, because the check has failed or a round cannot be applied. If a client's
+            script has raised a paceline error, that error's class is used. The run can be resumed.
         WorkerLost: One of the processes died. The run can be resumed.
         TimedOut: One of the processes exceeded `process_timeout_s`. The run can be resumed.
 
@@ -131,8 +133,8 @@ def simulate(
             folder.listeners.append(Progress(resolved))
         try:
             _drive(folder, clients)
-        except (KeyboardInterrupt, WorkerLost):
-            notice(f"the closed rounds are saved: resume {folder.path} to continue")
+        except (KeyboardInterrupt, PacelineError):
+            notice(f"any applied rounds are saved: resume {folder.path} to continue")
             raise
     return SimulatedRun(folder.path, clients)
 

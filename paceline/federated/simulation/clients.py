@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import functools
 import os
 import sys
 import traceback
@@ -74,6 +76,11 @@ class Clients:
         """Whether a site holds secrets in memory between the messages of a round."""
         return self.settings.secure_aggregation
 
+    @functools.cached_property
+    def _limits(self) -> Limits:
+        """The user is both the server and the sites, so `schedule` needs no rule, unless rules are being rehearsed."""
+        return self.limits if self.limits.allow else dataclasses.replace(self.limits, allow={"args.*": "*"})
+
     @contextlib.contextmanager
     def loaded(self) -> Iterator[None]:
         """Load the script and set the process up for it. Afterwards, restore the caller's global state."""
@@ -107,7 +114,7 @@ class Clients:
             args=self.settings.args,
             folder=f"{self.folder}/{index}" if self.options.client_logs else None,
             store=FileStore(self.state_folder(index), synced=False) if store is None else store,
-            limits=self.limits,
+            limits=self._limits,
             seed=self.settings.seed,
             local_rank=self.local_rank,
         )

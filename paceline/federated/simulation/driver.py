@@ -44,13 +44,12 @@ class Driver:
         self._arrivals: list[Arrival] = []
         self._numbers = itertools.count()
         self._replies: dict[int, Reply] = {}
-        self._error: PacelineError | None = None
-        self._failed: set[str] = set()
+        self._errors: dict[str, PacelineError] = {}
         self._warned: set[str] = set()
         self._has_trained = False
 
     def run(self) -> None:
-        """Run until the server is done. If no round has changed the model, raise the first client's error."""
+        """Run until the server is done. If it pauses, raise the cause, with the error of a client to blame."""
         server = self._server
         for name in self._names:
             self._schedule(server.connect(name, self._now))
@@ -62,8 +61,11 @@ class Driver:
                 self._schedule(server.tick(self._now))
             else:
                 raise TrainError(f"round {server.state.round + 1} waits for a client that has no task")
-        if server.failure:
-            raise self._error or TrainError(server.failure, "`paceline show` counts the failures of a run by reason")
+        if (pause := server.pause) is not None:
+            error = next((self._errors[name] for name in pause.blamed if name in self._errors), None)
+            if error is None:
+                raise TrainError(server.failure, server.fix)
+            raise type(error)(f"{server.failure.rstrip()}\n{error.what}", error.fix)
 
     def _schedule(self, outgoing: Outgoing) -> None:
         for name, message in outgoing:
@@ -71,18 +73,19 @@ class Driver:
                 continue
             index, seconds = self._server.state.clients[name], 0.0
             if isinstance(message, m.Train):
-                seconds = self._training_s(index, message.round)
-                if (rate := self._options.dropout) and (draw := self._uniform("dropout", index, message.round)) < rate:
+                task = (index, message.round, *([message.attempt] if message.attempt else []))
+                seconds = self._training_s(task)
+                if (rate := self._options.dropout) and (draw := self._uniform("dropout", *task)) < rate:
                     seconds, message = seconds * draw / rate, None
             if seconds <= (self._server.settings.deadline_s or math.inf):  # A late update is not worth computing.
                 heapq.heappush(self._arrivals, Arrival(self._now + seconds, next(self._numbers), index, message))
 
-    def _training_s(self, index: int, round: int) -> float:
+    def _training_s(self, task: tuple[int, ...]) -> float:
         options, seconds = self._options, self._options.client_s
-        if options.stragglers and self._uniform("straggler", index) < options.stragglers:
+        if options.stragglers and self._uniform("straggler", task[0]) < options.stragglers:
             seconds *= options.slowdown
         if options.jitter:
-            seconds *= math.exp(NormalDist(0, options.jitter).inv_cdf(self._uniform("jitter", index, round)))
+            seconds *= math.exp(NormalDist(0, options.jitter).inv_cdf(self._uniform("jitter", *task)))
         return seconds
 
     def _uniform(self, *key: object) -> float:
@@ -117,10 +120,9 @@ class Driver:
     def _note_failure(self, name: str, failure: m.Failure, problem: Problem) -> None:
         """Show the first error of each class. The server learns only the class, as in a deployment."""
         error = by_name(problem.kind)(f"client {name} failed in round {failure.round}: {problem.what}", problem.fix)
-        self._error = self._error or error
+        self._errors[name] = error
         if failure.error not in self._warned:
             self._warned.add(failure.error)
             logger.warning("%s", f"{error}\n{problem.traceback}".rstrip())
-        self._failed.add(name)
-        if len(self._failed) >= MAX_FAILURES and not (self._has_trained or self._server.state.accepted):
-            raise self._error
+        if len(self._errors) >= MAX_FAILURES and not (self._has_trained or self._server.state.accepted):
+            raise next(iter(self._errors.values()))

@@ -34,10 +34,16 @@ UNWEIGHTED = "a client prepared no loader, so its update has weight 1. Call work
 
 
 class LocalLoop:
-    """One round's progress against `max_epochs` and `max_steps`, where 0 is no limit. An evaluation allows no step."""
+    """One round's progress against `max_epochs` and `max_steps`, where 0 is no limit. An evaluation allows no step.
 
-    def __init__(self, round: int, max_epochs: int, max_steps: int, is_training: bool) -> None:
+    A dry run is a training round that exits before its first step, or else before its second batch.
+    """
+
+    def __init__(
+        self, round: int, max_epochs: int, max_steps: int, is_training: bool, is_dry_run: bool = False
+    ) -> None:
         self.max_epochs, self.max_steps, self.is_training = max_epochs, max_steps, is_training
+        self.is_dry_run, self.has_tried_step = is_dry_run, False
         self.steps = 0
         """The steps of the optimizer that has made the most."""
         self.counted_epochs = 0
@@ -111,6 +117,8 @@ class LocalLoop:
                 self._longest_pass = max(self._longest_pass, count)
                 self._rows += trees.count_examples(batch) if counts_rows else 0
                 yield batch
+                if self.is_dry_run:
+                    self._exit()
                 self._depth = 0  # The script may have caught an error in a step.
                 if self.stop_requested or 0 < self.max_steps <= self.steps:
                     return
@@ -183,6 +191,9 @@ class LocalLoop:
         return (batch for ends in ((start, None), (start,)) for batch in itertools.islice(self.loader, *ends))
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        self.has_tried_step = True
+        if self.is_dry_run:
+            self._exit()
         self._depth += 1
         if self._depth > 1:
             return None
@@ -219,7 +230,7 @@ class LocalLoop:
             self._unstepped_batches, self._pass_stepped = 0, True
 
     def _exit(self) -> NoReturn:
-        if self.is_training and not self.stop_requested:
+        if self.is_training and not (self.stop_requested or self.is_dry_run):
             notice(EXITED)
         self.stop_requested = True
         raise Stopped

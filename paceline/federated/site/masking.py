@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 
 from paceline.errors import FrameError, NonFiniteError, PacelineError
@@ -49,7 +50,10 @@ class Masking:
         if update.metrics:
             notice("with secure aggregation, worker.report sends metrics only during evaluation")
         masked = self._client(task.round).mask(words, task.shares)
-        return m.MaskedUpdate(task.round, torch.from_numpy(masked), update.epsilon)
+        return m.MaskedUpdate(task.round, torch.from_numpy(masked), update.epsilon, update.ledgers)
+
+    def mask_sums(self, task: m.Summarize, words: np.ndarray) -> m.Sums:
+        return m.Sums(task.round, torch.from_numpy(self._client(task.round).mask(words, task.shares)), is_masked=True)
 
     def _client(self, number: int) -> MaskingClient:
         if number not in self._by_round:

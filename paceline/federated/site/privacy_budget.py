@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
 from paceline.errors import ModelError, OptimizerError
-from paceline.federated.boundary import Limits, check_budget
-from paceline.federated.messages import Update
+from paceline.federated.boundary import LimitError, Limits, check_budget
+from paceline.federated.messages import Ledgers, Task, Update
+from paceline.federated.privacy import site_ledgers
 from paceline.federated.privacy.accounting import UNPROTECTED, Ledger, Release
 from paceline.federated.site.session import Session
 from paceline.federated.site.state import Store
@@ -18,6 +20,11 @@ from paceline.log import notice
 
 KEY = "privacy"
 """One record serves all runs and is never rolled back, so that a server cannot reset it."""
+
+TAINTED = (
+    "this site has earlier sent an update without noise, or has lost its ledger, so no ε holds for its records",
+    "if this study uses other records, enrol the site under another name, with a new --folder",
+)
 
 
 class Charge:
@@ -34,7 +41,8 @@ class Charge:
 
     def __init__(self, session: Session, update: Update, limits: Limits, store: Store, has_folder: bool) -> None:
         settings, steps = session.settings, _private_steps(session, update)
-        self._store, saved = store, store.get(KEY) or {}
+        self._store = store
+        folder, ledgers = _read(store, session.task)
         self.update, self.epsilon = update, math.inf
         if steps or settings.noise_multiplier:
             if name := _changed_buffer(session, update):
@@ -43,14 +51,23 @@ class Charge:
             if update.metrics:
                 notice("the values of worker.report() have no noise, and ε does not cover them")
         # Plain simulations skip the record, which would cost a file for each client.
-        self._is_recorded = bool(session.uses_opacus or saved or limits.max_epsilon or has_folder)
+        self._is_recorded = bool(session.uses_opacus or ledgers or limits.max_epsilon or has_folder)
         if not (self._is_recorded or settings.example_budget):
             return
         is_covered = steps or _is_free(session, update)
-        example = Ledger(saved.get("example", ())).plus(steps if is_covered else {UNPROTECTED: 1})
+        if session.uses_opacus and session.task.accepted and not ledgers:  # The server has no copy either.
+            ledgers["lost"] = [(*UNPROTECTED, 1)], [(*UNPROTECTED, 1)]
+        _check_untainted(ledgers, session, limits)
+        example, client = map(Ledger, ledgers.get(folder, ((), ())))
+        example = example.plus(steps if is_covered else {UNPROTECTED: 1})
         # The site cannot verify how it was sampled, so it counts each of its rounds in full.
-        client = Ledger(saved.get("client", ())).plus({Release(settings.noise_multiplier): 1})
-        self._record = {"example": example.rows, "client": client.rows}
+        client = client.plus({Release(settings.noise_multiplier): 1})
+        ledgers[folder] = example.rows, client.rows  # type: ignore[assignment]
+        self._record = {"folder": folder, "ledgers": ledgers}
+        # Under a mask, a plain ledger would disclose whether the site has data.
+        if session.uses_opacus or limits.max_epsilon or not settings.secure_aggregation:
+            self.update = update = replace(update, ledgers=ledgers)
+        example, client = site_ledgers.totals(ledgers)
         self.epsilon = example.epsilon(limits.delta)
         if limits.trust_server_noise:
             self.epsilon = min(self.epsilon, client.epsilon(limits.delta))
@@ -63,6 +80,35 @@ class Charge:
     def commit(self) -> None:
         if self._is_recorded:
             self._store[KEY] = self._record
+
+
+def foresee(session: Session, limits: Limits, store: Store) -> None:
+    """Raise LimitError if a dry run shows that every update will break a privacy budget."""
+    _check_untainted(_read(store, session.task)[1], session, limits)
+    if session.loop.has_tried_step and not session.uses_opacus:
+        if limits.max_epsilon and not (limits.trust_server_noise and session.settings.noise_multiplier):
+            check_budget(math.inf, limits.max_epsilon, "this site")
+        if session.settings.example_budget:
+            check_budget(math.inf, session.settings.example_budget, "the run")
+
+
+def _read(store: Store, task: Task) -> tuple[str, Ledgers]:
+    """Return the id of this folder, and the site's ledgers with all that the server's copy adds to them."""
+    saved = store.get(KEY) or {}
+    folder, ledgers = saved.get("folder") or secrets.token_hex(8), saved.get("ledgers", {})
+    if "example" in saved:  # The record had one pair of ledgers before it had ids.
+        ledgers = {folder: (saved["example"], saved["client"])}
+    if task.ledgers and not saved:
+        notice("this site has no privacy ledger, so it continues with the server's copy. Was its folder lost?")
+    return folder, site_ledgers.merge(ledgers, task.ledgers)
+
+
+def _check_untainted(ledgers: Ledgers, session: Session, limits: Limits) -> None:
+    """Name the real cause if only earlier updates stand in the way of a budget."""
+    example, client = (not all(row[0] for row in each.rows) for each in site_ledgers.totals(ledgers))
+    is_limited = limits.max_epsilon and (client or not limits.trust_server_noise)
+    if example and (is_limited or session.settings.example_budget):
+        raise LimitError(*TAINTED)
 
 
 def _private_steps(session: Session, update: Update) -> Mapping[Release, int]:

@@ -12,6 +12,7 @@ import torch
 
 from paceline.federated import messages as m
 from paceline.federated.site.state import Store
+from paceline.log import notice
 
 
 class Seeds(NamedTuple):
@@ -29,6 +30,8 @@ def choose(task: m.Task, own: int | None, public: int, store: Store) -> Seeds:
         return Seeds(public, public)
     if (setup := store.get("seed")) is None:
         setup = store["seed"] = secrets.randbits(31)
+        if task.accepted:
+            notice("this site has lost its secret seed, so a random train/test split now differs from earlier rounds")
     return Seeds(setup, secrets.randbits(64))
 
 

@@ -12,17 +12,22 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import DataError, ModelError, Stopped
+from paceline.federated import adapter
 from paceline.federated import messages as m
 from paceline.federated.algorithms import LocalRound
 from paceline.federated.model_tensors import ModelTensors, copies, load
 from paceline.federated.settings import Settings
 from paceline.federated.site import garbage, seeds
+from paceline.federated.site.data_calls import DataCalls
+from paceline.federated.site.evaluation import Reports
 from paceline.federated.site.loop import LocalLoop
 from paceline.federated.site.state import State
+from paceline.log import notice
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.replica.cpu import check_buffer
 from paceline.model.serialization import state_dicts
@@ -37,18 +42,38 @@ if TYPE_CHECKING:
 _untrained: weakref.WeakKeyDictionary[nn.Module, m.Tensors] = weakref.WeakKeyDictionary()
 """The first values of local layers. A script may cache its model, and no client may inherit another's layers."""
 
+RUNNING_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+REPLACED = (
+    "the script has built the buffer {} with other values than the global model has, and the global values replace "
+    "them. If it depends on this site's data, as class weights do, list it in local_layers"
+)
+UNTRAINED = (
+    "this run trains nothing, so its local layers are the script's. Load those of the earlier study in the script"
+)
+
 
 class Session:
     """The objects of one task. `state` is the client's accepted state, and is never modified."""
 
-    def __init__(self, task: m.Task, settings: Settings, state: State, seed: seeds.Seeds, log: EventLog | None) -> None:
+    def __init__(
+        self,
+        task: m.Task,
+        settings: Settings,
+        state: State,
+        seed: seeds.Seeds,
+        log: EventLog | None,
+        min_count: int = 1,
+    ) -> None:
         self.task, self.settings, self.state, self.seeds, self.log = task, settings, state, seed, log
-        self.loop = LocalLoop(task.round, settings.local_epochs, settings.local_steps, isinstance(task, m.Train))
+        is_dry_run = isinstance(task, m.Check | m.Summarize) and settings.rounds > 0
+        is_training = is_dry_run or isinstance(task, m.Train)
+        self.loop = LocalLoop(task.round, settings.local_epochs, settings.local_steps, is_training, is_dry_run)
+        self.data_calls, self.reports = DataCalls(task, min_count), Reports(isinstance(task, m.Evaluate))
         self.cleanup = contextlib.ExitStack()
         self.dp_sgd: DpSgd | None = None
-        self.metrics: m.Metrics = {}
         self.is_prepared = False
         self._kept: dict[str, Any] = {}
+        self._replaced: list[str] = []
 
     @property
     def tensors(self) -> ModelTensors:
@@ -79,7 +104,13 @@ class Session:
         task, method = self.task, self.settings.method
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         self._tensors = ModelTensors(model, self.settings.local_layers, task.weights)
-        if not isinstance(task, m.Initialize):
+        self.adapter = adapter.describe(model)
+        self.data_calls.verify(self.adapter)
+        if isinstance(task, m.Check):  # The script may change the model after this, or keep it for later calls.
+            self._described = self._describe()
+        if self.loop.is_dry_run:
+            self.cleanup.callback(_restore, self._tensors, copies(self._tensors.shared | self._tensors.local))
+        if not isinstance(task, m.Initialize) and (task.weights or not isinstance(task, m.Check | m.Summarize)):
             self._load(models[0])
         self.is_prepared = True
         if isinstance(task, m.Train):
@@ -87,7 +118,7 @@ class Session:
             self._local = LocalRound(self._tensors.parameters, task.weights, task.extras, state)
             if method.corrects_gradients:
                 self.loop.correct = functools.partial(method.before_step, self._local)
-        elif not isinstance(task, m.Evaluate):
+        elif not (isinstance(task, m.Evaluate) or self.loop.is_dry_run):
             raise Stopped
         if "opacus" in sys.modules:
             from paceline.federated.privacy.dp_sgd import DpSgd
@@ -109,6 +140,13 @@ class Session:
             if isinstance(thing, dict):
                 thing.clear()
                 thing.update(values)
+            elif self.settings.schedule and isinstance(
+                thing, Optimizer
+            ):  # The script has built it with this round's values.
+                built = [dict(group) for group in thing.param_groups]
+                thing.load_state_dict(values)
+                for group, own in zip(thing.param_groups, built, strict=True):
+                    group.update(own)
             else:
                 thing.load_state_dict(values)
             if isinstance(thing, LRScheduler):  # Loading a scheduler does not set its optimizer's rate.
@@ -122,13 +160,19 @@ class Session:
         self._check(tensors)
         delta = {name: each.detach().cpu() - task.weights[name] for name, each in tensors.parameters.items()}
         self.loop.check(delta.values())
+        if name := next((each for each in self._replaced if tensors.buffers[each].cpu().equal(task.weights[each])), ""):
+            notice(REPLACED.format(name))
         self._local.steps = self.loop.steps
         extras = settings.method.finish(self._local, delta)
         weight = self.loop.weight(warn=not settings.uniform)
         kept = self.state.get("kept", {}) | {name: _encode(name, thing) for name, thing in self._kept.items()}
         weight = float(weight > 0) if settings.uniform else weight
-        update = m.Update(task.round, weight, delta, copies(tensors.buffers), extras, self.metrics)
+        update = m.Update(task.round, weight, delta, copies(tensors.buffers), extras, self.reports.metrics)
         return update, {"local": copies(tensors.local), "kept": kept, "algorithm": self._local.state}
+
+    def description(self) -> dict[str, Any]:
+        """Return the model's fields of a `Description`. Raises ModelError if there is no model."""
+        return self._described if self.tensors else {}
 
     def save(self, path: Path) -> None:
         """Write the whole model, with its local and frozen layers."""
@@ -137,15 +181,30 @@ class Session:
         header = {"version": self.task.round, "aliases": tensors.aliases, "plain": {}, "complex128": pairs}
         write_tensors(tensors.all, path, encode_header(header))
 
-    def _load(self, owner: nn.Module) -> None:
+    def _describe(self) -> dict[str, Any]:
         tensors = self._tensors
-        load(tensors.shared, self.task.weights, "the global model")
+        if not tensors.parameters:
+            tensors.initial()  # It raises.
+        shapes = {name: f"{dtype_name(each.dtype)} {list(each.shape)}" for name, each in tensors.shared.items()}
+        return {"tensors": shapes, "frozen": tensors.frozen_digests(), "adapter": self.adapter}
+
+    def _load(self, owner: nn.Module) -> None:
+        tensors, weights, local = self._tensors, self.task.weights, dict[str, torch.Tensor]()
+        if isinstance(self.task, m.Train):  # Training changes the other buffers, so only constant ones are compared.
+            built = {name: each for name, each in tensors.buffers.items() if not name.endswith(RUNNING_STATISTICS)}
+            self._replaced = [
+                name for name, each in built.items() if not each.cpu().equal(weights.get(name, each).cpu())
+            ]
+        load(tensors.shared, weights, "the global model")
         if tensors.local:
             if _untrained.get(owner, {}).keys() != tensors.local.keys():
                 _untrained[owner] = copies(tensors.local)
-            load(tensors.local, self.state.get("local") or _untrained[owner], "the saved local layers")
+            load(tensors.local, local := self.state.get("local") or _untrained[owner], "the saved local layers")
+            if not (self.settings.rounds or self.state.get("local")):
+                notice(UNTRAINED)
+        self.reports.watch(tensors, weights | local)
         self._frozen = tensors.frozen_hash()
-        if self.task.frozen not in ("", self._frozen):
+        if self.task.frozen not in ("", self._frozen) and self.task.frozen != tensors.released_frozen_hash():
             raise ModelError(
                 f"the frozen parameters ({', '.join(list(tensors.frozen)[:3])}, ...) differ from the federation's",
                 "they are never sent, so load the same base model at every site, call torch.manual_seed() before "
@@ -163,6 +222,14 @@ class Session:
         for name, thing in self._kept.items():
             if isinstance(thing, nn.Module) and not set(tensors.parameters.values()).isdisjoint(thing.parameters()):
                 raise ModelError(f"keep({name!r}) got layers of the global model", "list them in local_layers instead")
+
+
+def _restore(tensors: ModelTensors, values: m.Tensors) -> None:
+    """Undo a dry run. A script may cache its model, which must not carry the batch into the initial weights."""
+    for name, tensor in ModelTensors(tensors.model).all.items():  # Modules may rebind buffers.
+        tensor.grad = None
+        if name in values and tensor.shape == values[name].shape:
+            tensor.detach().copy_(values[name])
 
 
 def _encode(name: str, thing: Any) -> torch.Tensor:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import os
 from collections.abc import Callable, Mapping
@@ -14,18 +15,25 @@ import torch
 from torch import nn
 
 from paceline.artifacts.events.event_log import EventLog
+from paceline.atomic_files import link
 from paceline.errors import Interrupted, SaveError, ScriptError
-from paceline.federated import boundary, compression
+from paceline.federated import adapter, boundary, compression
 from paceline.federated import messages as m
+from paceline.federated.declaration import Declaration
+from paceline.federated.model_tensors import ModelTensors
 from paceline.federated.settings import Settings
-from paceline.federated.site import garbage, seeds
+from paceline.federated.site import garbage, privacy_budget, script_hash, seeds, study_folder
 from paceline.federated.site.masking import Masking
 from paceline.federated.site.privacy_budget import Charge
 from paceline.federated.site.session import Session
 from paceline.federated.site.state import FileStore, State, StateHistory, Store
 from paceline.federated.site.worker import FederatedWorker
+from paceline.federated.statistics import result as statistics
 from paceline.log import notice
 
+logger = logging.getLogger(__name__)
+
+LOGGED = ("weight", "metrics", "error", "detail", "declaration", "query")
 NO_BATCHES = (
     "the train function ended with {} after a loop without batches. The loader is empty while the global model is "
     "evaluated, so handle `worker.evaluating` before the loop and return"
@@ -42,15 +50,19 @@ class Site:
         name: The client's name.
         data: The value of `worker.data`.
         args: The values of `worker.args`.
-        folder: The place for `state/`, `events.jsonl` and the final `model.safetensors`. None writes no files.
+        folder: The place for `state/`, `events.jsonl` and each study's results. None writes no files.
         store: Holds the durable state; by default `folder/state`, or memory if there is no folder.
         limits: The client's conditions for taking part.
         seed: Makes training reproducible. By default the seeds are secret.
         local_rank: The index of this process on its host, which selects `worker.device`.
+        server: Names a real site's server in the log. Such a site also prints the server's notices.
+        script_file: The file from which `train` was loaded.
 
     Attributes:
         error: The exception behind the last answer, if that was a `Failure`.
         epsilon: The total ε after the last update that this object has sent, or infinity.
+        refusal: Why the server last left out one of the site's updates, or "".
+        model_file: The final model, once a study has delivered one.
 
     Raises:
         SaveError: The folder cannot be created.
@@ -68,6 +80,8 @@ class Site:
         limits: boundary.Limits | None = None,
         seed: int | None = None,
         local_rank: int = 0,
+        server: str = "",
+        script_file: str | os.PathLike[str] | None = None,
     ) -> None:
         self.name, self.limits, self._local_rank = name, limits or boundary.Limits(), local_rank
         self.folder = None if folder is None else Path(folder).absolute()
@@ -75,6 +89,12 @@ class Site:
         self.error: Exception | None = None
         self.epsilon = math.inf
         self._train, self._data, self._args, self._seed = train, data, args or {}, seed
+        self.refusal, self._server, self._study = "", server, ""
+        self.model_file: Path | None = None
+        self._hashes = {
+            "script": script_hash.file_hash(script_file) if script_file else "",
+            "function": script_hash.function_hash(train) if server else "",
+        }
         self._masking = Masking()
         self._log: EventLog | None = None
         try:
@@ -88,6 +108,8 @@ class Site:
         self.error = None
         log = self._log = EventLog(self.folder / "events.jsonl") if self.folder else None
         try:
+            if isinstance(message, m.Task):
+                self._note(message)
             answers = self._answer(message)
         except Interrupted:
             raise
@@ -97,7 +119,9 @@ class Site:
                 log.write_error(error)
         if log is not None:
             for answer in answers:
-                fields = {key: getattr(answer, key) for key in ("weight", "metrics", "error") if hasattr(answer, key)}
+                fields = {key: getattr(answer, key) for key in LOGGED if hasattr(answer, key)}
+                meta, payload = m.pack(answer)
+                fields |= {"bytes": len(meta) + sum(part.nbytes for part in payload), "study": self._study}
                 log.write("sent", round=message.round, message=type(answer).__name__, **fields)
             log.close()
         return answers
@@ -107,23 +131,97 @@ class Site:
         finish = m.Finish(*(getattr(task, field) for field in m.Task.__struct_fields__))
         return self._run(finish, _settings_of(task), StateHistory(self.store, task).accepted).tensors.model
 
+    def _note(self, task: m.Task) -> None:
+        """Log the start of a study, and the server's notices."""
+        if self._log is None and not self._server:
+            return
+        study, is_new = study_folder.name_of(task), study_folder.name_of(task) != self._study
+        if is_new:
+            self._study, self.refusal, self.model_file = study, "", None
+        if is_new and self._server and self._log is not None:
+            chosen = {"settings": task.settings, "args": task.args}
+            self._log.write("study", study=study, server=self._server, **self._hashes, **chosen)
+        for each in task.notices:
+            text = "".join(character if character.isprintable() else "?" for character in each.text)
+            self.refusal = text if each.is_refusal else self.refusal
+            if self._server:
+                logger.warning("%s", text)
+            if self._log is not None:
+                self._log.write("notice", study=study, text=text)
+
     def _answer(self, task: m.Task | m.SecureRequest) -> list[m.Message]:
         if not isinstance(task, m.Task):
             boundary.admit_secure(task, self.limits)
             return [boundary.release(task, self._masking.answer(task), self.limits)]
         settings = _settings_of(task)
-        boundary.admit(task, settings, self.limits)
+        boundary.admit(task, settings, self.limits, self._args)
+        if isinstance(task, m.Finish):
+            self._finish(task, settings)
+            return []
+        if isinstance(task, m.Check):
+            return [boundary.release(task, self._describe(task, settings), self.limits)]
+        if any(own and task.agreed.get(name, own) != own for name, own in self._hashes.items()):
+            fix = "run the same script at all sites, or set same_script = false at the server"
+            raise boundary.MismatchError("this site's script differs from the federation's", fix)
+        if isinstance(task, m.Summarize):
+            return [boundary.release(task, self._summarize(task, settings), self.limits)]
         if isinstance(task, m.Initialize):
             return [boundary.release(task, self._run(task, settings, {}).tensors.initial(), self.limits)]
         history = StateHistory(self.store, task)
         if isinstance(task, m.Train):
             return [self._update(task, settings, history)]
-        if isinstance(task, m.Evaluate):
-            metrics = self._run(task, settings, history.accepted).metrics
-            return [boundary.release(task, m.Evaluation(task.round, metrics), self.limits)]
-        if self.folder is not None and task.weights:
-            self._run(task, settings, history.accepted).save(self.folder / "model.safetensors")
-        return []
+        reports = self._run(task, settings, history.accepted).reports
+        evaluation = m.Evaluation(task.round, reports.metrics, reports.arrays.tensors(self.limits.min_count))
+        return [boundary.release(task, evaluation, self.limits)]
+
+    def _describe(self, task: m.Check, settings: Settings) -> m.Description:
+        session = self._run(task, settings, StateHistory(self.store, task).accepted)
+        calls, fields = session.data_calls, dict[str, Any](self._hashes, uses_opacus=session.uses_opacus)
+        if calls.query is not None:
+            boundary.admit(m.Summarize(task.settings, cohort=settings.clients), settings, self.limits, self._args)
+        elif settings.rounds or session.is_prepared or not task.statistics:
+            fields |= session.description()
+        if settings.rounds:
+            privacy_budget.foresee(session, self.limits, self.store)
+        own_args = tuple(name for name in (*task.args, *settings.schedule) if name in self._args)
+        return m.Description(task.round, calls.declaration, query=calls.query, own_args=own_args, **fields)
+
+    def _summarize(self, task: m.Summarize, settings: Settings) -> m.Sums:
+        if (words := self._run(task, settings, StateHistory(self.store, task).accepted).data_calls.words) is None:
+            raise boundary.MismatchError(
+                "the script does not ask for these statistics", "make the same calls every time"
+            )
+        if settings.secure_aggregation:
+            return self._masking.mask_sums(task, words)
+        return m.Sums(task.round, torch.from_numpy(words))
+
+    def _finish(self, task: m.Finish, settings: Settings) -> None:
+        """Write the study's results. Only a study that has trained replaces the model at the top of the folder."""
+        if self.folder is None or task.paused or not (task.weights or task.statistics):
+            return
+        folder, history = study_folder.create(self.folder, task), StateHistory(self.store, task)
+        if not task.weights:
+            statistics.write(folder, Declaration(), task.statistics)
+            self.model_file = folder / statistics.FILE
+            return
+        session = self._save(task, settings, history.accepted, folder / study_folder.MODEL, "adapter")
+        statistics.write(folder, session.data_calls.declaration, task.statistics)
+        if task.best:
+            best = msgspec.structs.replace(task, weights=task.best, round=task.best_round)
+            self._save(best, settings, history.at_best, folder / study_folder.BEST, "best-adapter")
+        self.model_file = (self.folder if task.round else folder) / study_folder.MODEL
+        if task.round:
+            link(folder / study_folder.MODEL, self.model_file)
+
+    def _save(self, task: m.Finish, settings: Settings, state: State, path: Path, adapter_name: str) -> Session:
+        session = self._run(task, settings, state)
+        session.save(path)
+        if session.adapter:
+            try:
+                adapter.write(path.with_name(adapter_name), session.adapter, _trained(session.tensors))
+            except SaveError as error:
+                notice(f"this site has written no PEFT adapter: {error}")
+        return session
 
     def _update(self, task: m.Train, settings: Settings, history: StateHistory) -> m.Message:
         session = self._run(task, settings, history.accepted)
@@ -147,11 +245,13 @@ class Site:
     def _run(self, task: m.Task, settings: Settings, state: State) -> Session:
         """Call the train function once."""
         garbage.collect()
-        session = Session(task, settings, state, seeds.choose(task, self._seed, settings.seed, self.store), self._log)
+        chosen = seeds.choose(task, self._seed, settings.seed, self.store)
+        session = Session(task, settings, state, chosen, self._log, self.limits.min_count)
+        args = {**task.args, **settings.scheduled(task.round), **self._args}
         seeds.apply(session.seeds.setup)
         try:
             with session.cleanup, torch.enable_grad():
-                self._train(FederatedWorker(session, self.name, self._data, dict(self._args), self._local_rank))
+                self._train(FederatedWorker(session, self.name, self._data, args, self._local_rank))
         except SystemExit as exit:
             if exit.code:
                 raise ScriptError(f"the train function called sys.exit({exit.code!r})") from exit
@@ -161,6 +261,11 @@ class Site:
                 raise
             notice(NO_BATCHES.format(repr(error)))
         return session
+
+
+def _trained(tensors: ModelTensors) -> m.Tensors:
+    found = tensors.shared | tensors.local
+    return found | {alias: found[name] for alias, name in tensors.aliases.items() if name in found}
 
 
 def _settings_of(task: m.Task) -> Settings:

@@ -72,9 +72,16 @@ class StateHistory:
             if closest != task.accepted:
                 notice(f"this site has no state from round {task.accepted}, so it continues from round {closest}")
 
+    @property
+    def at_best(self) -> State:
+        """The accepted state after the run's best round."""
+        return self._states.get(self._task.accepted_at_best, {})
+
     def propose(self, state: State) -> None:
         """Save the state that applies if the server accepts this round's update. A stateless client writes nothing."""
         if self._task.accepted and not self._states and (state.get("local") or state.get("algorithm")):
             notice("this site has no state from its earlier rounds, so it starts afresh. Was its folder moved?")
         if self._states or any(state.values()):
-            self._store[self._key] = {self._task.accepted: self.accepted, self._task.round: state}
+            task, local = self._task, self.at_best.get("local")
+            best = {task.accepted_at_best: {"local": local}} if local else {}
+            self._store[self._key] = best | {task.accepted: self.accepted, task.round: state}

@@ -6,17 +6,20 @@ import contextlib
 import functools
 import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 from torch import nn
 
 from paceline.errors import JobError, ScriptError
+from paceline.federated import declaration
 from paceline.federated import messages as m
 from paceline.federated.site.loop import ClientLoop
 from paceline.federated.site.session import Session
+from paceline.federated.statistics import Statistics, query
 from paceline.job import Job
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker, Kept, to_count, to_number
@@ -41,7 +44,9 @@ class FederatedWorker(BaseWorker):
         index: Its index in the federation, from 0. `rank` and `data_rank` are the same.
         round: The round, from 1. It is 0 in the call that builds the initial model.
         data: The client's own data argument.
-        args: The client's own settings for the script.
+        args: The settings for the script: the client's own, and those of the server that the client allows.
+        checking: Whether this call is a dry run of the next round. It ends before the first optimizer step, and
+            nothing that it reports, logs or keeps has an effect.
         evaluating: Whether this call evaluates the global model. If so, the prepared loader is empty outside
             `evaluate()`, and an optimizer step ends the call.
         seed: A seed that differs between clients and is the same in every round. Do not draw privacy noise from it.
@@ -53,6 +58,7 @@ class FederatedWorker(BaseWorker):
         self.record_weight = session.loop.add_weight
         self.round = session.task.round
         self.evaluating = isinstance(session.task, m.Evaluate)
+        self.checking = isinstance(session.task, m.Check | m.Summarize)
         self.seed = session.seeds.setup + self.index
         self._session, self._loop = session, session.loop
         self._has_evaluated = False
@@ -81,6 +87,67 @@ class FederatedWorker(BaseWorker):
     def stopped(self) -> bool:
         """Whether this call may train no further. Another step or epoch then exits the train function."""
         return self._loop.stopped or self.evaluating
+
+    def declare(
+        self, *, columns: Iterable[Any] = (), labels: Iterable[Any] = (), units: Mapping[str, str] | None = None
+    ) -> None:
+        """Describe this site's data. The description **is sent to the server**, and must be the same at all sites.
+
+        Call it once in every call of the train function, before `statistics` and `prepare`.
+
+        Args:
+            columns: The names of the model's inputs, in their order. Take them from the site's file.
+            labels: The names of the classes, in the order of the model's outputs.
+            units: The unit of each column that has one, as {"age": "years"}.
+
+        Raises:
+            DataError: A name is repeated, the columns are numbers, or a unit belongs to no column.
+            ScriptError: The call comes too late, or twice.
+        """
+        self._session.data_calls.declare(declaration.declare(columns, labels, units or {}))
+
+    def statistics(self, values: Any, *, name: str = "features", bins: Any = None) -> Statistics:
+        """Return each column's count, mean and variance over the rows of all sites. Call it before `prepare`.
+
+        The sites **send their sums to the server** once, before round 1, and every later call returns the same result.
+        Secure aggregation masks the sums. They have no noise, so ε does not cover them.
+
+        Args:
+            values: This site's rows, as a tensor, array or data frame of the shape [rows] or [rows, columns], or a
+                generator of such batches. NaN marks a missing value.
+            name: A name that is unique in the script.
+            bins: The edges of a histogram: one list for all columns, or one row for each.
+
+        Returns:
+            The pooled statistics.
+
+        Raises:
+            DataError: A value is infinite or not a number, the shape or bins are invalid, or the name is in use.
+
+        Example:
+            `x = worker.statistics(x).standardize(x)`
+        """
+        return self._session.data_calls.statistics(*query.of_values(name, values, bins))
+
+    def class_counts(self, labels: Any, classes: int | Iterable[Any] = (), *, name: str = "labels") -> np.ndarray:
+        """Return the number of rows in each class over all sites. The counts are pooled as in `statistics`.
+
+        Args:
+            labels: Each row's class, or its position if the classes are names.
+            classes: The classes or their number; by default the declared labels.
+            name: A name that is unique in the script.
+
+        Returns:
+            One count for each class.
+
+        Raises:
+            DataError: A label is not among the classes, or the name is in use.
+        """
+        calls = self._session.data_calls
+        classes = (
+            classes if isinstance(classes, int) else declaration.names("classes", classes) or calls.declaration.labels
+        )
+        return calls.statistics(*query.of_labels(name, labels, classes)).count
 
     def prepare(self, *things: Any, shard: bool = False, per_rank: bool = False) -> Any:
         """Load the global weights and this client's local layers into the model. Call it once.
@@ -146,7 +213,8 @@ class FederatedWorker(BaseWorker):
     def keep(self, name: str, thing: Kept) -> Kept:
         """Restore an object from this client's last accepted round, and save it at the site after this one.
 
-        Optimizers and schedulers start afresh in each round unless they are kept.
+        Optimizers and schedulers start afresh in each round unless they are kept. With a `schedule`, a kept optimizer
+        has the learning rate and other settings with which the script has just built it.
 
         Args:
             name: A unique name for the object.
@@ -178,7 +246,7 @@ class FederatedWorker(BaseWorker):
 
         Args:
             weight: The number of examples behind the values. With 0, nothing is reported.
-            **values: Numbers or one-element tensors.
+            **values: Numbers or one-element tensors. An evaluation may also report arrays, such as a value by class.
 
         Raises:
             DataError: The weight is negative or not finite, or a value is not a number.
@@ -186,20 +254,37 @@ class FederatedWorker(BaseWorker):
         Example:
             `worker.report(accuracy=correct / len(labels), weight=len(labels))`
         """
+        self._end_empty_loop()
+        if weight := to_count(weight):
+            self._session.reports.add(weight, values)
+
+    def report_predictions(self, scores: Any, labels: Any, *, prefix: str = "") -> None:
+        """Give the server what it needs for the confusion matrix, accuracy and AUC over the rows of all sites.
+
+        The site's confusion matrix and histograms of its scores **are sent to the server**, without noise or masks.
+        Call it once or for each batch, while `evaluating`.
+
+        Args:
+            scores: Probabilities, of the shape [rows] for two classes, or [rows, classes].
+            labels: Each row's class, from 0.
+            prefix: Starts the names of these metrics, as "test" does for `test_auc`.
+
+        Raises:
+            DataError: The scores are not probabilities, or the labels do not fit them.
+        """
+        self._end_empty_loop()
+        self._session.reports.add_predictions(scores, labels, prefix)
+
+    def _end_empty_loop(self) -> None:
         if self.evaluating and self._loop.empty_passes:
             self.stop()  # Further empty epochs would only repeat the evaluation.
             if not self._has_evaluated and torch.is_grad_enabled():
                 notice(EMPTY_LOOP)
-        if weight := to_count(weight):
-            for name, value in values.items():
-                mean, total = self._session.metrics.get(name, (0.0, 0.0))
-                share = weight / (total + weight)
-                self._session.metrics[name] = mean + (to_number(name, value) - mean) * share, total + weight
 
     def log(self, **values: Any) -> None:
         """Record numbers or one-element tensors in the site's own event log. The server never sees them."""
         plain = {name: to_number(name, value) for name, value in values.items()}
-        if (log := self._session.log) is not None:
+        if (log := self._session.log) is not None and not self.checking:
             log.write("log", round=self.round, step=self._loop.steps, evaluating=self.evaluating, values=plain)
 
     def stop(self) -> None:
@@ -208,7 +293,8 @@ class FederatedWorker(BaseWorker):
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the whole model to a safetensors file at the site. Raises ModelError or SaveError."""
-        self._session.save(Path(path))
+        if not self.checking:
+            self._session.save(Path(path))
 
     def all_gather(self, name: str, *_: Any, **__: Any) -> NoReturn:
         """Raise ScriptError, because clients send each other nothing."""

@@ -212,12 +212,13 @@ def test_the_ledger_survives_restarts_dropped_updates_and_new_runs(tmp_path):
         return Site(script, "a", folder=tmp_path, limits=Limits(max_epsilon=8)).handle(task)[0]
 
     assert [ask(task(1)).epsilon, ask(task(5)).epsilon] == pytest.approx([4.729, 7.077], abs=1e-3)
-    assert ask(task(1, run="another", delta=0.5, max_epsilon=100)) == Failure(1, "BudgetError")
+    assert ask(task(1, run="another", delta=0.5, max_epsilon=100)).error == "BudgetError"
 
 
 def test_an_earlier_plain_update_voids_the_guarantee(tmp_path):
     Site(lambda worker: worker.prepare(*build()), "a", folder=tmp_path).handle(task())
-    assert Site(train, "a", folder=tmp_path, limits=Limits(max_epsilon=8)).handle(task()) == [Failure(1, "LimitError")]
+    (refusal,) = Site(train, "a", folder=tmp_path, limits=Limits(max_epsilon=8)).handle(task())
+    assert (refusal.error, "a new --folder" in refusal.detail) == ("LimitError", True)
 
 
 def test_no_update_leaves_unless_its_cost_is_saved():

@@ -58,7 +58,7 @@ class Federation(Journal):
     def __init__(self, train=shift, **settings):
         self.events, self.sent = defaultdict(list), []
         settings = {"clients": 5, "rounds": 1, "evaluate_every": 0, "secure_aggregation": True} | settings
-        self.server = Server(Settings(deadline_s=10, **settings), self)
+        self.server = Server(Settings(deadline_s=10, check=False, **settings), self)
         self.sites = [Site(train, str(index), seed=0) for index in range(settings["clients"])]
 
     def write(self, kind, **fields):
@@ -109,10 +109,16 @@ def test_dropouts_in_any_phases_down_to_the_threshold():
 
 @pytest.mark.parametrize("phase", ANSWERS)
 def test_a_round_aborts_below_the_threshold_and_the_next_one_works(phase):
-    run = Federation(rounds=2).run(lambda i, a: None if i < 2 and type(a) is phase and a.round == 1 else a)
+    def lose(index, answer):
+        if not run.events["round"]:
+            first.add(type(answer))
+        return None if index < 2 and type(answer) is phase and not run.events["round"] else answer
+
+    run, first = Federation(), set()
+    run.run(lose)
     assert run.field("round", "status") == ["aborted", "applied"]
     assert run.events["round"][0]["reason"] == "3 clients remain, but the threshold is 4"
-    assert {type(each) for each in run.sent[1:] if each.round == 1} == set(ANSWERS[: ANSWERS.index(phase) + 1])
+    assert first - {m.Initial} == set(ANSWERS[: ANSWERS.index(phase) + 1])
     assert run.x == mean_shift(range(5))
 
 
@@ -136,7 +142,8 @@ def test_a_repeated_round_has_new_masks_and_nothing_travels_beside_them():
     words = torch.cat([each.words for each in first.sent + second.sent if type(each) is m.MaskedUpdate])
     assert len(words.unique()) == 50
     fields = {name for each in first.sent[1:] for name in each.__struct_fields__}
-    assert fields == {"round", "keys", "shares", "words", "epsilon"}
+    assert fields == {"round", "keys", "shares", "words", "epsilon", "ledgers"}
+    assert not any(each.ledgers for each in first.sent if type(each) is m.MaskedUpdate)
     assert "marked" not in str(first.events)
     assert [site.store for site in first.sites] == [{}] * 5
 
@@ -161,7 +168,7 @@ def test_a_malformed_answer_names_its_client_and_the_round_goes_on(bad):
 
 def test_a_wrong_share_leaves_the_model_unchanged():
     run = Federation().run(lambda i, a: replace(a, shares=a.shares[::-1]) if i == 2 and type(a) is m.Revealed else a)
-    assert run.x == 0
+    assert run.server.state.version == 0
     assert "masks do not cancel" in run.server.failure
 
 
@@ -184,7 +191,7 @@ def test_a_site_checks_its_limits_and_its_update(site, settings, dropouts):
 
 def test_sites_clip_and_the_server_adds_noise_to_the_sum(monkeypatch):
     monkeypatch.setattr("paceline.federated.privacy.noise.gaussian", lambda count, std: torch.full((count,), std))
-    run = Federation(rounds=2, clip_norm=3, noise_multiplier=1)
+    run = Federation(rounds=2, clip_norm=3, noise_multiplier=1, max_attempts=1)
     run.run(lambda i, a: None if type(a) is m.MaskedUpdate and i < a.round else a)
     assert run.field("round", "status") == ["applied", "aborted"]
     assert run.x == (2 + 3 + 3 + 3 + 3) / 5

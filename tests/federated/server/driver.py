@@ -25,7 +25,10 @@ class Driver:
 
     def __init__(self, names="ab", w=(0.0,), buffers=None, server=None, **settings):
         self.events, self.tasks, self.now = Events(), {}, 0.0
-        self.server = server or Server(Settings(**{"clients": len(names), "evaluate_every": 0} | settings), self.events)
+        self.server = server or Server(
+            Settings(**{"clients": len(names), "evaluate_every": 0, "check": False, "rejoin_s": 0} | settings),
+            self.events,
+        )
         for name in names:
             self.call("connect", name)
         if w is not None:

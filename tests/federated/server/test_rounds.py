@@ -21,18 +21,19 @@ from tests.federated.server.driver import Driver
     ("settings", "weights", "expected", "status"),
     [
         ({}, (1, 3), [2.5, 3.5], "applied"),
-        ({}, (0, 0), [0, 0], "empty"),
+        ({}, (0, 0), None, "empty"),
         ({"weighting": "uniform"}, (1, 3), [2, 3], "applied"),
         ({"weighting": "uniform"}, (0, 3), [3, 4], "applied"),
-        ({"min_clients": 2}, (0, 3), [0, 0], "too_few"),
-        ({"algorithm": "fedavg:1e39"}, (1, 1), [0, 0], "overflow"),
+        ({"min_clients": 2}, (0, 3), None, "too_few"),
+        ({"algorithm": "fedavg:1e39"}, (1, 1), None, "overflow"),
     ],
 )
 def test_weighted_mean(settings, weights, expected, status):
     run = Driver(w=(0.0, 0.0), **settings)
     run.update("a", 1.0, 2.0, weight=weights[0])
     run.update("b", 3.0, 4.0, weight=weights[1])
-    assert (run.w, run.events("round", "status")) == (expected, [status])
+    assert run.events("round", "status") == [status]
+    assert run.w == expected if status == "applied" else run.server.is_paused
     assert run.tasks["b"].accepted == (status == "applied")
 
 
@@ -140,12 +141,13 @@ def test_clients_leave_return_join_and_are_revoked():
 
 
 def cohorts(**settings):
-    run, found = Driver([str(index) for index in range(20)], rounds=200, **settings), []
+    run, found = Driver([str(index) for index in range(20)], max_attempts=200, **settings), []
     while not run.server.done:
         found.append(list(run.tasks))
         for name in found[-1]:
-            run.send(name, Failure(run.tasks[name].round, "ValueError"))
-    assert run.server.failure.endswith("ValueError")
+            run.tasks.pop(name)
+            run.call("drop", name)
+    assert "200 attempts have failed" in run.server.failure
     return found, run.events("round", "sampled")
 
 
@@ -183,7 +185,7 @@ def test_the_first_client_that_can_supplies_the_model():
 
 def test_memory_does_not_grow_with_clients_or_rounds():
     w, names = torch.ones(50_000), [str(index) for index in range(30)]
-    run = Driver(names, w, server=Server(Settings(clients=30, rounds=20, evaluate_every=0)))
+    run = Driver(names, w, server=Server(Settings(clients=30, rounds=20, evaluate_every=0, check=False)))
     tracemalloc.start()
     try:
         for name in names * 20:

@@ -50,8 +50,8 @@ def test_a_checkpoint_round_trips_and_detects_damage_and_newer_formats(tmp_path)
     checkpoint.save(state, path := tmp_path / "checkpoint")
     assert checkpoint.load(path) == state
     data = path.read_bytes()
-    newer = data.replace(b'format_version": "1"', b'format_version": "2"')
-    for damaged, error in ((data[:-1] + b"x", "checksum"), (data[:-1], "cannot read"), (newer, "format version 2")):
+    newer = data.replace(b'format_version": "2"', b'format_version": "3"')
+    for damaged, error in ((data[:-1] + b"x", "checksum"), (data[:-1], "cannot read"), (newer, "format version 3")):
         path.write_bytes(damaged)
         with pytest.raises(SaveError, match=error):
             checkpoint.load(path)
@@ -59,7 +59,7 @@ def test_a_checkpoint_round_trips_and_detects_damage_and_newer_formats(tmp_path)
 
 def test_initial_weights_come_from_a_file_and_tied_names_are_exported(tmp_path):
     save_file({"w": tensor([5.0]), "frozen": tensor(1.0)}, tmp_path / WEIGHTS)
-    settings = Settings(rounds=1, evaluate_every=0, runs=tmp_path, initial_weights=tmp_path)
+    settings = Settings(rounds=1, evaluate_every=0, runs=tmp_path, initial_weights=tmp_path, check=False)
     with RunFolder.create(settings) as folder:
         run = Driver(w=(0.0, 0.0), server=folder.server())
         with pytest.warns(UserWarning, match="ignored: frozen"):

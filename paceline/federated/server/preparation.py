@@ -1,0 +1,194 @@
+"""The steps before training: the check, the statistics that the script asks for, and the initial model."""
+
+from __future__ import annotations
+
+import msgspec
+import numpy as np
+
+from paceline.federated import declaration
+from paceline.federated import messages as m
+from paceline.federated.model_tensors import combined_hash
+from paceline.federated.server import sampling
+from paceline.federated.server.check import DRY_RUN, CheckRound, StatisticsRound
+from paceline.federated.server.differences import Difference, listed, printable
+from paceline.federated.server.pauses import Pause, because_of
+from paceline.federated.server.rounds import Context, InitialRound, Round
+from paceline.federated.statistics.result import Stored
+from paceline.log import notice
+
+MAX_SIMULATED_CHECKS = 16
+"""Simulated clients take turns, so only a sample is checked. The others are compared in each of their tasks."""
+
+MAX_STATISTICS = 100
+MAX_INTERRUPTIONS = 5
+"""How often the steps begin again because a site has disconnected. Its script may crash its process every time."""
+
+
+class Preparation:
+    """A script stops at its first statistic that is not pooled yet, so the check is repeated after each one.
+
+    Args:
+        context: The server's context.
+        initial_weights: Values that replace those of the untrained model.
+        inherited: The declaration and statistics that belong to `initial_weights`.
+        is_simulated: Whether the clients are simulated.
+
+    Attributes:
+        is_interrupted: A site has left before the model exists, so the server has to wait for it again.
+    """
+
+    def __init__(
+        self, context: Context, initial_weights: m.Tensors | None, inherited: Stored, is_simulated: bool
+    ) -> None:
+        self._context, self._state, self._settings = context, context.state, context.settings
+        self._initial_weights, self._inherited, self._is_simulated = initial_weights, inherited, is_simulated
+        self._is_check_due = self.is_interrupted = False
+        self._suspects: list[str] = []
+        self._query: m.Query | None = None
+        self._pooled: set[str] = set()
+        self._interruptions = 0
+        self._model: m.Description | None = None
+        if not self._state.weights:
+            self._state.statistics = dict(inherited.statistics)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the next round is one of these steps. A script without a model can only compute statistics."""
+        has_no_model = self._model is not None and not self._model.tensors and not self._settings.rounds
+        return self._is_check_due or not (self._state.weights or has_no_model)
+
+    def check(self, suspects: list[str] | None = None) -> None:
+        """Schedule a check of all clients, or of those without which the current round cannot be applied."""
+        self._is_check_due, self._suspects = self._settings.check, suspects or []
+
+    def next_round(self, clients: list[str], now: float) -> Round:
+        context, number = self._context, self._state.round + bool(self._settings.rounds)
+        self.is_interrupted = False
+        if self._query is not None:
+            return StatisticsRound(context, number, clients, now, self._query)
+        if not self._is_check_due:
+            return InitialRound(context, clients, now, self._initial_weights)
+        cohort = [client for client in clients if client in self._suspects] if self._suspects else clients
+        if self._is_simulated:
+            cohort = sampling.fixed(cohort, MAX_SIMULATED_CHECKS, np.random.default_rng([self._settings.seed, 0, 3]))
+        return CheckRound(context, number, cohort, now)
+
+    def close(self, closed: Round, now: float) -> Pause | None:
+        """Take the result of one of `next_round`'s rounds, and return a pause if the run cannot go on."""
+        if isinstance(closed, CheckRound):
+            return self._close_check(closed, now)
+        if isinstance(closed, StatisticsRound):
+            return self._close_statistics(closed)
+        state = self._state
+        if state.weights:
+            if self._model is not None:  # The check has used the seeds of training, and `Initialize` has not.
+                state.frozen = combined_hash({k: v for k, v in self._model.frozen.items() if k not in state.weights})
+            self._initial_weights = None
+        elif closed.failed or not self._begins_again(closed):
+            return because_of("the run has no initial model", "the log at that site has the details", closed.missing)
+        return None
+
+    def _close_check(self, closed: CheckRound, now: float) -> Pause | None:
+        if not closed.failed and self._begins_again(closed):
+            return None
+        if self._state.weights and not (closed.descriptions or closed.failed):
+            self._is_check_due = False
+            return None
+        rows = closed.differences()
+        blamed = {row.site for row in rows}
+        agreeing = [description for site, description in closed.descriptions.items() if site not in blamed]
+        if not rows and agreeing[0].query is not None:
+            return self._ask_for(agreeing[0].query)
+        fields = {"clients": closed.cohort, "differences": rows, "seconds": now - closed.started_s}
+        declared = msgspec.to_builtins(agreeing[0].declaration) if agreeing else {}
+        self._context.journal.write("check", round=closed.number, passed=not rows, declaration=declared, **fields)
+        if rows:
+            pause = closed.pause(rows)
+            if not self._may_go_on(rows, agreeing):
+                return pause
+            notice(f"{pause.what}{pause.details}The rounds go on, and such clients drop out of them.")
+        if not self._suspects:
+            self._adopt(agreeing)
+            _tell_of_own_args(closed.descriptions)
+        self._is_check_due = False
+        return None
+
+    def _may_go_on(self, rows: list[Difference], agreeing: list[m.Description]) -> bool:
+        """A failed check stops the start of a study. Later it stops only a run that cannot do without those sites.
+
+        A simulated client that raises is just a dropout, unless the script declares its data or spends privacy budget.
+        """
+        settings, connected = self._settings, self._context.connected
+        needed = settings.threshold(min(settings.clients_per_round or len(connected), len(connected)))
+        if self._suspects or not agreeing or agreeing[0].query or len(connected - {row.site for row in rows}) < needed:
+            return False
+        if self._state.round:
+            return True
+        is_private = settings.noise_multiplier or settings.max_epsilon or agreeing[0].uses_opacus
+        is_strict = is_private or agreeing[0].declaration != declaration.Declaration()
+        is_sampled = self._is_simulated and len(connected) > MAX_SIMULATED_CHECKS
+        return self._is_simulated and (is_sampled or not is_strict) and all(row.what == DRY_RUN for row in rows)
+
+    def _ask_for(self, query: m.Query) -> Pause | None:
+        state = self._state
+        if query.name in self._pooled or (query.name in state.statistics and state.round):
+            what = (
+                f"the script asks for the statistics {printable(query.name)!r} with other columns or bins than before"
+            )
+            return Pause(what, "use the same in every call, or give the new statistics another name")
+        if len(self._pooled) >= MAX_STATISTICS:
+            return Pause(f"the script asks for more than {MAX_STATISTICS} statistics", "give many columns in one call")
+        self._query = query
+        return None
+
+    def _close_statistics(self, closed: StatisticsRound) -> Pause | None:
+        self._query = None
+        if not closed.failed and self._begins_again(closed):
+            return None
+        if isinstance(pooled := closed.result(), Pause):
+            return pooled
+        name = pooled.query.name
+        self._state.statistics = self._state.statistics | {name: pooled}
+        self._pooled.add(name)
+        fields = {"clients": pooled.clients, "withheld": pooled.withheld, "masked": self._settings.secure_aggregation}
+        self._context.journal.write("statistics", name=name, **fields)
+        return None
+
+    def _begins_again(self, closed: Round) -> bool:
+        """Return whether a site has left, and note that. With a model, only statistics need every site."""
+        has_left = any(reason != "deadline" for reason in closed.missing.values())
+        if not has_left or (self._state.weights and isinstance(closed, CheckRound)):
+            return False
+        self._interruptions += 1
+        if self._interruptions > MAX_INTERRUPTIONS:
+            closed.failed |= closed.missing
+            return False
+        self.is_interrupted = not self._state.weights
+        self._is_check_due, self._query = self._settings.check, None  # The site may come back with other data.
+        return True
+
+    def _adopt(self, agreeing: list[m.Description]) -> None:
+        state, first = self._state, agreeing[0]
+        state.declaration, state.adapter = first.declaration, first.adapter
+        state.agreed = {"checked": "yes", **declaration.digests(first.declaration, first.adapter)}
+        for name in ("script", "function") if self._settings.same_script else ():
+            if known := next(filter(None, (getattr(each, name) for each in agreeing)), ""):
+                state.agreed[name] = known
+        if not state.weights:
+            self._model = first
+            self._compare_with_inherited()
+        self._context.journal.export_statistics(state)
+
+    def _compare_with_inherited(self) -> None:
+        state, inherited = self._state, self._inherited
+        for part in ("columns", "labels", "units"):
+            if (before := getattr(inherited.declaration, part)) and before != getattr(state.declaration, part):
+                notice(f"the sites declare other {part} than the run that has trained initial_weights")
+        if reused := sorted(inherited.statistics.keys() - self._pooled):
+            notice(f"the statistics {listed(reused)} are those of the run that has trained initial_weights")
+
+
+def _tell_of_own_args(descriptions: dict[str, m.Description]) -> None:
+    for site, description in descriptions.items():
+        if description.own_args:
+            notice(printable(f"site {site} uses its own value for the server's args {listed(description.own_args)}"))

@@ -1,0 +1,64 @@
+"""The script's calls about its data: `declare`, `statistics` and `class_counts`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from paceline.errors import DataError, ScriptError, Stopped
+from paceline.federated import declaration
+from paceline.federated import messages as m
+from paceline.federated.boundary import MismatchError
+from paceline.federated.statistics import Statistics, sums
+from paceline.federated.statistics.result import from_pooled
+from paceline.log import notice
+
+
+class DataCalls:
+    """The calls of one task. The script stops at a statistic that the server has not pooled yet.
+
+    Attributes:
+        query: That statistic.
+        words: The site's share of it, unless the task needs only the query.
+    """
+
+    def __init__(self, task: m.Task, min_count: int) -> None:
+        self._task, self._min_count = task, min_count
+        self.declaration = declaration.Declaration()
+        self.query: m.Query | None = None
+        self.words: np.ndarray | None = None
+        self._names: set[str] = set()
+        self._may_declare = True
+
+    def declare(self, declared: declaration.Declaration) -> None:
+        if not self._may_declare:
+            raise ScriptError("declare() came too late", "call it once, before statistics() and prepare()")
+        self.declaration, self._may_declare = declared, False
+
+    def verify(self, adapter: str | None = None) -> None:
+        """Raise MismatchError unless the declaration, and the adapter if it is known, are those of the check."""
+        self._may_declare, agreed = False, self._task.agreed
+        own = declaration.digests(self.declaration, adapter or "") if agreed else {}
+        for part in ("columns", "labels", "units", *(() if adapter is None else ("adapter",))):
+            if own.get(part) != agreed.get(part):
+                fix = "declare the same at every site, in every call of the train function"
+                raise MismatchError(f"this site differs from the federation in its {part}", fix)
+
+    def statistics(self, query: m.Query, batches: Iterator[np.ndarray]) -> Statistics:
+        task = self._task
+        self.verify()
+        if query.name in self._names:
+            raise DataError(f"the statistics {query.name!r} were asked for twice", "give each call its own name")
+        self._names.add(query.name)
+        if (pooled := task.statistics.get(query.name)) is not None and pooled.query == query:
+            if pooled.withheld:
+                what = f"{pooled.withheld} of {pooled.clients} sites have left small counts out of {query.name!r}"
+                notice(f"{what}, because of their min_count")
+            return from_pooled(pooled)
+        if not (isinstance(task, m.Check) or (isinstance(task, m.Summarize) and task.query == query)):
+            fix = "leave `check` on, and make the same calls before prepare() at every site and in every round"
+            raise MismatchError("the script asks for statistics that the federation has not pooled", fix)
+        self.words = sums.encode(query, batches, self._min_count)  # The check finds bad values, and sends none.
+        self.query = query
+        raise Stopped

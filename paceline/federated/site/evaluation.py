@@ -1,0 +1,98 @@
+"""Collect the metrics of one call of the train function, and verify that an evaluation measures the global model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from paceline.federated import messages as m
+from paceline.federated.array_metrics import ArrayReports
+from paceline.federated.model_tensors import ModelTensors
+from paceline.log import notice
+from paceline.train.base_worker import to_number
+
+SUFFIX = "_after_local_training"
+TRAINED = (
+    "the script has changed {} during an evaluation, so its later metrics are not the global model's, and their names "
+    f"get the suffix {SUFFIX}. Skip the training while worker.evaluating, or pass the optimizer to prepare()"
+)
+TRAINING_MODE = (
+    "the script has changed the buffer {} during an evaluation, so it has run the model in training mode. "
+    "Compute metrics inside worker.evaluate()"
+)
+NO_ARRAYS = "arrays and predictions are sent only while worker.evaluating"
+
+
+class Reports:
+    """The metrics that a script has declared."""
+
+    def __init__(self, is_evaluation: bool) -> None:
+        self.metrics: m.Metrics = {}
+        self.arrays = ArrayReports()
+        self._is_evaluation = is_evaluation
+        self._loaded: list[tuple[str, Tensor, Tensor]] = []
+        self._stamp: int | None = None
+        self._suffix = ""
+
+    def watch(self, tensors: ModelTensors, loaded: m.Tensors) -> None:
+        """Remember the values that `prepare` has loaded. An embedding with `max_norm` changes when it is read."""
+        if self._is_evaluation:
+            renormed = {id(each.weight) for each in tensors.model.modules() if _renorms(each)}
+            live = tensors.shared | tensors.local
+            self._loaded = [
+                (name, live[name], value) for name, value in loaded.items() if id(live[name]) not in renormed
+            ]
+
+    def add(self, weight: float, values: dict[str, Any]) -> None:
+        """See `FederatedWorker.report`."""
+        self._compare()
+        for name, value in values.items():
+            if isinstance(value, list | tuple) or (isinstance(value, Tensor | np.ndarray) and _size(value) > 1):
+                if self._takes_arrays():
+                    self.arrays.add_mean(name + self._suffix, value, weight)
+                continue
+            mean, total = self.metrics.get(name + self._suffix, (0.0, 0.0))
+            share = weight / (total + weight)
+            self.metrics[name + self._suffix] = mean + (to_number(name, value) - mean) * share, total + weight
+
+    def add_predictions(self, scores: Any, labels: Any, prefix: str) -> None:
+        """See `FederatedWorker.report_predictions`."""
+        self._compare()
+        if self._takes_arrays():
+            self.arrays.add_predictions(scores, labels, (prefix + self._suffix).lstrip("_"))
+
+    def _takes_arrays(self) -> bool:
+        if not self._is_evaluation:
+            notice(NO_ARRAYS)
+        return self._is_evaluation
+
+    def _compare(self) -> None:
+        """Compare the values at the first report, and again whenever PyTorch has counted a write."""
+        if self._suffix or not self._loaded:
+            return
+        stamp = sum(live._version for _, live, _ in self._loaded if not live.is_inference())
+        if stamp == self._stamp:
+            return
+        self._stamp = stamp
+        changed = [(name, live) for name, live, value in self._loaded if not _has_values(live, value)]
+        if name := next((name for name, live in changed if isinstance(live, nn.Parameter)), ""):
+            self._suffix = SUFFIX
+            notice(TRAINED.format(name))
+        elif changed:
+            notice(TRAINING_MODE.format(changed[0][0]))
+
+
+def _has_values(live: Tensor, value: Tensor) -> bool:
+    """A cast to another type, such as half precision, does not count as a change."""
+    now, before = live.detach().cpu(), value.to(live.dtype)
+    return now.equal(before) or (now.shape == before.shape and bool(((now == before) | (before != before)).all()))
+
+
+def _renorms(module: nn.Module) -> bool:
+    return isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None
+
+
+def _size(array: Tensor | np.ndarray) -> int:
+    return array.numel() if isinstance(array, Tensor) else array.size

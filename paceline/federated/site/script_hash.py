@@ -1,0 +1,25 @@
+"""Identify a site's script, so that sites can compare theirs and operators can approve one."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import os
+import textwrap
+from pathlib import Path
+from typing import Any
+
+
+def file_hash(path: str | os.PathLike[str]) -> str:
+    """Return the SHA-256 that `sha256sum` prints, but with Windows line ends read as Unix ones. Raises OSError."""
+    return hashlib.sha256(Path(path).read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+
+
+def function_hash(function: Any) -> str:
+    """Return the SHA-256 of a named function's source, or "" if it has none."""
+    if not inspect.isfunction(function) or function.__name__ == "<lambda>":
+        return ""
+    try:
+        return hashlib.sha256(textwrap.dedent(inspect.getsource(function)).encode(errors="replace")).hexdigest()
+    except (OSError, SyntaxError, TypeError):
+        return ""

@@ -1,0 +1,113 @@
+"""`Statistics`, as scripts see it, and the file `statistics.json`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+
+from paceline.atomic_files import atomic_write
+from paceline.errors import DataError, JobError
+from paceline.federated.declaration import Declaration
+from paceline.federated.messages import Pooled
+
+FILE = "statistics.json"
+CONSTANT = 1e-12
+"""A column counts as constant if its deviation is below this share of its mean."""
+
+
+@dataclass(frozen=True, eq=False)
+class Statistics:
+    """Exact statistics over all sites' rows, as NumPy arrays with a value for each column. ε does not cover them.
+
+    Attributes:
+        count: The number of values that are not NaN. For `class_counts`, the number of rows in each class.
+        mean: The mean, or NaN without values.
+        variance: The population variance, as from `numpy.var`.
+        histogram: The counts between the `edges`, as from `numpy.histogram`, or None without bins.
+        edges: The edges of the bins, or None.
+        classes: The names of the classes of `class_counts`.
+        sites: The number of sites that took part.
+        withheld: How many of them left out values because of their `min_count`.
+    """
+
+    count: np.ndarray
+    mean: np.ndarray
+    variance: np.ndarray
+    histogram: np.ndarray | None
+    edges: np.ndarray | None
+    classes: tuple[str, ...]
+    sites: int
+    withheld: int
+
+    @property
+    def std(self) -> np.ndarray:
+        """The standard deviation."""
+        return np.sqrt(self.variance)
+
+    def standardize(self, values: Any) -> Any:
+        """Return `(values - mean) / std`. A constant column is only shifted.
+
+        Args:
+            values: A tensor, array or data frame with the columns last. Floats keep their type and device.
+
+        Raises:
+            DataError: The columns differ, or one has no values at any site.
+        """
+        if self.classes or not self.count.all():
+            raise DataError("a column has no mean, because its values are missing or withheld", "leave it out")
+        if self.mean.ndim and np.shape(values)[-1:] != self.mean.shape:
+            raise DataError(f"the values have the shape {list(np.shape(values))}", f"give {len(self.mean)} columns")
+        scale = np.where(self.std > CONSTANT * np.abs(self.mean), self.std, 1.0)
+        if isinstance(values, torch.Tensor):
+            scaled = (values.cpu().double() - torch.tensor(self.mean, device="cpu")) / torch.tensor(scale, device="cpu")
+            return scaled.to(values.device, values.dtype if values.is_floating_point() else torch.get_default_dtype())
+        result = (values - self.mean) / scale
+        return result.astype(values.dtype) if isinstance(values, np.ndarray) and values.dtype.kind == "f" else result
+
+
+class Stored(msgspec.Struct):
+    """The content of `statistics.json`: what a user of the model needs to prepare its inputs."""
+
+    declaration: Declaration = Declaration()
+    statistics: dict[str, Pooled] = {}
+
+
+def from_pooled(pooled: Pooled) -> Statistics:
+    query, cells = pooled.query, np.array(pooled.cells, np.int64)
+    if query.classes:
+        return Statistics(cells, np.empty(0), np.empty(0), None, None, query.classes, pooled.clients, pooled.withheld)
+    count = np.array(pooled.count, np.int64).reshape(query.shape)
+    mean, variance = (np.where(count, np.reshape(each, query.shape), np.nan) for each in (pooled.mean, pooled.variance))
+    histogram = cells.reshape(*query.shape, -1) if query.edges else None
+    edges = np.array(query.edges[0] if len(query.edges) == 1 else query.edges) if query.edges else None
+    return Statistics(count, mean, variance, histogram, edges, (), pooled.clients, pooled.withheld)
+
+
+def read(folder: str | os.PathLike[str]) -> dict[str, Statistics]:
+    """Return the statistics in a run folder or a site's study folder by name. Raises JobError if they are damaged."""
+    return {name: from_pooled(pooled) for name, pooled in load(Path(folder).expanduser()).statistics.items()}
+
+
+def load(folder: Path) -> Stored:
+    try:
+        return msgspec.json.decode((folder / FILE).read_bytes(), type=Stored)
+    except FileNotFoundError:
+        return Stored()
+    except (OSError, msgspec.DecodeError) as error:
+        raise JobError(f"cannot read {folder / FILE}: {error}", "restore it from a backup") from None
+
+
+def write(folder: Path, declaration: Declaration, statistics: Mapping[str, Pooled]) -> None:
+    """Replace the file, or remove it if there is nothing to store. Raises SaveError."""
+    if (stored := Stored(declaration, dict(statistics))) == Stored():
+        (folder / FILE).unlink(missing_ok=True)
+        return
+    with atomic_write(folder / FILE) as temporary:
+        temporary.write_bytes(msgspec.json.format(msgspec.json.encode(stored)) + b"\n")
