@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+from cyclopts import Parameter
 
 from paceline.cli.shared import Json, plain_console
 from paceline.errors import JobError
@@ -34,15 +36,22 @@ def show(folder: str, /, *, json_: Json = False) -> int:
     return 0
 
 
-def export(folder: str, out: str, /) -> int:
+def export(folder: str, out: str, /, *, best: Annotated[bool, Parameter(negative=())] = False) -> int:
     """Write the weights of a run, FOLDER, to OUT: the final ones, or else those of its newest checkpoint.
 
     OUT is a safetensors file. For a Hugging Face model it may be a folder, which from_pretrained loads.
+
+    Args:
+        folder: The run folder, runs/NAME.
+        out: The file or folder to write.
+        best: Write a federation's best model, as chosen by its `maximize` or `minimize` setting.
     """
     from paceline.artifacts.export import export as write
 
     run = _federated_run(folder)
-    print(f"{out}: {run.export(out) if run else write(Path(folder), Path(out))}")
+    if best and not run:
+        raise JobError(f"--best needs the run folder of a federation, and {folder!r} is not one", "leave --best out")
+    print(f"{out}: {run.export(out, best=best) if run else write(Path(folder), Path(out))}")
     return 0
 
 

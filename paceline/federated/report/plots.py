@@ -1,7 +1,8 @@
-"""The six panels of a federation's report."""
+"""The panels of a federation's report."""
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +17,38 @@ from paceline.federated.report.history import History
 MAX_BARS = 16
 """More clients than this are shown as a histogram."""
 
+MAX_LABELLED_CLASSES = 12
+
 
 def draw(history: History, summary: dict[str, Any], path: Path, metric: str | None) -> None:
     """Save the report as a PNG. Without differential privacy, a second metric takes the place of ε."""
     names = list(dict.fromkeys(name for each in history.evaluations + history.rounds for name in each["metrics"]))
     if metric is not None and metric not in names:
         raise JobError(f"no client has reported {metric!r}", nearest(metric, names))
+    metric = metric or (history.best or {}).get("metric")
     first, *others = sorted(names, key=lambda name: (name != metric, "acc" not in name.lower())) or ["metrics"]
-    figure, (curve, spread, third, cohorts, traffic, busy) = make_figure(6)
-    _metric(curve, history, first)
+    others.sort(key=lambda name: "loss" not in name.lower())
+    name, matrix = next(iter(text.confusion_matrices(summary).items()), ("", []))
+    roc = summary["arrays"].get(name.removesuffix("confusion") + "roc") if len(matrix) == 2 else None
     values = {client: metrics[first] for client, metrics in history.client_metrics.items() if first in metrics}
+    if not history.rounds and history.evaluations:
+        figure, panels = make_figure(1 + bool(matrix) + bool(roc))
+        spread, extra = panels[0], panels[1:]
+    else:
+        figure, panels = make_figure(8 if matrix else 6)
+        spread, extra = panels[1], panels[3::4]
+        _training([*panels[:3], *panels[4:7]] if matrix else panels, history, summary, first, others)
     _across_clients(spread, values, f"{first} across clients, last evaluation", first)
+    if matrix:
+        _confusion(extra[0], name, matrix)
+    for axes in extra[1:]:
+        _roc(axes, roc)
+    save(figure, path, text.headline(summary))
+
+
+def _training(panels: Any, history: History, summary: dict[str, Any], first: str, others: list[str]) -> None:
+    curve, _, third, cohorts, traffic, busy = panels
+    _metric(curve, history, first)
     spent = {
         f"{label} at δ {summary['delta']:g}": {each["round"]: each[key] for each in history.rounds if key in each}
         for key, label in text.EPSILONS.items()
@@ -41,7 +63,6 @@ def draw(history: History, summary: dict[str, Any], path: Path, metric: str | No
     _traffic(traffic, sorted(history.rounds + history.evaluations, key=lambda each: each["round"]))
     unit = f"{'virtual ' * summary['simulated']}seconds spent on delivered updates, of {summary['seconds']:,.4g}"
     _across_clients(busy, history.busy_s, "Clients' busy time", unit)
-    save(figure, path, text.headline(summary))
 
 
 def _metric(axes: Any, history: History, name: str) -> None:
@@ -49,18 +70,51 @@ def _metric(axes: Any, history: History, name: str) -> None:
         return {each["round"]: each["metrics"][name] for each in events if name in each["metrics"]}
 
     _lines(axes, {"global model": curve(history.evaluations), "during local training": curve(history.rounds)})
+    if (best := history.best) and best["metric"] == name:
+        axes.plot(best["round"], best["value"], "*", markersize=12, color=COLOURS[2], label="best model")
     _label(axes, f"{name} by round", "round", name, "no client has called worker.report()")
 
 
 def _participation(axes: Any, rounds: list[Event]) -> None:
+    """Stack each attempt's clients. The attempts of one round share its width."""
+    attempts = Counter(each["round"] for each in rounds)
+    edges = [number - 0.5 + index / count for number, count in attempts.items() for index in range(count)]
+    layers = {
+        "applied updates": [each["updates"] * (each["status"] == "applied") for each in rounds],
+        "dropouts": [each["dropouts"] for each in rounds],
+        "rejected": [each["rejected"] for each in rounds],
+        "offline": [len(each.get("offline", ())) for each in rounds],
+        "updates not applied": [each["updates"] * (each["status"] != "applied") for each in rounds],
+    }
     bottom = np.zeros(len(rounds))
-    for key, colour in zip(("updates", "dropouts", "rejected"), COLOURS, strict=False):
-        if any(counts := [each[key] for each in rounds]):
-            edges = [rounds[0]["round"] - 0.5, *(each["round"] + 0.5 for each in rounds)]
-            axes.stairs(bottom + counts, edges, baseline=bottom, fill=True, color=colour, label=key)
-            bottom = bottom + counts
-    axes.set_ylim(0, 1.25 * bottom.max(initial=1))  # The legend goes above the bars.
+    for (label, counts), colour in zip(layers.items(), (*COLOURS[:4], "#BBBBBB"), strict=True):
+        if any(counts):
+            top = bottom + counts
+            axes.stairs(top, [*edges, max(attempts) + 0.5], baseline=bottom, fill=True, color=colour, label=label)
+            bottom = top
+    axes.set_ylim(0, 1.4 * bottom.max(initial=1))  # The legend goes above the bars.
     _label(axes, "Updates and dropouts", "round", "clients")
+
+
+def _confusion(axes: Any, name: str, matrix: list[list[int]]) -> None:
+    counts = np.array(matrix)
+    shares = counts / counts.sum(axis=1, keepdims=True).clip(1)
+    axes.imshow(shares, cmap="Blues", vmin=0, vmax=1, aspect="auto")
+    if len(counts) <= MAX_LABELLED_CLASSES:
+        axes.set(xticks=range(len(counts)), yticks=range(len(counts)))
+        for (row, column), count in np.ndenumerate(counts):
+            colour = "white" if shares[row, column] > 0.6 else "black"
+            axes.text(column, row, count, ha="center", va="center", color=colour, fontsize=12 - len(counts) // 2)
+    _label(axes, f"{name} matrix, last evaluation", "predicted class", "label")
+
+
+def _roc(axes: Any, roc: Any) -> None:
+    if np.ndim(roc) != 2 or len(roc) != 2:
+        axes.set_visible(False)
+        return
+    axes.plot([0, 1], [0, 1], ":", color="#999999")
+    axes.plot(*roc, color=COLOURS[0])
+    _label(axes, "Pooled ROC curve, last evaluation", "false positive rate", "true positive rate")
 
 
 def _traffic(axes: Any, events: list[Event]) -> None:
