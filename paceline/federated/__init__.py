@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from paceline.federated import partitions, privacy
     from paceline.federated.boundary import Limits
+    from paceline.federated.deployment.enrolment import enrol
     from paceline.federated.deployment.joining import join
     from paceline.federated.deployment.keys import add_site, list_sites, revoke_site
+    from paceline.federated.deployment.lasting_site import run_site
     from paceline.federated.deployment.serving import Federation, serve
     from paceline.federated.report import FederatedRun
     from paceline.federated.settings import Settings
@@ -24,6 +26,8 @@ _HOMES = {
     "simulate": "simulation",
     "serve": "deployment.serving",
     "join": "deployment.joining",
+    "enrol": "deployment.enrolment",
+    "run_site": "deployment.lasting_site",
     "add_site": "deployment.keys",
     "list_sites": "deployment.keys",
     "revoke_site": "deployment.keys",
@@ -45,11 +49,13 @@ __all__ = [
     "SimulatedRun",
     "Statistics",
     "add_site",
+    "enrol",
     "join",
     "list_sites",
     "partitions",
     "privacy",
     "revoke_site",
+    "run_site",
     "serve",
     "simulate",
 ]

@@ -4,82 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import json
-import multiprocessing
-import os
 import re
-import shlex
 import signal
 from collections.abc import Iterator
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
 from tests.scripts import deployed_site
-from tests.support import raw_events
-from tests.support.deployment import WAIT_S, wait_for
-
-SITES = ("north", "east", "south")
-SCRIPT = "tests.scripts.deployed_site:train"
-
-
-class Hosts:
-    """Runs each host's commands in its own folder."""
-
-    def __init__(self, root: Path) -> None:
-        self.root, self.run = root, root / "server/runs/study"
-        self.processes: dict[str, BaseProcess] = {}
-        for name in ("server", "laptop", *SITES):
-            (root / name).mkdir()
-
-    def start(self, host: str, command: str) -> None:
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([deployed_site.__name__])
-        process = context.Process(target=deployed_site.main, args=(self.root / host, shlex.split(command)))
-        process.start()
-        self.processes[host] = process
-
-    def deliver_key(self, site: str) -> None:
-        wait_for((self.run / f"keys/{site}.key").exists)
-        (self.run / f"keys/{site}.key").rename(self.root / site / f"{site}.key")
-
-    def join(self, site: str) -> None:
-        self.start(site, f"join {SCRIPT} --key {site}.key --data . --seed 7")
-
-    def launch(self, flags: str) -> None:
-        self.start("server", f"serve --name study --sites {','.join(SITES)} {flags}")
-        for site in reversed(SITES):
-            self.deliver_key(site)
-            self.join(site)
-
-    def expect_exit(self, host: str, code: int = 0, after: int = 0) -> str:
-        process = self.processes[host]
-        if after:
-            os.kill(process.pid, after)
-        process.join(WAIT_S)
-        output = (self.root / host / "output").read_text()
-        assert process.exitcode == code, output
-        return output
-
-    def events(self, kind: str) -> list[dict]:
-        return list(raw_events.stream(self.run / "events/server.jsonl", kind))
-
-    def assert_same_weights(self, simulated: Path) -> None:
-        for host in self.processes:
-            self.expect_exit(host)
-        expected = load_file(simulated / "model.safetensors")
-        for folder in (self.run, *(self.root / site / f"{site}.site" for site in SITES)):
-            torch.testing.assert_close(load_file(folder / "model.safetensors"), expected, rtol=0, atol=0)
+from tests.support.deployment import wait_for
+from tests.support.hosts import SCRIPT, SITES, Hosts
 
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
-    yield (hosts := Hosts(tmp_path))
-    for process in hosts.processes.values():
-        process.kill()
-        process.join(WAIT_S)
+    with contextlib.closing(Hosts(tmp_path)) as hosts:
+        yield hosts
 
 
 @pytest.mark.parametrize(
@@ -110,7 +50,13 @@ def test_three_sites_give_the_simulations_weights_across_restarts(
 def test_marked_records_stay_at_their_site(hosts: Hosts) -> None:
     (hosts.root / "north/fail-2").touch()
     (hold := hosts.root / "east/hold-3").touch()
+    (broken := hosts.root / "south/fail-check").touch()
     hosts.launch("--rounds 4")
+    assert re.search(r"south +dry run +ValueError", hosts.expect_exit("server", 1))
+    assert deployed_site.marks(2)[0] in hosts.expect_exit("south", 1)
+    broken.unlink()
+    hosts.start("server", "serve --resume runs/study")
+    hosts.join("south")
     wait_for((hosts.root / "east/reached-3").exists)
     assert "federate serve --resume" in hosts.expect_exit("server", 75, after=signal.SIGTERM)
     hosts.expect_exit("east", 143, after=signal.SIGTERM)
@@ -121,17 +67,23 @@ def test_marked_records_stay_at_their_site(hosts: Hosts) -> None:
     outputs = {host: hosts.expect_exit(host) for host in hosts.processes}
 
     assert [event["updates"] for event in hosts.events("round")] == [3, 2, 3, 3]
-    assert [(event["client"], event["reason"]) for event in hosts.events("dropout")] == [("north", "ValueError")]
+    assert [(event["client"], event["reason"]) for event in hosts.events("dropout")] == [
+        ("south", "ValueError"),
+        ("north", "ValueError"),
+    ]
+    assert {event["name"] for event in hosts.events("statistics")} == {"features", "labels"}
     assert deployed_site.marks(0)[0] in outputs["north"]
     frames = (hosts.root / "server/frames").read_bytes()
     assert b"ValueError" in frames
-    assert b"declared_loss" in frames
+    assert all(sent in frames for sent in (b"declared_loss", b"chol", b"description", b"sums"))
     files = {path.relative_to(hosts.root): path.read_bytes() for path in hosts.root.rglob("*") if path.is_file()}
     for index, site in enumerate(SITES):
         text, features = deployed_site.marks(index)
         secret = json.loads(files[Path(site, f"{site}.key")])["secret"]
         for mark in (text.encode(), features.numpy().tobytes(), secret.encode()):
             assert {path.parts[0] for path, content in files.items() if mark in content} == {site}
+        for mark in (features.double().numpy().tobytes(), f"{features[0]:.9f}"[:-1].encode()):
+            assert {path.parts[0] for path, content in files.items() if mark in content} <= {site}
 
 
 def test_one_file_configures_both_modes_and_sites_keep_their_own_arguments(hosts: Hosts) -> None:

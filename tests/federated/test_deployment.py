@@ -297,7 +297,7 @@ def test_join_explains_why_it_ends(federation: Federation) -> None:
         ("serve --lease-s 0", "lease_s"),
         ("serve --runds 3", "--rounds"),
         ("serve --rounds", "rounds"),
-        ("serve --args.lr 1", "--args.lr"),
+        ("serve --args.day 2020-01-01", "args.day"),
         ("serve train.py", "each site"),
         ("serve --resume .", "sites.json"),
         ("add . a", "sites.json"),

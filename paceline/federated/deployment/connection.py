@@ -11,17 +11,27 @@ from typing import Any
 
 from paceline.comm.transport import EventLoop, Link, ask, connect_to_server
 from paceline.comm.transport.tls import WRONG_CERTIFICATE
-from paceline.errors import AddressError, AuthError, FrameError, ModelError, ServerLost, TimedOut
+from paceline.errors import AddressError, AuthError, FrameError, ModelError, PacelineError, ServerLost, TimedOut
 from paceline.federated import messages as m
 from paceline.federated.deployment import wire
 from paceline.federated.deployment.keys import SiteKey
+from paceline.runtime.doctor.connection import NEW_KEY, OTHER_ENROLMENT
+
+
+class OtherEnrolment(AuthError):
+    """What listens at the server's address has another certificate than the key names."""
+
+
+class SessionOver(PacelineError):
+    """The server no longer runs the session that a site has asked to join."""
 
 
 class Connection:
     """An admitted link. Its methods raise ServerLost if reconnecting may help, and AuthError if it cannot."""
 
-    def __init__(self, key: SiteKey) -> None:
-        sock, self._lease_s = handshake(key)
+    def __init__(self, key: SiteKey, session: str | None = None) -> None:
+        sock, welcome = handshake(key, session=session)
+        self._lease_s, self.session = welcome.lease_s, welcome.session
         self._inbox: queue.SimpleQueue[tuple[wire.Request, memoryview | None] | Exception] = queue.SimpleQueue()
         self._silence, self._period_s = wire.Silence(), wire.heartbeat_period_s(self._lease_s)
         self._max_answer_bytes = 0
@@ -75,18 +85,36 @@ class Connection:
             self._link.close(TimeoutError(f"no heartbeat for {self._lease_s:g} s"))
 
 
-def handshake(key: SiteKey, version: int = wire.VERSION) -> tuple[socket.socket, float]:
-    """Return an admitted socket and the server's `lease_s`. Raises ServerLost or AuthError."""
+def handshake(
+    key: SiteKey, version: int = wire.VERSION, session: str | None = None
+) -> tuple[socket.socket, wire.Welcome]:
+    """Return an admitted socket and the server's greeting. Raises ServerLost, AuthError or SessionOver."""
+    sock, reply = _greet(key, wire.Join(version, key.name, key.secret, session))
+    if isinstance(reply, wire.Study):
+        sock.close()
+        raise SessionOver("the server has been restarted")
+    return sock, reply
+
+
+def current_study(key: SiteKey) -> wire.Study:
+    """Ask which study is running, without joining it. Raises ServerLost or AuthError."""
+    sock, reply = _greet(key, wire.Join(wire.VERSION, key.name, key.secret, session=""))
+    sock.close()
+    if not isinstance(reply, wire.Study):
+        raise ServerLost("the server did not name its study")
+    return reply
+
+
+def _greet(key: SiteKey, join: wire.Join) -> tuple[socket.socket, wire.Welcome | wire.Study]:
     with contextlib.ExitStack() as on_error:
         try:
             sock = on_error.enter_context(connect_to_server(key.server, key.token, wire.HANDSHAKE_S))
-            join = wire.Join(version, key.name, key.secret)
-            reply = ask(sock, join, wire.FROM_SERVER, (wire.Welcome, wire.Refused), wire.HANDSHAKE_S)
+            reply = ask(sock, join, wire.FROM_SERVER, (wire.Welcome, wire.Study, wire.Refused), wire.HANDSHAKE_S)
         except (AddressError, AuthError, FrameError, TimedOut) as error:
             if WRONG_CERTIFICATE in error.what:
-                raise
+                raise OtherEnrolment(f"{OTHER_ENROLMENT}: {error.what}", NEW_KEY) from None
             raise ServerLost(error.what) from None  # A server that is busy or restarting also breaks off handshakes.
         if isinstance(reply, wire.Refused):
             raise AuthError(reply.what, reply.fix)
         on_error.pop_all()
-    return sock, reply.lease_s
+    return sock, reply

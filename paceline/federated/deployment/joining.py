@@ -17,9 +17,10 @@ from paceline.artifacts import folder_lock
 from paceline.config.values import convert
 from paceline.errors import Interrupted, JobError, PacelineError, ServerLost, TrainError
 from paceline.federated import messages as m
-from paceline.federated.boundary import Limits
+from paceline.federated.boundary import LimitError, Limits
 from paceline.federated.deployment import keys, local_rank
-from paceline.federated.deployment.connection import Connection
+from paceline.federated.deployment.connection import Connection, current_study
+from paceline.federated.report.text import printable
 from paceline.federated.site import Site, seeds
 from paceline.runtime.process.preemption import use_exit_codes
 from paceline.runtime.process.setup import on_sigterm
@@ -29,6 +30,9 @@ from paceline.train.device import assign_device
 logger = logging.getLogger(__name__)
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
+
+POLL_S = 1.0
+"""The time between two questions for the server's current study."""
 
 
 def join(
@@ -46,27 +50,30 @@ def join(
     """Take part in a federation as one site, and return when it ends. The site opens no port.
 
     An exception in `train` is logged here and costs the site that round. After a restart, the same call continues.
+    If the study pauses because of another site, this one waits for it to resume.
 
     Args:
         train: The train function, or `script.py:function`.
         key: The site's key file, which holds its name and the server's address.
         data: The value of `worker.data`.
-        args: The values of `worker.args`.
+        args: The values of `worker.args`. They take precedence over the server's.
         folder: The place for the site's state, spent privacy budget, log and model; by default `NAME.site` beside
             the key file.
         limits: The site's conditions for taking part.
         seed: Reproduces a simulation with this seed. By default the site's seeds are secret.
         address: The server's HOST:PORT, if it differs from the key file's.
-        reconnect_s: How long to keep trying whenever the server is unreachable.
+        reconnect_s: How long to keep trying whenever the server is unreachable, or the study is paused.
 
     Returns:
-        The safetensors file with the final model, including this site's local layers.
+        The safetensors file with the final model, including this site's local layers. A study without a model gives
+        the file of its statistics.
 
     Raises:
         JobError, ScriptError: An argument is invalid, or another process uses the folder.
-        AuthError: The key is revoked or used elsewhere, or the server has another certificate or protocol version.
+        AuthError: The key is revoked or used elsewhere, or the server has another enrolment or protocol version.
         ServerLost: The server was unreachable for `reconnect_s`.
-        TrainError: The federation ended without a model for this site, or the site failed in all of its rounds.
+        TrainError: The study ended without a model for this site or without an update from it, paused because of this
+            site, or was not resumed.
         Interrupted: The process received SIGTERM.
     """
     loading.stop_loading()
@@ -74,42 +81,82 @@ def join(
     site_key = keys.read(key, keys.SiteKey, "a site's key").at(address)
     if not (patience_s := convert("reconnect_s", float, reconnect_s)) >= 0:
         raise JobError(f"reconnect_s = {reconnect_s}", "give a time of 0 or more")
-    folder = Path(folder or key.with_name(f"{site_key.name}.site")).expanduser().absolute()
-    with _own_device(site_key) as index, _loaded(train, seed) as function:
-        site = Site(
-            function, site_key.name, data=data, args=args, folder=folder, limits=limits, seed=seed, local_rank=index
-        )
+    folder = site_folder(key, site_key, folder)
+    with own_device(site_key) as index, _loaded(train, seed) as (function, file):
+        given = {"data": data, "args": args, "limits": limits, "seed": seed, "script_file": file}
+        site = Site(function, site_key.name, folder=folder, local_rank=index, server=site_key.label, **given)
         driver = SiteDriver(site, site_key, patience_s)
         use_exit_codes()
         with folder_lock.locked(folder), on_sigterm(driver.terminate):
-            driver.run()
-    return folder / "model.safetensors"
+            while (finish := driver.work()).paused and not finish.blamed:
+                driver.wait_for_resume(finish)
+            return driver.conclude(finish)
+
+
+def site_folder(key_file: Path, key: keys.SiteKey, given: str | os.PathLike[str] | None) -> Path:
+    return Path(given or key_file.with_name(f"{key.name}.site")).expanduser().absolute()
 
 
 class SiteDriver:
-    """Passes the server's messages to a `Site`, and reconnects when the link fails."""
+    """Passes the messages of one study to a `Site`, and reconnects when the link fails.
 
-    def __init__(self, site: Site, key: keys.SiteKey, reconnect_s: float) -> None:
-        self._site, self._key, self._reconnect_s = site, key, reconnect_s
+    Call `work`, and pass its result to `wait_for_resume` or `conclude`. With a `session`, the driver joins only that
+    start of the server, and raises SessionOver if it finds another.
+    """
+
+    def __init__(self, site: Site, key: keys.SiteKey, reconnect_s: float, session: str | None = None) -> None:
+        self._site, self._key, self._reconnect_s, self._only_session = site, key, reconnect_s, session
         self._pid, self._is_terminated = os.getpid(), False
         self._last_error: Exception | None = None
+        self._session, self._run = "", ""
 
-    def run(self) -> None:
+    def work(self) -> m.Finish:
+        """Answer the server until the study ends or pauses."""
         while True:
             with contextlib.closing(self._connect()) as connection:
                 logger.info("joined %s as %s, with state in %s", self._key.address, self._key.name, self._site.folder)
+                self._session = connection.session
                 try:
-                    while not isinstance(message := connection.receive(), m.Finish):
+                    while not isinstance(message := self._receive(connection), m.Finish):
                         connection.answer(self._handle(message))
-                    break
+                    return message
                 except ServerLost as lost:
                     logger.warning("%s", lost)
             time.sleep(MIN_PAUSE_S)
-        self._handle(message)
-        if self._site.error or not message.weights or (self._last_error and not message.accepted):
-            missing = "a model for" if self._site.error or not message.weights else "an update from"
-            fix = f"the site's last error was {self._last_error!r}" if self._last_error else "see the server's log"
-            raise TrainError(f"the federation ended without {missing} site {self._key.name}", fix) from self._last_error
+
+    def wait_for_resume(self, finish: m.Finish) -> None:
+        """Return once a paused study's server has started again. Raises TrainError after `reconnect_s`."""
+        self._handle(finish)
+        logger.warning("%s\nwaiting up to %g s for the server to resume", _pause(finish), self._reconnect_s)
+        until_s = time.monotonic() + self._reconnect_s
+        while (left_s := until_s - time.monotonic()) > 0:
+            time.sleep(min(left_s, POLL_S))
+            with contextlib.suppress(ServerLost):
+                if current_study(self._key).session != self._session:
+                    self._last_error = None
+                    return
+        raise TrainError(_pause(finish), "join again when the server's operator has resumed it")
+
+    def conclude(self, finish: m.Finish) -> Path:
+        """Save the final model, and return its file. Raises TrainError if the study has failed for this site."""
+        site = self._site
+        self._handle(finish)
+        error = self._last_error
+        logged = f"the site's last error was {type(error).__name__}: {error}" if error else ""
+        if finish.paused and isinstance(error, LimitError) and error.what in finish.paused:
+            logged = ""
+        cause = "; ".join(filter(None, [site.refusal, logged]))
+        if finish.paused:
+            resume = (
+                "this site joins again when the study resumes" if self._only_session else "fix that, and join again"
+            )
+            raise TrainError(_pause(finish), "; ".join(filter(None, [cause, resume]))) from error
+        if site.error or site.model_file is None:
+            what = f"the federation ended without a model for site {site.name}"
+            raise TrainError(what, cause or "see the server's log") from error
+        if cause and not finish.accepted:
+            raise TrainError(f"the federation ended without an update from site {site.name}", cause) from error
+        return site.model_file
 
     def terminate(self) -> None:
         """Handle SIGTERM. The site's state is always on disk, so there is nothing to save."""
@@ -123,7 +170,7 @@ class SiteDriver:
         until_s, pause_s = time.monotonic() + self._reconnect_s, MIN_PAUSE_S
         while True:
             try:
-                return Connection(self._key)
+                return Connection(self._key, self._only_session)
             except ServerLost as lost:
                 if (left_s := until_s - time.monotonic()) <= 0:
                     fix = "`paceline doctor --key FILE` tests each step of the connection"
@@ -131,7 +178,16 @@ class SiteDriver:
                 if pause_s == MIN_PAUSE_S:
                     logger.warning("%s; retrying for %g s", lost, self._reconnect_s)
             time.sleep(min(pause_s, left_s))
-            pause_s = min(1.5 * pause_s, MAX_PAUSE_S)
+            pause_s = min(1.5 * pause_s, POLL_S if self._only_session else MAX_PAUSE_S)
+
+    def _receive(self, connection: Connection) -> Any:
+        """Return the next message. Studies share an address, but this site's operator has agreed to only one."""
+        if isinstance(message := connection.receive(), m.Task):
+            if self._run not in ("", message.run):
+                what = f"the server has left this site's study unfinished, and now runs {printable(message.study)}"
+                raise TrainError(what, "join again to take part in that one")
+            self._run = message.run
+        return message
 
     def _handle(self, message: Any) -> list[m.Message]:
         answers = self._site.handle(message)
@@ -151,25 +207,32 @@ class SiteDriver:
         return answers
 
 
+def _pause(finish: m.Finish) -> str:
+    reason = "\n".join(map(printable, finish.paused.splitlines()))
+    return f"the study has paused{' because of this site' if finish.blamed else ''}: {reason}"
+
+
 @contextlib.contextmanager
-def _own_device(key: keys.SiteKey) -> Iterator[int]:
+def own_device(key: keys.SiteKey) -> Iterator[int]:
     with local_rank.reserved(key.fingerprint) as index:
         assign_device(index)
         yield index
 
 
 @contextlib.contextmanager
-def _loaded(train: Callable[[Any], Any] | str | os.PathLike[str], seed: int | None) -> Iterator[Callable[[Any], Any]]:
-    """Yield the train function. A script is the main module only during the block."""
+def _loaded(
+    train: Callable[[Any], Any] | str | os.PathLike[str], seed: int | None
+) -> Iterator[tuple[loading.TrainFunction, Path | None]]:
+    """Yield the train function and its script's file. A script is the main module only during the block."""
     if not isinstance(train, str | os.PathLike):
         loading.check(train)
-        yield train
+        yield train, None
         return
     script, before = loading.parse(os.fspath(train)), (sys.path[:], sys.modules["__main__"])
     try:
         sys.path[:] = script.search_path(sys.path)
         if seed is not None:
             seeds.apply(seed)  # The script may draw its data when it is imported.
-        yield loading.load.__wrapped__(script)
+        yield loading.load.__wrapped__(script), Path(script.file) if script.file else None
     finally:
         sys.path[:], sys.modules["__main__"] = before

@@ -1,6 +1,6 @@
 """The server's credentials, the list of sites, and the key file that each site receives.
 
-Sites are managed only through the run folder, so no network message can add or revoke one.
+Sites are managed only through the enrolment's folder, so no network message can add or revoke one.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import hashlib
 import os
 import re
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -26,15 +26,16 @@ from paceline.comm.transport.address import endpoints_of, with_endpoints
 from paceline.comm.transport.advertised_address import prefer_loopback
 from paceline.comm.transport.tls import Identity, fingerprint
 from paceline.errors import JobError, nearest
-from paceline.user_input import read_json
 
 CREDENTIALS = "credentials"
 SITES = "sites.json"
 KEYS = "keys"
+STUDY = "enrolment.json"
+LAST_STUDY = "last_study.json"
 NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\Z"
 REVOKED = "revoked"
 
-_Secret = TypeVar("_Secret")
+_Value = TypeVar("_Value")
 
 
 class Credentials(Struct, frozen=True):
@@ -55,6 +56,14 @@ class Credentials(Struct, frozen=True):
         return f"Credentials({self.address!r}, ...)"
 
 
+class StudyRecord(Struct, frozen=True):
+    """What a run folder remembers of a shared enrolment. `changes` are the study's own values for `Credentials`."""
+
+    enrolment: str
+    sites: list[str] = []
+    changes: dict[str, str | int | float] = {}
+
+
 class SiteKey(Struct, frozen=True):
     """The content of a key file. A site shows `secret` only to a server whose certificate has this `fingerprint`."""
 
@@ -68,6 +77,11 @@ class SiteKey(Struct, frozen=True):
     def server(self) -> str:
         """The server's address for the transport."""
         return f"tls:{self.address}#{self.fingerprint}"
+
+    @property
+    def label(self) -> str:
+        """The server's name in a site's log."""
+        return f"{self.address}#{self.fingerprint}"
 
     def at(self, address: str = "") -> SiteKey:
         """Return the key with another `address`, or with its own as this host should dial it. Raises JobError."""
@@ -84,16 +98,16 @@ def add_site(folder: str | os.PathLike[str], name: str) -> Path:
     """Create a site's key. A running server accepts it at once, and the other keys stay valid.
 
     Args:
-        folder: The server's run folder.
+        folder: The enrolment, or a study's run folder.
         name: Up to 64 letters, digits, dots, hyphens and underscores. A revoked name gets a new key.
 
     Returns:
-        The key file, `keys/NAME.key` in the run folder. Move it to the site: the server needs only its hash.
+        The key file, `keys/NAME.key` in the enrolment. Move it to the site: the server needs only its hash.
 
     Raises:
         JobError: The name is invalid or in use, or the folder is not a server's.
     """
-    folder = Path(folder).expanduser()
+    folder = enrolment_of(folder)
     with _editing(folder) as sites:
         check_names([*(each for each in sites if (each, sites[each]) != (name, REVOKED)), name])
         server = read_credentials(folder)
@@ -109,13 +123,13 @@ def revoke_site(folder: str | os.PathLike[str], name: str) -> None:
     """Invalidate a site's key. A running server disconnects the site, and takes no further update from it.
 
     Args:
-        folder: The server's run folder.
+        folder: The enrolment, or a study's run folder.
         name: The site's name.
 
     Raises:
         JobError: There is no such site, or the folder is not a server's.
     """
-    folder = Path(folder).expanduser()
+    folder = enrolment_of(folder)
     with _editing(folder) as sites:
         if name not in sites:
             raise JobError(f"{folder} has no site {name!r}", nearest(name, list(sites)))
@@ -127,7 +141,7 @@ def list_sites(folder: str | os.PathLike[str]) -> dict[str, str]:
     """Describe the sites of a federation, in the order in which they were added.
 
     Args:
-        folder: The server's run folder.
+        folder: A study's run folder, or an enrolment, which stands for its last study.
 
     Returns:
         Each site's last recorded status by name: "invited", "connected", "disconnected" or "revoked".
@@ -135,9 +149,10 @@ def list_sites(folder: str | os.PathLike[str]) -> dict[str, str]:
     Raises:
         JobError: The folder is not a server's.
     """
-    folder = Path(folder).expanduser()
-    sites, status = read_sites(folder), dict[str, str]()
-    for event in replay(folder / "events/server.jsonl", ev.Connected, ev.Disconnected, ev.Resume):
+    sites, status = read_sites(enrolment_of(folder)), dict[str, str]()
+    for event in replay(
+        last_study(Path(folder).expanduser()) / "events/server.jsonl", ev.Connected, ev.Disconnected, ev.Resume
+    ):
         if isinstance(event, ev.Connected | ev.Disconnected):
             status[event.client] = ev.kind_of(type(event))
         else:
@@ -145,11 +160,36 @@ def list_sites(folder: str | os.PathLike[str]) -> dict[str, str]:
     return {name: REVOKED if sites[name] == REVOKED else status.get(name, "invited") for name in sites}
 
 
+def study_record(folder: Path) -> StudyRecord | None:
+    return read_record(folder / STUDY, StudyRecord) if os.path.isfile(folder / STUDY) else None
+
+
+def enrolment_of(folder: str | os.PathLike[str]) -> Path:
+    """Return the shared enrolment of the study in `folder`, or else `folder` itself."""
+    folder = Path(folder).expanduser().absolute()
+    return Path(record.enrolment) if (record := study_record(folder)) else folder
+
+
+def last_study(folder: Path) -> Path:
+    """Return the run folder of the study that last used the enrolment `folder`, or else `folder` itself."""
+    return folder / read_record(folder / LAST_STUDY, str) if os.path.isfile(folder / LAST_STUDY) else folder
+
+
+def parse_names(sites: Sequence[str] | str) -> list[str]:
+    """Return the names in a list, or in a text with commas. Raises JobError."""
+    check_names(names := sites.replace(",", " ").split() if isinstance(sites, str) else list(sites))
+    return names
+
+
+def is_name(name: object) -> bool:
+    return isinstance(name, str) and bool(re.match(NAME, name))
+
+
 def check_names(names: Iterable[str]) -> None:
     """Raise JobError unless the names are valid and distinct, also as file names that ignore case."""
     seen = set()
     for name in names:
-        if not (isinstance(name, str) and re.match(NAME, name)):
+        if not is_name(name):
             raise JobError(f"invalid site name {name!r}", "use up to 64 letters, digits, dots, hyphens and underscores")
         if name.lower() in seen:
             raise JobError(f"there is already a site {name!r}", "choose another name, or revoke it to replace its key")
@@ -175,22 +215,28 @@ def key_file(folder: Path, name: str) -> Path:
 def read_sites(folder: Path) -> dict[str, str]:
     """Return the digest of each site's secret, or `REVOKED`. Raises JobError."""
     require_server_folder(folder)
+    return read_record(folder / SITES, dict[str, str])
+
+
+def read_record(path: Path, kind: type[_Value]) -> _Value:
+    """Read a JSON file that the server has written, and that holds no secret. Raises JobError."""
     try:
-        return msgspec.convert(read_json(folder / SITES, "list of sites"), dict[str, str])
-    except msgspec.ValidationError as error:
-        raise JobError(f"{folder / SITES} is damaged: {error}", "restore it from a backup") from None
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
+        raise JobError(f"{path} is damaged: {error}", "restore it from a backup") from None
 
 
 def require_server_folder(folder: Path) -> None:
     if not os.path.isfile(folder / SITES):
-        raise JobError(f"{folder} has no {SITES}", "give the run folder of `paceline federate serve`")
+        fix = "give the folder of `paceline federate enrol`, or a run folder of `paceline federate serve`"
+        raise JobError(f"{folder} has no {SITES}", fix)
 
 
 def read_credentials(folder: Path) -> Credentials:
     return read(folder / CREDENTIALS, Credentials, "the server's credentials")
 
 
-def read(path: Path, kind: type[_Secret], what: str) -> _Secret:
+def read(path: Path, kind: type[_Value], what: str) -> _Value:
     """Read a private JSON file, which errors call `what`. Raises JobError."""
     try:
         return msgspec.json.decode(read_private(path, what), type=kind)

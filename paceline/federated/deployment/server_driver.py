@@ -5,14 +5,17 @@ from __future__ import annotations
 import hmac
 import logging
 import math
+import secrets
 import shlex
 import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, NoReturn
+
+from msgspec.structs import replace
 
 from paceline._version import __version__
 from paceline.comm.transport import EventLoop, Link
@@ -20,9 +23,11 @@ from paceline.costs.units import Seconds
 from paceline.errors import FrameError, JobError, TimedOut
 from paceline.federated import messages as m
 from paceline.federated.deployment import keys, wire
+from paceline.federated.deployment.enrolment import Enrolment
 from paceline.federated.report.text import printable
 from paceline.federated.run_folder import RunFolder
 from paceline.federated.server import Server
+from paceline.federated.server.rounds import MAX_NOTICES
 from paceline.log import notice
 
 logger = logging.getLogger(__name__)
@@ -58,9 +63,13 @@ class Peer:
 class ServerDriver:
     """Serves a run folder's federation in the thread that calls `run`."""
 
-    def __init__(self, folder: RunFolder, listener: socket.socket, credentials: keys.Credentials) -> None:
+    def __init__(
+        self, folder: RunFolder, listener: socket.socket, credentials: keys.Credentials, enrolment: Enrolment
+    ) -> None:
         self.server = folder.server(deployed=True)
-        self._folder, self._credentials = folder, credentials
+        self.server.restore_ledgers(enrolment.ledgers)
+        self._folder, self._credentials, self._enrolment = folder, credentials, enrolment
+        self._session = secrets.token_hex(16)
         self._sites: dict[str, str] = {}
         self._peers: dict[str, Peer] = {}
         self._waits = WaitMonitor(self.server, folder.path, credentials.timeout_s, time.monotonic())
@@ -103,26 +112,34 @@ class ServerDriver:
         elif not hmac.compare_digest(digest, self._sites.get(name, "")):
             notice(f"refused a key for {f'site {name}' if name in self._sites else 'an unknown site'}")
             _refuse(link, "the key is revoked, or does not belong to this site's name", NEW_KEY)
+        elif join.session not in (None, self._session):
+            script = PurePath(self.server.settings.script).name[:255]  # A site has no use for the server's folders.
+            is_open = self._enrolment.includes(name) and not self.server.done
+            link.send(wire.Study(self._session, self._folder.path.name, script, is_open))
+            link.close()
+        elif not self._enrolment.includes(name):
+            what = f"the study {self._folder.path.name} does not include site {name}"
+            _refuse(link, what, "keep the key for a later study, or ask the server's operator to extend --sites")
         else:
             if old := self._peers.get(name):
                 self._remove(old, "replaced")
                 _refuse(old.link, f"another process has joined as {name}", "run one process for each key")
             link.peer = self._peers[name] = Peer(name, digest, link)
-            link.send(wire.Welcome(self._credentials.lease_s))
+            link.send(wire.Welcome(self._credentials.lease_s, self._session))
             self._folder.write("connected", client=name)
             logger.info("site %s has connected (%d online)", name, len(self._peers))
             self._call(self.server.connect, name, time.monotonic())
 
     def _reload_sites(self) -> None:
         try:
-            sites = keys.read_sites(self._folder.path)
+            sites = keys.read_sites(self._enrolment.folder)
         except JobError as error:
             notice(f"{error.what}; the previous list of sites stays in force")
             return
         if sites == self._sites:
             return
         self._sites = sites
-        valid = [name for name in sites if sites[name] != keys.REVOKED]
+        valid = [name for name in sites if sites[name] != keys.REVOKED and self._enrolment.includes(name)]
         outdated = [peer for peer in self._peers.values() if sites.get(peer.name) != peer.digest]
         for peer in outdated:  # First of all, because each call of the server may send out a new model.
             self._remove(peer, "revoked")
@@ -170,16 +187,19 @@ class ServerDriver:
         except FrameError as error:
             peer.link.close(error)
             return
+        self.server.note_late(peer.name, message)  # The ledger is durable before the update can enter a model.
+        self.loop.run_blocking(self._enrolment.save_ledgers, self.server.ledgers)
         self._reload_sites()
-        if peer.waiting is not None:  # Another attempt at the same round must not take this answer for its own.
-            self.server.note_late(peer.name, message)
-        elif not peer.link.closed:
+        # A void round is attempted again under the same number, so the server cannot recognize a superseded answer.
+        if not peer.link.closed and peer.waiting is None:
             self._call(self.server.handle, peer.name, message, time.monotonic())
 
     def _call(self, method: Callable[..., list[tuple[str, Any]]], *args: Any) -> None:
         """Call the server and send its messages. Heartbeats go on while it aggregates and saves."""
         for name, message in self.loop.run_blocking(method, *args):
             if peer := self._peers.get(name):
+                if isinstance(peer.waiting, m.Task) and isinstance(message, m.Task):
+                    message = replace(message, notices=(peer.waiting.notices + message.notices)[-MAX_NOTICES:])
                 peer.waiting = message  # A straggler skips the requests that it has missed.
                 peer.is_finishing = isinstance(message, m.Finish)
                 if peer.is_finishing or not peer.is_busy:
@@ -274,7 +294,8 @@ class WaitMonitor:
         """Log a dropout, unless the site's previous one in that phase had the same reason."""
         if kind == "dropout" and self._last_dropout.get(key := (event["client"], event["phase"])) != event["reason"]:
             self._last_dropout[key] = event["reason"]
-            logger.info("%s", printable("round {round} ({phase}): site {client} dropped out: {reason}".format(**event)))
+            text = "round {round} ({phase}): site {client} dropped out: {reason}".format(**event)
+            logger.info("%s", printable(f"{text}: {event['detail']}" if event.get("detail") else text))
 
     def _describe(self, waited_s: float) -> str:
         server, waited = self._server, Seconds(round(waited_s))

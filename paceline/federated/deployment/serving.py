@@ -6,22 +6,19 @@ import contextlib
 import logging
 import math
 import os
-import secrets
 import shlex
-import socket
 import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import fields, replace
 
-from paceline.comm.endpoints import Endpoint, format_endpoints, read_endpoints
-from paceline.comm.transport import WILDCARD_HOSTS, bind, tls
-from paceline.comm.transport.advertised_address import advertised, loopback_warning
 from paceline.config.values import convert
 from paceline.errors import JobError, Suspended, TimedOut, TrainError
+from paceline.federated.deployment import enrolment as enrolments
 from paceline.federated.deployment import keys
+from paceline.federated.deployment.enrolment import Enrolment
 from paceline.federated.deployment.server_driver import ServerDriver
 from paceline.federated.report import FederatedRun, Progress
 from paceline.federated.run_folder import RunFolder
@@ -30,8 +27,6 @@ from paceline.runtime.process.preemption import deferring_sigterm, use_exit_code
 from paceline.runtime.script.loading import stop_loading
 
 logger = logging.getLogger(__name__)
-
-SET_BY_SITES = ("script", "argv", "args")
 
 
 class Federation:
@@ -50,7 +45,7 @@ class Federation:
 
     def key(self, name: str) -> Path:
         """Return the path to which a site's key file was written."""
-        return keys.key_file(self.folder, name)
+        return keys.key_file(keys.enrolment_of(self.folder), name)
 
     def wait(self, timeout_s: float | None = None) -> FederatedRun:
         """Wait for the end of the run. SIGTERM and Ctrl-C suspend it.
@@ -64,7 +59,7 @@ class Federation:
         Raises:
             Suspended: The run was suspended, and can be resumed.
             TimedOut: The run is still going on, or the server has stopped because too few sites were connected.
-            TrainError: Sites failed, and no round changed the model.
+            TrainError: The run has paused, because the check has failed or a round cannot be applied.
             SaveError: The run folder cannot be written.
         """
         server, fix = (
@@ -84,7 +79,7 @@ class Federation:
         if not server.done:
             raise Suspended(f"the federation was suspended after round {server.state.round}", fix)
         if server.failure:
-            raise TrainError(server.failure, "the log at that site has the details")
+            raise TrainError(server.failure.rstrip(), f"{server.fix}; then {fix}")
         return FederatedRun(self.folder)
 
     def stop(self) -> None:
@@ -115,6 +110,7 @@ class Federation:
 
 def serve(
     *,
+    enrolment: str | os.PathLike[str] = "",
     sites: Sequence[str] | str = (),
     listen: str = "",
     address: str = "",
@@ -128,84 +124,128 @@ def serve(
     """Start a federation's server in the background. It needs neither the script nor any data.
 
     Args:
-        sites: Names to create key files for, unless the run knows them. Their number is the default of `clients`.
+        enrolment: The folder of `enrol`, or an earlier study's run folder, whose address, keys and privacy ledgers
+            this study uses. By default the study makes new keys.
+        sites: With `enrolment`, the sites that take part; by default all. Otherwise names to create key files for,
+            unless the run knows them. Their number is the default of `clients`.
         listen: HOST:PORT to listen on, such as "0.0.0.0:7000". By default only this host can join.
         address: What sites dial, as HOST or HOST:PORT with commas. By default, all addresses that `listen` covers.
-        resume: A run folder to continue, with its settings, address, certificate and keys.
+        resume: A run folder to continue, with its settings, address, enrolment and sites.
         lease_s: The silence after which either side gives up a link; by default 120 s.
         timeout_s: The longest wait for enough sites to connect, or for a site's answer beyond `deadline_s`; by
             default 1 hour.
         max_model_bytes: The largest initial model that a site may send; by default 16 GB.
         progress: Print rounds, metrics and ε to stderr.
-        **settings: Fields of `Settings`, such as `rounds` and `algorithm`.
+        **settings: Fields of `Settings`, such as `rounds` and `algorithm`. `args` and `schedule` go to the sites
+            that allow them. `script` selects one of the scripts that a lasting site has listed.
 
     Returns:
         The server's handle. Call its `wait`, because the server ends with this process.
 
     Raises:
-        JobError: A setting or name is invalid, or the run folder is in use.
+        JobError: A setting or name is invalid, or the run folder or enrolment is in use.
         AddressError: The server cannot listen on that address.
     """
     stop_loading()
-    names = sites.replace(",", " ").split() if isinstance(sites, str) else list(sites)
-    keys.check_names(names)
-    if misplaced := [name for name in SET_BY_SITES if settings.get(name)]:
-        raise JobError(f"the server got `{misplaced[0]}`", "each site gives its own script and arguments to `join`")
-    if resume:
-        keys.require_server_folder(resume := Path(resume).expanduser())
-    credentials = (
-        keys.read_credentials(Path(resume))
-        if resume
-        else keys.Credentials(tls.make_identity(), secrets.token_bytes(32))
-    )
-    credentials = _with_limits(credentials, lease_s=lease_s, timeout_s=timeout_s, max_model_bytes=max_model_bytes)
+    names = keys.parse_names(sites)
+    if settings.get("argv"):
+        raise JobError("the server got `argv`", "each site chooses its script's command line; `args` can be sent")
+    _check_args(convert("args", dict[str, Any], settings.get("args", {})))
+    changes = _checked_limits(lease_s=lease_s, timeout_s=timeout_s, max_model_bytes=max_model_bytes)
+    run = Path(resume).expanduser().absolute() if resume else None
+    record = _shared_enrolment(run, enrolment, names)
     with contextlib.ExitStack() as resources:
-        listener, credentials = _listen(credentials, listen, address)
-        resources.enter_context(listener)
-        if resume:
-            folder = resources.enter_context(RunFolder.reopen(resume, True, **settings))
+        if record:
+            keys.require_server_folder(home := Path(record.enrolment))
+            resources.enter_context(enrolments.reserved(home))
+            shared = Enrolment(home, record.sites)
+            shared.require(names)
+            saved = replace(keys.read_credentials(home), **record.changes)
+            if names or not run:
+                settings = {"clients": len(shared.participants()) or Settings.clients} | settings
+        elif run:
+            keys.require_server_folder(run)
+            with enrolments.reserved(run):  # This names a later study that is using the run's keys and port.
+                saved = keys.read_credentials(run)
         else:
-            chosen = Settings.from_table({"clients": len(names) or Settings.clients} | settings)
-            folder = resources.enter_context(RunFolder.create(chosen))
-            keys.write(folder.path / keys.SITES, {})
-        keys.write(folder.path / keys.CREDENTIALS, credentials)
+            saved, settings = enrolments.new_credentials(), {"clients": len(names) or Settings.clients} | settings
+        listener, credentials = enrolments.listen_on(replace(saved, **changes), listen, address)
+        resources.enter_context(listener)
+        opened = RunFolder.reopen(run, True, **settings) if run else RunFolder.create(Settings.from_table(settings))
+        folder = resources.enter_context(opened)
         logger.info("serving %s at %s; expected sites: %d", folder.path, credentials.address, folder.settings.clients)
-        _invite(folder, names)
+        if record:
+            changes |= {"listen": credentials.listen, "address": credentials.address} if listen or address else {}
+            keys.write(folder.path / keys.STUDY, replace(record, changes=record.changes | changes))
+        used = shared if record else _enrol_in(folder.path, credentials, names)
+        _note_last_study(used.folder, folder.path)
+        _announce(folder.settings, used, is_new=not run)
         if progress:
             folder.listeners.append(Progress(folder.settings))
-        return Federation(
-            ServerDriver(folder, listener, credentials), folder.path, credentials.address, resources.pop_all()
+        driver = ServerDriver(folder, listener, credentials, used)
+        return Federation(driver, folder.path, credentials.address, resources.pop_all())
+
+
+def _check_args(value: Any, name: str = "args") -> None:
+    """Raise JobError for a value that would change on its way to a site, or be lost in a resume."""
+    if isinstance(value, dict) and all(type(key) is str for key in value):
+        for key, each in value.items():
+            _check_args(each, f"{name}.{key}")
+    elif isinstance(value, list | tuple):
+        for each in value:
+            _check_args(each, name)
+    elif type(value) not in (bool, int, float, str) or (type(value) is int and abs(value) >= 2**63):
+        raise JobError(
+            f"the server cannot send {name} = {value!r:.60}", "give numbers, texts, and lists or tables of these"
         )
 
 
-def _with_limits(credentials: keys.Credentials, **given: Any) -> keys.Credentials:
+def _checked_limits(**given: Any) -> dict[str, Any]:
+    limits, defaults = {}, {each.name: each.default for each in fields(keys.Credentials)}
     for name, value in given.items():
         if value is not None:
-            if not 1 <= (number := convert(name, type(getattr(credentials, name)), value)) < math.inf:
+            limits[name] = convert(name, type(defaults[name]), value)
+            if not 1 <= limits[name] < math.inf:
                 raise JobError(f"{name} = {value}", "give a finite number of at least 1")
-            credentials = replace(credentials, **{name: number})
-    return credentials
+    return limits
 
 
-def _listen(saved: keys.Credentials, listen: str, address: str) -> tuple[socket.socket, keys.Credentials]:
-    """Return the listener, and the credentials with its actual port and the address that sites dial."""
-    listen = keys.host_port("listen", listen or saved.listen)
-    address = address or (saved.address if listen == saved.listen else "")
-    given = read_endpoints("address", address, default_port=0) if address else []
-    listener, _ = bind(f"tls:{listen}", saved.identity)
-    host, bound = listen.rpartition(":")[0].strip("[]"), Endpoint(*listener.getsockname()[:2])
-    named = Endpoint(host, bound.port)
-    told = [Endpoint(each.host, each.port or bound.port) for each in given]
-    told = told or (advertised(bound) if host in WILDCARD_HOSTS else [named])
-    if warning := loopback_warning(host, bound, told):
-        logger.warning("%s", warning)
-    return listener, replace(saved, listen=str(named), address=format_endpoints(told))
+def _shared_enrolment(run: Path | None, given: str | os.PathLike[str], names: list[str]) -> keys.StudyRecord | None:
+    """Return the enrolment and the sites of a study, or None if its run folder is its own enrolment."""
+    home, saved = keys.enrolment_of(given) if given else None, keys.study_record(run) if run else None
+    if saved:
+        if not (home or os.path.isdir(saved.enrolment)):
+            raise JobError(f"the study's enrolment {saved.enrolment} is missing", "give its new place as --enrolment")
+        return replace(saved, enrolment=str(home or saved.enrolment), sites=names or saved.sites)
+    if run and home and home.resolve() != run.resolve():
+        raise JobError(f"{run} was not started with a shared enrolment", "resume it without --enrolment")
+    return keys.StudyRecord(str(home), names) if home and not run else None
 
 
-def _invite(folder: RunFolder, names: list[str]) -> None:
-    known = keys.read_sites(folder.path)
-    for name in names:
-        if name not in known:
-            logger.info("give site %s its key file, %s", name, keys.add_site(folder.path, name))
-    if len({*known, *names}) < folder.settings.clients:
-        logger.info("add sites with: paceline federate add %s NAME", shlex.quote(str(folder.path)))
+def _enrol_in(run: Path, credentials: keys.Credentials, names: list[str]) -> Enrolment:
+    enrolments.save_credentials(run, credentials)
+    for name, file in enrolments.invite(run, names).items():
+        logger.info("give site %s its key file, %s", name, file)
+    return Enrolment(run)
+
+
+def _note_last_study(enrolment: Path, run: Path) -> None:
+    if enrolment != run:
+        keys.write(enrolment / keys.LAST_STUDY, str(run))
+    else:
+        (run / keys.LAST_STUDY).unlink(missing_ok=True)
+
+
+def _announce(settings: Settings, enrolment: Enrolment, is_new: bool) -> None:
+    if is_new and (count := len(enrolment.participants())) < settings.clients:
+        add = f"add sites with: paceline federate add {shlex.quote(str(enrolment.folder))} NAME"
+        more = "select more --sites" if enrolment.selected else add
+        logger.info(
+            "round 1 needs %d sites, and the study has %d; lower --clients, or %s", settings.clients, count, more
+        )
+    if settings.script:
+        logger.info("asking each lasting site for its script %s", Path(settings.script).name)
+    sent = [f"args.{name} = {value!r}" for name, value in settings.args.items()]
+    sent += [f"args.{name} by round = {values!r:.80}" for name, values in settings.schedule.items()]
+    if sent:
+        logger.info("sending %s; a site must allow each, unless it has its own value", ", ".join(sent))

@@ -1,6 +1,7 @@
 """The frames between a site and the server, after the transport's TLS and token handshakes.
 
 The site sends `Join`, and gets `Welcome` or `Refused`. It then answers each `Request` with its `Answer`s and `Ready`.
+A site that only asks which study is running gets `Study`, and is not admitted.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from paceline.comm.transport import Link
 from paceline.errors import FrameError
 from paceline.federated import messages
 
-VERSION = 1
+VERSION = 2
 """Raise this when a frame or message changes its meaning. `Join` and `Refused` must stay readable by every version."""
 
 MAX_FRAME_META_BYTES = 4096
@@ -23,13 +24,33 @@ HANDSHAKE_S = 30.0
 
 
 class Join(Struct, tag="join"):
+    """A site that names a `session` is admitted only to that one, and otherwise gets `Study`."""
+
     version: int
     name: str = ""
     secret: bytes = b""
+    session: str | None = None
+
+
+class Study(Struct, tag="study", frozen=True):
+    """The study that the server is running.
+
+    Attributes:
+        session: A random name for this start of the server. A resumed study has a new one.
+        name: The name of the run folder.
+        script: The name by which a site selects one of its own scripts.
+        is_open: The study includes this site, and has neither ended nor paused.
+    """
+
+    session: str
+    name: Annotated[str, Meta(max_length=255)] = ""
+    script: Annotated[str, Meta(max_length=255)] = ""
+    is_open: bool = True
 
 
 class Welcome(Struct, tag="welcome"):
     lease_s: Annotated[float, Meta(gt=0)]
+    session: str = ""
 
 
 class Refused(Struct, tag="refused"):
@@ -62,7 +83,7 @@ class Heartbeat(Struct, tag="heartbeat"):
 
 
 FROM_SITE = msgspec.msgpack.Decoder(Join | Answer | Ready | Heartbeat)
-FROM_SERVER = msgspec.msgpack.Decoder(Welcome | Refused | Request | Heartbeat)
+FROM_SERVER = msgspec.msgpack.Decoder(Welcome | Study | Refused | Request | Heartbeat)
 
 
 def pack(message: messages.Message) -> tuple[int, list[memoryview]]:

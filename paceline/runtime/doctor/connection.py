@@ -24,7 +24,11 @@ MEASURE_S = 5.0
 PROBE_BYTES = (8_000, 64_000, 512_000, 4_000_000)
 
 NEW_INVITATION = "copy the whole output of `paceline invite` on the server; if it is the same, check the address"
-NEW_KEY = "ask for a key file of the running federation; if this is one, check the address"
+OTHER_ENROLMENT = "the key belongs to another enrolment than the running study"
+NEW_KEY = (
+    "ask the server's operator to serve with the --enrolment that made this key, or for a new key file; if the key is "
+    "the right one, check the address, and whether the connection is intercepted"
+)
 SAME_VERSION = "install the same paceline version on all machines"
 
 
@@ -41,7 +45,8 @@ def check_connection(address: str, token: bytes, is_federation: bool = False) ->
         yield from _passed(dialer.decisive, address, failed=step)
         is_rejected = step == "token" or WRONG_CERTIFICATE in error.what
         renewal = NEW_KEY if is_federation else NEW_INVITATION
-        yield Finding(step, "failed", error.what, renewal if is_rejected else error.fix)
+        what = f"{OTHER_ENROLMENT}: {error.what}" if is_federation and is_rejected else error.what
+        yield Finding(step, "failed", what, renewal if is_rejected else error.fix)
         return
     with sock:
         yield from _passed(dialer.decisive, address)
