@@ -6,7 +6,7 @@ import dataclasses
 import json
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -71,8 +71,13 @@ class Layout(msgspec.Struct):
     lost: list[str] = []
 
 
-def describe(model: nn.Module) -> str:
-    """Return the settings and layout of the model's PEFT adapter as canonical JSON, or "" if it has no adapter."""
+def describe(model: nn.Module, sent: Collection[str] = ()) -> str:
+    """Return the settings and layout of the model's PEFT adapter as canonical JSON, or "" if it has no adapter.
+
+    Args:
+        model: A model that is or holds a `PeftModel`, or a transformers model after its `add_adapter`.
+        sent: The names in the global model. These count as trained even if this round freezes them.
+    """
     if (peft := sys.modules.get("peft")) is None:
         return ""
     owners: Iterator[Any] = (
@@ -89,7 +94,7 @@ def describe(model: nn.Module) -> str:
     table = {key: value for key, value in table.items() if value != {}}
     if table.get("modules_to_save"):  # peft may build this list from a set.
         table["modules_to_save"] = set(table["modules_to_save"])
-    layout = msgspec.to_builtins(_layout(model, owner, active))
+    layout = msgspec.to_builtins(_layout(ModelTensors(model, sent=sent), owner, active))
     return json.dumps(_portable(table) | {LAYOUT: layout}, sort_keys=True, separators=(",", ":"), default=str)
 
 
@@ -122,17 +127,19 @@ def _has_own_adapter(module: nn.Module) -> bool:
     return bool(vars(module).get("_hf_peft_config_loaded"))
 
 
-def _layout(model: nn.Module, owner: Any, active: list[str]) -> Layout:
+def _layout(tensors: ModelTensors, owner: Any, active: list[str]) -> Layout:
     """Ask peft what it would save. Add the base model's trained parameters and its buffers, which peft also loads."""
     from peft import get_peft_model_state_dict
 
-    tensors = ModelTensors(model)
-    names = {id(tensor): tensors.aliases.get(name, name) for name, tensor in tensors.all.items()}
+    names = {id(tensor): name for name, tensor in reversed(tensors.all.items())}  # A tied tensor has its first name.
     saved = get_peft_model_state_dict(owner, owner.state_dict(keep_vars=True), active[0], save_embedding_layers=False)
     prefix = PREFIX if _has_own_adapter(owner) else ""
     keys = {_without_wrappers(prefix + key): names.get(id(tensor), key) for key, tensor in saved.items()}
     keys = {key: name for key, name in keys.items() if UNUSED not in key}
-    placed, needed = set(keys.values()), {name for name in tensors.shared if UNUSED not in name}
+    placed, needed = (
+        set(keys.values()),
+        {names[id(tensor)] for name, tensor in tensors.shared.items() if UNUSED not in name},
+    )
     for key, tensor in ModelTensors(owner).all.items():
         name, parts = names[id(tensor)], key.split(".")
         if others := (owner.peft_config.keys() - {active[0]}).intersection(parts):

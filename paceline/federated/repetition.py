@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import random
 from collections.abc import Hashable
 
@@ -17,25 +16,25 @@ RESEEDED = (
     "worker.round. transformers' Trainer seeds with 42, so use distributed(Trainer, worker)"
 )
 
+MAX_CLIENTS = 64
+"""A large simulation follows only its first clients, because all run the same script."""
+
+_last: dict[str, dict[int, tuple[Hashable, int]]] = {}
+
 
 def check_seeds(run: str, client: int, round: int) -> None:
     """Call this after a round's training. `prepare` seeds each round differently, so equal states mean a later seed."""
-    # NumPy's seeds have only 32 bits, and would collide among many clients.
-    for library, state in (
-        ("PyTorch", torch.initial_seed()),
-        ("NumPy", (client, hash(np.random.get_state()[1].tobytes()))),  # type: ignore[index]
-        ("`random`", hash(random.getstate())),
-    ):
-        if has_repeated((run, library, state), round):
+    states = {"PyTorch": torch.initial_seed(), "NumPy": np.random.random(), "`random`": random.random()}
+    for library, state in states.items():
+        if has_repeated(library, client, (run, state), round):
             notice(RESEEDED.format(library))
             return
 
 
-def has_repeated(value: Hashable, round: int) -> bool:
-    """Return whether this process has recently seen `value` in another round."""
-    return _first_round(value).setdefault("round", round) != round
-
-
-@functools.lru_cache(maxsize=8192)
-def _first_round(value: Hashable) -> dict[str, int]:
-    return {}
+def has_repeated(kind: str, client: int, value: Hashable, round: int) -> bool:
+    """Return whether the client's last value of this kind in this process was the same, in another round."""
+    followed = _last.setdefault(kind, {})
+    last = followed.get(client)
+    if last is not None or min(client, len(followed)) < MAX_CLIENTS:
+        followed[client] = value, round
+    return last is not None and last[0] == value and last[1] != round

@@ -15,8 +15,11 @@ from safetensors.torch import load_file
 from torch import nn
 
 from paceline.errors import SaveError
-from paceline.federated import adapter
+from paceline.federated import Settings, adapter, simulate
+from paceline.federated.messages import Finish
 from paceline.federated.model_tensors import ModelTensors
+from paceline.federated.site import Site
+from paceline.integrations.huggingface import distributed
 
 TOKENS = torch.tensor([[1, 5, 7, 2], [3, 4, 9, 8]])
 SIZES = {"vocab_size": 16, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
@@ -99,6 +102,29 @@ def test_an_unfrozen_base_layer_is_in_the_adapter(tmp_path: Path) -> None:
     model.base_model.model.model.norm.requires_grad_(True)
     adapter.write(tmp_path, adapter.describe(model), trained(model))
     assert_loads(tmp_path, decoder(), model)
+    text, sent = adapter.describe(model), ModelTensors(model).shared
+    assert adapter.describe(model.requires_grad_(False), sent) == text
+
+
+@pytest.mark.parametrize("server_has_all", [True, False])
+def test_a_federation_exports_an_adapter(server_has_all: bool, tmp_path: Path) -> None:
+    def train(worker: Any) -> None:
+        model = peft.get_peft_model(classifier(), lora(task_type="SEQ_CLS"))
+        for name, each in model.named_parameters():
+            each.requires_grad &= server_has_all or "lora_A" not in name
+        args = transformers.TrainingArguments(str(tmp_path / "out"), max_steps=2, learning_rate=0.1, use_cpu=True)
+        rows = [{"input_ids": TOKENS[worker.index], "labels": worker.index}]
+        distributed(transformers.Trainer, worker)(model, args, train_dataset=rows).train()
+
+    run = simulate(train, clients=2, rounds=2, evaluate_every=0, runs=str(tmp_path), processes=1, progress=False)
+    assert (run.folder / "adapter").exists() == server_has_all
+    site = Site(train, "a", folder=tmp_path / "a", seed=0)
+    task = Finish(Settings().for_clients(), 2, weights=run.weights())
+    assert site.handle(task) == []
+    folders = [*tmp_path.glob("a/studies/*/adapter"), *run.folder.glob("adapter")]
+    assert len(folders) == 1 + server_has_all
+    for folder in folders:
+        assert_loads(folder, classifier(), site.model(task))
 
 
 def test_an_adapter_that_transformers_has_added(tmp_path: Path) -> None:

@@ -177,7 +177,7 @@ def test_a_trainer_with_max_steps_reads_other_rows_or_warns(data, given, repeats
     monkeypatch.chdir(tmp_path)
     notice.cache_clear()
     seen = []
-    simulate(train, clients=1, rounds=2, evaluate_every=0, processes=1, progress=False)
+    simulate(train, clients=1, rounds=2, evaluate_every=0, check=False, processes=1, progress=False)
     rows, draws = map(set, zip(*seen, strict=True))
     assert (len(rows), len(draws)) == (1 if repeats else 2, 2)
     assert ("the same first rows" in capsys.readouterr().err) == repeats
@@ -197,8 +197,57 @@ def test_seed_everything_does_not_repeat_a_round(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     seen = []
-    simulate(train, clients=1, rounds=2, evaluate_every=0, processes=1, progress=False)
+    simulate(train, clients=1, rounds=2, evaluate_every=0, check=False, processes=1, progress=False)
     assert [len(set(each)) for each in zip(*seen, strict=True)] == [2, 2]
+
+
+def test_a_plain_trainer_that_repeats_its_rows_gives_a_warning(tmp_path, monkeypatch, capsys):
+    def train(worker):
+        args = transformers.TrainingArguments("out", per_device_train_batch_size=1, max_steps=1)
+        transformers.Trainer(worker.prepare(Probe(seen)), args, default_collate, NUMBERED).train()
+
+    monkeypatch.chdir(tmp_path)
+    notice.cache_clear()
+    seen = []
+    simulate(train, clients=1, rounds=2, evaluate_every=0, processes=1, progress=False)
+    assert seen[-1] == seen[-2]
+    assert "distributed(Trainer, worker)" in capsys.readouterr().err
+
+
+def dry_trainer(worker, model):
+    args = transformers.TrainingArguments("out", per_device_train_batch_size=1, save_steps=1, eval_on_start=True)
+    distributed(transformers.Trainer, worker)(model, args, default_collate, NUMBERED, NUMBERED).train()
+
+
+def dry_accelerate(worker, model):
+    accelerator = Accelerator(worker, cpu=True)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), DataLoader(NUMBERED))
+    for batch in loader:
+        accelerator.backward(model(**batch)["loss"])
+        optimizer.step()
+        accelerator.save_state("out")
+
+
+def dry_lightning(worker, model):
+    class Probed(Module):
+        def training_step(self, batch):
+            return self.probe(**batch)["loss"]
+
+    module, callback = Probed(), lightning.pytorch.callbacks.OnExceptionCheckpoint(".")
+    module.probe = model
+    trainer = lightning.Trainer(strategy=PacelineStrategy(worker), max_epochs=1, logger=False, callbacks=[callback])
+    trainer.fit(module, DataLoader(NUMBERED))
+
+
+@pytest.mark.parametrize("script", [dry_trainer, dry_accelerate, dry_lightning])
+def test_a_dry_run_computes_one_batch_and_writes_no_file(script, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    seen = []
+    site = Site(lambda worker: script(worker, Probe(seen)), "a", seed=0)
+    (answer,) = site.handle(m.Check(Settings().for_clients(), 1, cohort=2))
+    assert isinstance(answer, m.Description)
+    assert len(seen) == 1
+    assert not [each for each in tmp_path.rglob("*") if each.is_file()]
 
 
 def test_a_local_checkpoint_cannot_replace_the_global_model(tmp_path, monkeypatch):

@@ -7,32 +7,15 @@ from typing import Any
 
 import numpy as np
 
-from paceline import codecs
 from paceline.errors import JobError
 from paceline.federated.privacy import noise
-from paceline.federated.privacy.accounting import Ledger, Release
+from paceline.federated.privacy.accounting import Ledger
+from paceline.federated.privacy.cohorts import round_release
 from paceline.federated.server.aggregation import Total
 from paceline.federated.server.mechanism import BUDGET_SPENT, Mechanism
 from paceline.federated.settings import Settings
 from paceline.federated.update_layout import UpdateLayout
 from paceline.log import notice
-
-
-def round_release(settings: Settings, population: int) -> Release:
-    """Describe one round to the accountant, with credit for sampling only if the cohort stays secret."""
-    # Whether a round reaches its threshold depends on the cohort, and shows in the weights.
-    has_threshold = settings.min_clients > 1 or settings.secure_aggregation
-    if 0 < settings.clients_per_round < population:
-        if has_threshold or not settings.secret_sampling:
-            notice("ε has no credit for sampling with min_clients, secure_aggregation or secret_sampling = false")
-        elif settings.sampling == "poisson":
-            return Release(settings.noise_multiplier, settings.sampling_rate)
-        elif settings.local_layers or (settings.codec != "none" and codecs.parse(settings.codec).feedback):
-            # The state of the other clients would record whom the protected client has displaced in earlier rounds.
-            notice('ε has no credit for "fixed" sampling with local_layers or error feedback: use sampling = "poisson"')
-        else:
-            return Release(settings.noise_multiplier, settings.clients_per_round / population, population)
-    return Release(settings.noise_multiplier)
 
 
 def check_first_round(settings: Settings) -> None:

@@ -192,7 +192,11 @@ class LocalLoop:
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         self.has_tried_step = True
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if self.is_dry_run:
+            if callable(closure):  # Lightning and L-BFGS run the batch only in there.
+                with torch.enable_grad():
+                    closure()
             self._exit()
         self._depth += 1
         if self._depth > 1:
@@ -209,7 +213,7 @@ class LocalLoop:
             raise OptimizerError(
                 "the algorithm cannot correct scaled gradients", "call scaler.unscale_(optimizer) first"
             )
-        if not callable(closure := args[1] if len(args) > 1 else kwargs.get("closure")):
+        if not callable(closure):
             return correct(optimizer)
         if optimizer.defaults.get("line_search_fn"):
             raise OptimizerError("the algorithm corrects gradients, but not the loss", "turn the line search off")

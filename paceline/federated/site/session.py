@@ -20,7 +20,9 @@ from paceline.errors import DataError, ModelError, Stopped
 from paceline.federated import adapter
 from paceline.federated import messages as m
 from paceline.federated.algorithms import LocalRound
+from paceline.federated.boundary import LimitError
 from paceline.federated.model_tensors import ModelTensors, copies, load
+from paceline.federated.privacy.cohorts import assumes_no_state
 from paceline.federated.settings import Settings
 from paceline.federated.site import garbage, seeds
 from paceline.federated.site.data_calls import DataCalls
@@ -104,7 +106,7 @@ class Session:
         task, method = self.task, self.settings.method
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         self._tensors = ModelTensors(model, self.settings.local_layers, task.weights)
-        self.adapter = adapter.describe(model)
+        self.adapter = adapter.describe(model, task.weights)
         self.data_calls.verify(self.adapter)
         if isinstance(task, m.Check):  # The script may change the model after this, or keep it for later calls.
             self._described = self._describe()
@@ -134,6 +136,9 @@ class Session:
             raise ModelError(what, "pass one that has, or a dict")
         if name in self._kept:
             raise ModelError(f"keep({name!r}) was called before", "give each object a unique name")
+        if self.loop.is_training and assumes_no_state(self.settings):
+            what = 'the script calls keep(), but the ε of "fixed" sampling assumes that clients keep no state'
+            raise LimitError(what, 'set sampling = "poisson" at the server')
         self._kept[name] = thing
         if (saved := self.state.get("kept", {}).get(name)) is not None:
             values = state_dicts.from_bytes(bytes(as_bytes(saved)), device)

@@ -17,7 +17,7 @@ from torch import nn
 from paceline.artifacts.events.event_log import EventLog
 from paceline.atomic_files import link
 from paceline.errors import Interrupted, SaveError, ScriptError
-from paceline.federated import adapter, boundary, compression
+from paceline.federated import adapter, boundary, compression, repetition
 from paceline.federated import messages as m
 from paceline.federated.declaration import Declaration
 from paceline.federated.model_tensors import ModelTensors
@@ -218,13 +218,14 @@ class Site:
         session.save(path)
         if session.adapter:
             try:
-                adapter.write(path.with_name(adapter_name), session.adapter, _trained(session.tensors))
+                adapter.write(path.with_name(adapter_name), session.adapter, ModelTensors(session.tensors.model).all)
             except SaveError as error:
                 notice(f"this site has written no PEFT adapter: {error}")
         return session
 
     def _update(self, task: m.Train, settings: Settings, history: StateHistory) -> m.Message:
         session = self._run(task, settings, history.accepted)
+        repetition.check_seeds(task.run, task.index, task.round)
         update, state = session.result()
         charge = Charge(session, update, self.limits, self.store, self.folder is not None)
         update = charge.update
@@ -261,11 +262,6 @@ class Site:
                 raise
             notice(NO_BATCHES.format(repr(error)))
         return session
-
-
-def _trained(tensors: ModelTensors) -> m.Tensors:
-    found = tensors.shared | tensors.local
-    return found | {alias: found[name] for alias, name in tensors.aliases.items() if name in found}
 
 
 def _settings_of(task: m.Task) -> Settings:

@@ -258,6 +258,8 @@ class DistributedTrainer(TrainerFiles):
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         if self._checkpoints.saved is not None:
             return {}  # eval_on_start was done when the run first started.
+        if getattr(self.worker, "checking", False):
+            return {}  # A federation's dry run takes one step's batches.
         self._lockstep.synchronize()
         return super()._evaluate(*args, **kwargs)
 
@@ -320,7 +322,7 @@ class LockstepCallback(transformers.TrainerCallback):
             return
         is_stream = loader.sizes[0] is None  # local_steps starts further on in each round, except in a stream.
         is_cut_short = is_stream or (state.epoch < 1 and not worker.stopped)
-        if is_cut_short and has_repeated((worker.rank, loader.digest), round):
+        if is_cut_short and has_repeated("rows", worker.rank, loader.digest, round):
             notice(SAME_ROWS)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -79,6 +79,10 @@ class PacelineStrategy(Strategy):
     def _trainer(self) -> Any:
         return self.lightning_module.trainer
 
+    @property
+    def _is_dry_run(self) -> bool:
+        return getattr(self.worker, "checking", False)
+
     def model_to_device(self) -> None:
         if not self._lockstep.is_prepared or self.worker.job.parallel.ranks == 1:  # A split model places its parts.
             self.model.to(self.root_device)
@@ -125,6 +129,8 @@ class PacelineStrategy(Strategy):
                 vars(prepared)["optimizer"] = original
         if self.worker.stopped:  # as in a federation's evaluation
             trainer.fit_loop.max_epochs = 0
+        if self._is_dry_run:
+            trainer.num_sanity_val_steps = min(trainer.num_sanity_val_steps, 1)
         self._lockstep.keep(*(config.scheduler for config in self.lr_scheduler_configs))
         self._checkpoints.watch_variables()  # A stream may have been opened before prepare().
         if (saved := self._checkpoints.saved) is not None:
@@ -193,7 +199,7 @@ class PacelineStrategy(Strategy):
         return super().optimizer_state(optimizer) if self._lockstep.helps_writer else {}
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        if self._lockstep.is_writer:
+        if self._lockstep.is_writer and not self._is_dry_run:  # Callbacks take a dry run's end for an exception.
             self._remove_split_layers(checkpoint.get("hyper_parameters"))
             super().save_checkpoint(checkpoint, *args, **kwargs)
 

@@ -13,7 +13,7 @@ from paceline.errors import JobError, PacelineError, SaveError
 from paceline.federated import Limits, Settings, simulate
 from paceline.federated.messages import Failure, Update
 from paceline.federated.privacy import accounting, epsilon, noise
-from paceline.federated.server.private_mechanism import round_release
+from paceline.federated.privacy.cohorts import round_release
 from tests.federated.server.driver import Driver
 
 DP = {"clip_norm": 1, "noise_multiplier": 1}
@@ -66,6 +66,17 @@ def test_fixed_sampling_has_no_credit_if_clients_keep_state(given, has_credit):
     settings = Settings(clients=1000, clients_per_round=100, **DP, **given)
     assert round_release(settings, 1000) == ((1, 0.1, 1000) if has_credit else (1, 1, 0))
     assert round_release(settings.replace(sampling="poisson"), 1000) == (1, 0.1, 0)
+
+
+def test_a_script_may_keep_state_unless_fixed_sampling_has_credit(run):
+    def keeping(worker):
+        worker.keep("seen", {})
+        train(worker)
+
+    given = {"clients": 4, "clients_per_round": 2} | DP
+    with pytest.raises(PacelineError, match='sampling = "poisson"'):
+        run(keeping, **given)
+    assert run(keeping, sampling="poisson", **given).epsilon == epsilon(1, 0.5, 1)
 
 
 @pytest.mark.parametrize("sampling", ["fixed", "poisson"])
