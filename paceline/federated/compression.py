@@ -44,7 +44,11 @@ def decompress(codec: str, delta: Tensors, like: Tensors) -> Tensors:
         if payload.dtype == torch.uint8 and name in like and (form := _form(codec, like[name])) is not None:
             if payload.shape != (nbytes := _parse(codec).nbytes(form),):
                 raise FrameError(f"{name} has {payload.numel()} bytes, but the codec {codec} makes {nbytes}")
-            found[name] = _parse(codec).decode(payload, form).to(like[name].dtype).view(like[name].shape)
+            try:
+                values = _parse(codec).decode(payload, form)
+            except ValueError as error:  # Such as a negative seed.
+                raise FrameError(f"the codec {codec} cannot decode {name}: {error}") from None
+            found[name] = values.to(like[name].dtype).view(like[name].shape)
     return found
 
 

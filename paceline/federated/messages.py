@@ -22,8 +22,8 @@ Tensors = dict[str, Tensor]
 Metrics = dict[str, tuple[float, float]]
 """The mean and the weight of each metric that the script has declared with `worker.report`."""
 
-Shape = Annotated[list[Annotated[int, Meta(ge=0)]], Meta(max_length=64)]
-"""The length is limited because the product of a long list takes quadratic time."""
+Shape = Annotated[list[Annotated[int, Meta(ge=0)]], Meta(max_length=31)]
+"""NumPy 1 allows 32 dimensions, and a complex tensor needs one more for its two parts."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 LedgerRows = list[tuple[Annotated[float, Meta(ge=0, le=1e300)], Annotated[float, Meta(ge=0, le=1)], Count, Count]]
@@ -32,6 +32,8 @@ Ledgers = dict[Name, tuple[LedgerRows, LedgerRows]]
 
 ALIGNMENT_BYTES = 16
 MAX_DETAIL = 500
+MAX_ELEMENTS = 2**48
+"""Limits the other dimensions of an empty tensor, which no payload does. NumPy refuses sizes that overflow."""
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True):
@@ -319,6 +321,8 @@ def unpack(meta: bytes, payload: bytes | bytearray | memoryview | None, kinds: A
     def take(_: type, description: Any) -> Tensor:
         nonlocal rest
         name, shape = msgspec.convert(description, tuple[str, Shape])
+        if prod(filter(None, shape)) > MAX_ELEMENTS:
+            raise FrameError(f"a tensor has the shape {shape}")
         nbytes = prod(shape) * dtype_of(name).itemsize
         values, rest = rest[:nbytes], rest[nbytes + -nbytes % ALIGNMENT_BYTES :]
         return from_bytes(values, dtype_of(name), shape)

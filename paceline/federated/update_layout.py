@@ -23,7 +23,7 @@ class UpdateLayout:
     """
 
     def __init__(self, weights: Tensors, buffers: Collection[str], algorithm: Algorithm) -> None:
-        self.parameters = {name: weights[name] for name in sorted(weights) if name not in buffers}
+        self.parameters = {name: weights[name] for name in sorted(weights.keys() - set(buffers))}
         self.extras = dict(sorted(algorithm.extras_like(self.parameters).items()))
         self.buffers = {name: weights[name] for name in sorted(buffers)}
         self.extras_start = _count(self.parameters)
@@ -61,9 +61,10 @@ def add_change(value: Tensor, change: Tensor) -> Tensor:
     if value.is_complex():
         return torch.view_as_complex(as_real(value).double() + change).to(value.dtype)
     if value.is_floating_point():
-        if not is_finite(value):
-            value = value.masked_fill(value.isinf() & (change != 0), 0)
-        return (value.double() + change).to(value.dtype)
+        start = value.double()
+        if not is_finite(start):
+            start = start.masked_fill(start.isinf() & (change != 0), 0)
+        return (start + change).to(value.dtype)
     return (value.long() + change.round().long()).to(value.dtype)
 
 

@@ -19,6 +19,7 @@ BLENDED_MASK = (
     "the clients' values of {!r} differ or have noise added, so the global model has a mask that no client chose. "
     "Prune before prepare(), or list the mask in local_layers to keep one for each client"
 )
+RESERVED = "__metadata__"
 MASK_TOLERANCE = 1e-3
 """Allows for the fixed-point rounding of secure aggregation."""
 
@@ -27,9 +28,14 @@ def initialize(state: State, model: Initial, values: Tensors | None) -> None:
     """Adopt a client's model, with the server's own `values` if it has any. Raises FrameError if it is unusable."""
     if not model.weights or not {*model.buffers, *model.aliases.values()} <= model.weights.keys():
         raise FrameError("the model is empty, or names a buffer or tied tensor that it does not contain")
+    if both := model.aliases.keys() & model.weights.keys():
+        raise FrameError(f"{min(both)[:80]!r} is both a tensor and a further name of one")
+    if RESERVED in model.weights or RESERVED in model.aliases:
+        raise FrameError(f"a tensor is named {RESERVED!r}, which a safetensors file cannot hold")
     weights = dict(model.weights) if values is None else _with_values(model, values)
+    buffers = set(model.buffers)
     for name, value in weights.items():
-        if name not in model.buffers and not is_finite(value):
+        if name not in buffers and not is_finite(value):
             raise FrameError(f"{name[:80]!r} is not finite")
     state.weights, state.buffers, state.aliases, state.frozen = weights, model.buffers, model.aliases, model.frozen
 
