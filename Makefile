@@ -4,7 +4,7 @@ READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test cluster ray spark integrations deploy matrix gpu monitoring keras lint bench docs clean
+.PHONY: demo quick test cluster ray spark integrations deploy matrix gpu monitoring keras fuzz lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -75,6 +75,11 @@ keras: $(READY)
 	KERAS_BACKEND=tensorflow $(BIN)/python -m pytest -n 2 tests/keras
 	KERAS_BACKEND=jax $(BIN)/python -m pytest tests/keras/test_callback.py tests/keras/test_own_device.py
 	KERAS_BACKEND=torch $(BIN)/python -m pytest tests/keras/test_callback.py
+
+## make fuzz: coverage-guided fuzzing of the federated server, for FUZZ_S=900 seconds within FUZZ_MB=2048 of memory
+fuzz: $(READY)
+	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt atheris
+	$(BIN)/python -m tests.fuzz.target --seconds $(or $(FUZZ_S),900) --memory-mb $(or $(FUZZ_MB),2048)
 
 lint: $(READY)
 	$(BIN)/ruff check .
