@@ -142,7 +142,7 @@ def api_page() -> Iterator[str]:
 
 
 def commands(app: App) -> dict[str, App]:
-    return {name: app[name] for name in app if not name.startswith("-")}
+    return {name: app[name] for name in app if not name.startswith("-") and name not in app[name].alias}
 
 
 def options(command: App) -> Iterator[tuple[str, str, str]]:

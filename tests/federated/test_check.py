@@ -126,7 +126,7 @@ def test_a_site_that_leaves_during_the_check_is_waited_for():
 
 
 def test_a_repaired_study_resumes_with_another_model():
-    with pytest.raises(TrainError, match=r"site +differs in.*\n +2 +tensor w"):
+    with pytest.raises(TrainError, match=r"site +what.*\n +2 +tensor w"):
         simulate(train, [{}, {}, {"width": 2}])
     assert FederatedRun("runs/run").summary()["status"] == "paused"
     run = federated.simulate(train, [{"width": 2}] * 3, resume="runs/run", progress=False)

@@ -146,7 +146,7 @@ def test_a_pause_ends_the_site_that_is_its_cause_and_the_others_wait() -> None:
     federated.enrol("e", sites="a,b,c")
     with serve(enrolment="e") as study:
         patient, impatient, broken = join("a"), join("b", reconnect_s=0.2), join("c", data="Alice")
-        with pytest.raises(TrainError, match=r"(?s)failed at c.*ValueError.*make the sites agree.*--resume"):
+        with pytest.raises(TrainError, match=r"(?s)failed at c.*ValueError.*repair the cause.*--resume"):
             study.wait(WAIT_S)
     with pytest.raises(TrainError, match=r"(?s)because of this site.*last error was ValueError.*Alice"):
         broken.result(WAIT_S)

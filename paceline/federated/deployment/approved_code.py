@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 import logging
 import os
 import sys
@@ -15,6 +13,7 @@ from types import CodeType, ModuleType
 
 from paceline.errors import JobError
 from paceline.federated.deployment.site_file import ListedScript
+from paceline.federated.site.script_hash import content_hash
 from paceline.runtime.script import loading
 
 logger = logging.getLogger(__name__)
@@ -29,7 +28,7 @@ def verify(script: ListedScript) -> dict[Path, bytes]:
         except OSError as error:
             what = f"cannot read {path} of the script {script.name!r}: {error.strerror}"
             raise JobError(what, "give a path relative to the site file") from None
-        actual = hashlib.sha256(content.replace(b"\r\n", b"\n")).hexdigest()  # as `script_hash.file_hash`
+        actual = content_hash(content)
         if actual != listed.strip().lower():
             problem = f"does not have the listed hash {listed}" if listed else "has no listed hash"
             fix = f'review the file, and approve it with its sha256, "{actual}"'
@@ -45,7 +44,7 @@ def load(script: ListedScript, sources: dict[Path, bytes]) -> loading.TrainFunct
     sys.path.insert(0, str(folder))
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _VerifiedFinder(sources))
     sys.argv = [str(script.file), *script.argv]
-    _run_as_main(str(script.file), sources[script.file])
+    loading.run_as_main(loading.Script(path=str(script.file)), sources[script.file])
     function = loading.load(loading.Script(loading.SCRIPT_MODULE, script.function))
     for name in sorted(sys.modules.keys() - before):
         top, file = name.partition(".")[0], str(getattr(sys.modules[name], "__dict__", {}).get("__file__"))
@@ -53,19 +52,6 @@ def load(script: ListedScript, sources: dict[Path, bytes]) -> loading.TrainFunct
         if is_beside and Path(os.path.realpath(file)) not in sources:
             logger.warning("%s was imported without a hash; add it to the `files` of scripts.%s", file, script.name)
     return function
-
-
-def _run_as_main(path: str, source: bytes) -> None:
-    """Run a script as `loading.load` does, but without reading its file a second time."""
-    module = sys.modules["__main__"] = sys.modules[loading.SCRIPT_MODULE] = ModuleType(loading.SCRIPT_MODULE)
-    module.__file__, module.__loader__ = path, (loader := _VerifiedLoader(loading.SCRIPT_MODULE, path, source))
-    loading._evict_shadowed(os.path.dirname(path))
-    loading._loading.append(path)
-    try:
-        with contextlib.suppress(loading.LaunchReached):
-            loader.exec_module(module)
-    finally:
-        loading._loading.pop()
 
 
 class _VerifiedFinder(MetaPathFinder):

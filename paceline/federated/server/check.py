@@ -18,7 +18,7 @@ from paceline.federated.statistics import sums
 
 DRY_RUN = "dry run"
 FIXES = {
-    DRY_RUN: "the log at a site that failed has the error; check = false starts without the check",
+    DRY_RUN: "a failed site's log has the error",
     "script": "same_script = false allows different scripts",
     "tensor": "load the same base model everywhere, and call torch.manual_seed() before building random frozen layers",
 }
@@ -54,9 +54,9 @@ class CheckRound(Round):
         kinds = {row.what for row in rows} | {
             "tensor" for row in rows if "frozen" in row.has and "frozen" in row.others
         }
-        fix = "; ".join(["make the sites agree", *(fix for kind, fix in FIXES.items() if kind in kinds)])
+        fix = "; ".join(["repair the cause at the named sites", *(fix for kind, fix in FIXES.items() if kind in kinds)])
         what = f"the check before round {self.number} has failed at {differences.listed(sites)}"
-        return Pause(what, fix, blamed, f":\n{differences.table(rows)}\n")
+        return Pause(what, fix, blamed, f":\n{differences.table(rows)}\nThe run has paused")
 
 
 class StatisticsRound(Round):

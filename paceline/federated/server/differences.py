@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from paceline.federated.adapter import LAYOUT
 from paceline.federated.messages import Description, Query
 
 MAX_PER_SITE, MAX_ROWS, MAX_NAMES, MAX_CELL = 5, 30, 3, 300
@@ -58,7 +59,7 @@ def compare(descriptions: Mapping[str, Description], same_script: bool) -> list[
 
 def table(rows: Sequence[Difference]) -> str:
     """Align the rows under a header. Sites have chosen much of the text, so it is shortened and made printable."""
-    cells = [["site", "differs in", "has", "the others have"]]
+    cells = [["site", "what", "has", "the others have"]]
     cells += [[printable(text) for text in (row.site, row.what, row.has, row.others)] for row in rows[:MAX_ROWS]]
     widths = [min(max(len(line[column]) for line in cells), 50) for column in range(4)]
     lines = ["  " + "  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
@@ -114,6 +115,7 @@ def _query(query: Query | None) -> str:
 
 def _adapter(config: str) -> dict[str, str]:
     try:
-        return {key: repr(value) for key, value in msgspec.json.decode(config or "{}", type=dict[str, Any]).items()}
+        table = msgspec.json.decode(config or "{}", type=dict[str, Any])
+        return {key: repr(value) for key, value in table.items() if key != LAYOUT}  # It follows from the tensors.
     except (msgspec.DecodeError, RecursionError):
         return {"config": config}

@@ -10,7 +10,7 @@ from paceline.federated import messages as m
 from paceline.federated.model_tensors import combined_hash
 from paceline.federated.server import sampling
 from paceline.federated.server.check import DRY_RUN, CheckRound, StatisticsRound
-from paceline.federated.server.differences import Difference, listed, printable
+from paceline.federated.server.differences import Difference, listed, printable, table
 from paceline.federated.server.pauses import Pause, because_of
 from paceline.federated.server.rounds import Context, InitialRound, Round
 from paceline.federated.statistics.result import Stored
@@ -106,7 +106,7 @@ class Preparation:
             pause = closed.pause(rows)
             if not self._may_go_on(rows, agreeing):
                 return pause
-            notice(f"{pause.what}{pause.details}The rounds go on, and such clients drop out of them.")
+            notice(f"{pause.what}:\n{table(rows)}\nThe rounds go on, and such clients drop out of them.")
         if not self._suspects:
             self._adopt(agreeing)
             _tell_of_own_args(closed.descriptions)

@@ -11,8 +11,13 @@ from typing import Any
 
 
 def file_hash(path: str | os.PathLike[str]) -> str:
-    """Return the SHA-256 that `sha256sum` prints, but with Windows line ends read as Unix ones. Raises OSError."""
-    return hashlib.sha256(Path(path).read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+    """Return the `content_hash` of a file. Raises OSError."""
+    return content_hash(Path(path).read_bytes())
+
+
+def content_hash(content: bytes) -> str:
+    """Return the SHA-256 that `sha256sum` prints, but with Windows line ends read as Unix ones."""
+    return hashlib.sha256(content.replace(b"\r\n", b"\n")).hexdigest()
 
 
 def function_hash(function: Any) -> str:

@@ -171,6 +171,8 @@ class Site:
         if isinstance(task, m.Train):
             return [self._update(task, settings, history)]
         reports = self._run(task, settings, history.accepted).reports
+        if withheld := reports.arrays.withheld(self.limits.min_count):
+            notice(f"this site does not send {', '.join(withheld)}, because it has fewer rows than its min_count")
         evaluation = m.Evaluation(task.round, reports.metrics, reports.arrays.tensors(self.limits.min_count))
         return [boundary.release(task, evaluation, self.limits)]
 

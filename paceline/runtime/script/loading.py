@@ -129,7 +129,7 @@ def verify(script: Script) -> None:
 def load(script: Script) -> TrainFunction:
     """Run the script and return its train function. Raises ScriptError, or any exception of the script."""
     if script.path or script.package:
-        _run(script)
+        run_as_main(script)
     function: Any = pickling.loads(script.pickled) if script.pickled else None
     if script.module:
         function = _find(script)
@@ -175,8 +175,8 @@ def _find(script: Script) -> Any:
     return found
 
 
-def _run(script: Script) -> None:
-    """Run the script as the main module."""
+def run_as_main(script: Script, source: bytes | None = None) -> None:
+    """Run the script as the main module. With `source`, its file is not read."""
     module = ModuleType(SCRIPT_MODULE)
     if script.package:
         module.__spec__ = spec = importlib.util.find_spec(script.package)
@@ -189,7 +189,7 @@ def _run(script: Script) -> None:
     module.__file__ = path = script.file
     sys.modules["__main__"] = sys.modules[SCRIPT_MODULE] = module
     try:
-        code = compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
+        code = compile(Path(path).read_bytes() if source is None else source, path, "exec", dont_inherit=True)
     except SyntaxError as error:
         raise ScriptError(f"{path} does not compile: {error}", "fix the script") from None
     _loading.append(path)
