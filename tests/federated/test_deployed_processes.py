@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import re
 import signal
@@ -10,6 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from tests.scripts import deployed_site
 from tests.support.deployment import wait_for
@@ -117,16 +120,28 @@ def test_one_file_configures_both_modes_and_sites_keep_their_own_arguments(hosts
 def test_the_guide_runs(hosts: Hosts) -> None:
     text = (Path(__file__).parents[2] / "docs/guides/federated.md").read_text("utf-8")
     script, make_data = re.findall(r"```python\n(.*?)```", text, re.DOTALL)[:2]
-    simulate, serve, join = re.findall(r"^paceline federate (.*)", text, re.MULTILINE)[:3]
+    site_file = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0]
+    simulate, enrol, run_site, _, serve = re.findall(r"^paceline federate (.*)", text, re.MULTILINE)[:5]
     for host in ("laptop", *SITES):
         (hosts.root / host / "train.py").write_text(script)
         with contextlib.chdir(hosts.root / host):
             exec(make_data, {})
     hosts.start("laptop", simulate)
-    hosts.start("server", re.sub(r"--(listen|address) \S+", "", serve))
+    hosts.start("server", re.sub(r"--(listen|address) \S+", "", enrol))
+    hosts.expect_exit("server")
     for site in SITES:
-        hosts.deliver_key(site)
-        hosts.start(site, join.replace("north", site) + " --seed 0")
+        folder = hosts.root / site
+        (hosts.root / f"server/consortium/keys/{site}.key").rename(folder / f"{site}.key")
+        own = site_file.replace("north", site).replace("HASH", hashlib.sha256(script.encode()).hexdigest())
+        (folder / "site.toml").write_text(f"seed = 0\n{own}")
+        hosts.start(site, run_site)
+    hosts.start("server", serve)
 
-    hosts.assert_same_weights(hosts.root / "laptop/runs/trial")
+    assert "5 of 5 requested rounds applied" in hosts.expect_exit("server")
+    hosts.expect_exit("laptop")
+    wait_for(lambda: len(list(hosts.root.glob("*/*.site/model.safetensors"))) == len(SITES))
+    for name in ("model.safetensors", "best.safetensors"):
+        for path in (hosts.run / name, *hosts.root.glob(f"*/*.site/studies/study-*/{name}")):
+            expected = load_file(hosts.root / "laptop/runs/trial" / name)
+            torch.testing.assert_close(load_file(path), expected, rtol=0, atol=0)
     assert hosts.events("evaluation")[-1]["metrics"]["accuracy"] > 0.9
