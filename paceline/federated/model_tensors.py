@@ -80,7 +80,7 @@ class ModelTensors:
 
     def frozen_hash(self) -> str:
         """Return one hash of the frozen parameters that the model uses, or "" if there is none."""
-        return combined_hash(self.frozen_digests())
+        return combined_hash(self.frozen_digests()) if self.frozen else ""
 
     def released_frozen_hash(self) -> str:
         """Return the hash that older checkpoints hold, which also covers the unused parameters."""

@@ -16,8 +16,8 @@ from paceline.federated.server.rounds import Context, InitialRound, Round
 from paceline.federated.statistics.result import Stored
 from paceline.log import notice
 
-MAX_SIMULATED_CHECKS = 16
-"""Simulated clients take turns, so only a sample is checked. The others are compared in each of their tasks."""
+MAX_SIMULATED_CHECKS, SAMPLED_CHECKS = 16, 4
+"""Simulated clients take turns, so of many only a few are checked. The others are compared in each of their tasks."""
 
 MAX_STATISTICS = 100
 MAX_INTERRUPTIONS = 5
@@ -69,8 +69,8 @@ class Preparation:
         if not self._is_check_due:
             return InitialRound(context, clients, now, self._initial_weights)
         cohort = [client for client in clients if client in self._suspects] if self._suspects else clients
-        if self._is_simulated:
-            cohort = sampling.fixed(cohort, MAX_SIMULATED_CHECKS, np.random.default_rng([self._settings.seed, 0, 3]))
+        if self._is_simulated and len(cohort) > MAX_SIMULATED_CHECKS:
+            cohort = sampling.fixed(cohort, SAMPLED_CHECKS, np.random.default_rng([self._settings.seed, 0, 3]))
         return CheckRound(context, number, cohort, now)
 
     def close(self, closed: Round, now: float) -> Pause | None:

@@ -40,6 +40,7 @@ Outgoing = list[tuple[str, Any]]
 """Messages, each with the name of the client to send it to."""
 
 MAX_NOTICES = 20
+_PAYLOAD_FIELDS = frozenset(["weights", "delta", "buffers", "extras", "arrays", "words", "shares"])
 
 _Task = TypeVar("_Task", bound=Task)
 
@@ -323,10 +324,13 @@ class TrainingRound(Round):
 
 
 def payload_bytes(message: Message) -> int:
-    """Return the size of a message's tensors and byte strings."""
+    """Return the size of a message's tensors and shares."""
     total = 0
-    for name in message.__struct_fields__:
-        value = getattr(message, name)
-        for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else (value,):
-            total += item.nbytes if type(item) is Tensor else len(item) if isinstance(item, bytes) else 0
+    for name in _PAYLOAD_FIELDS.intersection(message.__struct_fields__):
+        if isinstance(value := getattr(message, name), Tensor):
+            total += value.nbytes
+        elif name == "shares":
+            total += sum(map(len, value.values() if isinstance(value, dict) else value))
+        elif value:
+            total += sum([each.nbytes for each in value.values()])
     return total

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-import secrets
+import os
 from collections.abc import Mapping
 
 from msgspec.structs import replace
@@ -95,7 +95,7 @@ def foresee(session: Session, limits: Limits, store: Store) -> None:
 def _read(store: Store, task: Task) -> tuple[str, Ledgers]:
     """Return the id of this folder, and the site's ledgers with all that the server's copy adds to them."""
     saved = store.get(KEY) or {}
-    folder, ledgers = saved.get("folder") or secrets.token_hex(8), saved.get("ledgers", {})
+    folder, ledgers = saved.get("folder") or os.urandom(8).hex(), saved.get("ledgers", {})
     if "example" in saved:  # The record had one pair of ledgers before it had ids.
         ledgers = {folder: (saved["example"], saved["client"])}
     if task.ledgers and not saved:
