@@ -63,7 +63,7 @@ def text_of(value: Any) -> str:
     return str(value).encode(errors="backslashreplace").decode()
 
 
-def digests(declaration: Declaration, adapter: str) -> dict[str, str]:
-    """Return a short digest of each part that is not empty."""
+def agreement(declaration: Declaration, adapter: str) -> dict[str, str]:
+    """Return a short digest of each part."""
     parts = msgspec.structs.asdict(declaration) | {"adapter": adapter}
-    return {name: hashlib.sha256(msgspec.json.encode(part)).hexdigest()[:16] for name, part in parts.items() if part}
+    return {name: hashlib.sha256(msgspec.json.encode(part)).hexdigest()[:16] for name, part in parts.items()}

@@ -42,12 +42,14 @@ class Query(Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         shape: The number of columns, or nothing for a single one.
         edges: The edges of the bins: one row for all columns, or one for each.
+        digest: If it is set, the edges are only placeholders, and this is the hash of the real ones.
     """
 
     name: Name
     shape: Annotated[tuple[Count, ...], Meta(max_length=1)] = ()
     edges: tuple[tuple[float, ...], ...] = ()
     classes: tuple[Name, ...] = ()
+    digest: Name = ""
 
 
 class Pooled(Struct, frozen=True):
@@ -91,6 +93,7 @@ class Task(Message, frozen=True):
         attempt: The number of earlier attempts at the current round.
         accepted_at_best: The value that `accepted` had after the best round.
         ledgers: The server's copy of this client's ledgers. It can only add to the client's own.
+        local_from: If the run only evaluates an earlier run's model, that run and this client's `accepted` in it.
         notices: What the server has not used of this client's earlier answers.
     """
 
@@ -108,6 +111,7 @@ class Task(Message, frozen=True):
     attempt: int = 0
     accepted_at_best: int = 0
     ledgers: Ledgers = {}
+    local_from: tuple[str, int] | None = None
     notices: tuple[Notice, ...] = ()
 
 
@@ -170,6 +174,7 @@ class Description(Message, frozen=True, tag="description"):
         tensors: The type and shape of each shared tensor.
         frozen: The digest of each frozen parameter.
         adapter: The configuration of a PEFT adapter, as JSON.
+        has_budget: Whether training spends a privacy budget of the site's own.
         own_args: The names of the server's arguments for which this site has its own value.
     """
 
@@ -182,15 +187,16 @@ class Description(Message, frozen=True, tag="description"):
     frozen: dict[str, Name] = {}
     adapter: Annotated[str, Meta(max_length=1 << 20)] = ""
     own_args: tuple[str, ...] = ()
-    uses_opacus: bool = False
+    has_budget: bool = False
 
 
 class Sums(Message, frozen=True, tag="sums"):
-    """A site's share of a statistic, as the int64 words of `statistics.sums`."""
+    """A site's share of a statistic, as the int64 words of `statistics.sums`. `edges` are those of the query."""
 
     round: int
     words: Tensor
     is_masked: bool = False
+    edges: tuple[tuple[float, ...], ...] = ()
 
 
 class Initial(Message, frozen=True, tag="initial"):

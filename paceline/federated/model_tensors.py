@@ -14,6 +14,7 @@ from paceline.errors import ModelError, nearest
 from paceline.federated.messages import Initial, Tensors
 from paceline.log import notice
 from paceline.model.sparse.embedding import Embedding
+from paceline.model.tensor_bytes import dtype_name
 from paceline.model.tensor_hashes import digest_of
 
 WRAPPED = (["_orig_mod"], ["_module"])
@@ -122,6 +123,10 @@ def combined_hash(digests: Mapping[str, str]) -> str:
     """Return one hash of the values of `ModelTensors.frozen_digests`, or "" if there is none."""
     text = "".join(digests[name] for name in sorted(digests))
     return text and hashlib.sha256(text.encode()).hexdigest()
+
+
+def shapes_of(tensors: Tensors) -> dict[str, str]:
+    return {name: f"{dtype_name(each.dtype)} {list(each.shape)}" for name, each in tensors.items()}
 
 
 def copies(tensors: Mapping[str, Tensor]) -> Tensors:

@@ -58,8 +58,10 @@ class RunFolder(Journal):
     @contextlib.contextmanager
     def create(cls, settings: Settings, synced: bool = True) -> Iterator[RunFolder]:
         """Create `runs/NAME`. Raises JobError if it exists or cannot be written, or `initial_weights` is unreadable."""
-        text = _to_toml(settings)
         _read_initial_weights(settings)  # Fail before the folder exists.
+        if (earlier := _evaluated_run(settings)) and not settings.local_layers:
+            settings = settings.replace(local_layers=Settings.load(earlier / SETTINGS).local_layers)
+        text = _to_toml(settings)
         check_first_round(settings)
         with cls._open(_make_folder(settings), settings, text, synced) as folder:
             folder.save(State(run=uuid.uuid4().hex))
@@ -98,10 +100,14 @@ class RunFolder(Journal):
         """Return a server that continues from this folder's checkpoint and writes to this folder."""
         state, weights, inherited = self.load(), None, None
         if self.settings.initial_weights and not state.weights:
-            path, weights = Path(self.settings.initial_weights).expanduser(), _read_initial_weights(self.settings)
-            if path.is_dir() or path.name in (WEIGHTS, BEST):
-                inherited = statistics.load(path if path.is_dir() else path.parent)
-        return Server(self.settings, self, state, weights, inherited, self.path.name, deployed)
+            weights, origin = _read_initial_weights(self.settings), _origin(self.settings)
+            inherited = statistics.load(origin) if origin else None
+        local_from = _local_from(self.settings)
+        return Server(self.settings, self, state, weights, inherited, local_from, self.path.name, deployed)
+
+    def evaluated_run(self) -> Path | None:
+        """Return the folder of the run whose model this run only evaluates."""
+        return _evaluated_run(self.settings)
 
     def load(self) -> State:
         """Read the checkpoint. Raises SaveError."""
@@ -174,6 +180,27 @@ def _read_initial_weights(settings: Settings) -> Tensors | None:
     except (OSError, SafetensorError) as error:
         what = f"cannot read initial_weights = {settings.initial_weights!r}: {error}"
         raise JobError(what, "give a safetensors file, or the folder of a finished run") from None
+
+
+def _origin(settings: Settings) -> Path | None:
+    """Return the run folder or site's study folder that holds `initial_weights`, if it may be one."""
+    path = Path(settings.initial_weights).expanduser()
+    return path.parent if path.name in (WEIGHTS, BEST) else path if settings.initial_weights and path.is_dir() else None
+
+
+def _evaluated_run(settings: Settings) -> Path | None:
+    origin = None if settings.rounds else _origin(settings)
+    return origin if origin and (origin / CHECKPOINT).is_file() and (origin / SETTINGS).is_file() else None
+
+
+def _local_from(settings: Settings) -> Callable[[str], tuple[str, int] | None]:
+    """Tell each client which of its stored local layers belong to the evaluated model."""
+    if not (settings.local_layers and (earlier := _evaluated_run(settings))):
+        return lambda _: None
+    state = checkpoint.load(earlier / CHECKPOINT)
+    accepted = state.best_accepted if Path(settings.initial_weights).name == BEST else state.accepted
+    run = state.run
+    return lambda client: (run, accepted.get(client, 0))
 
 
 def _check_resumable(before: Settings, now: Settings) -> None:

@@ -294,6 +294,9 @@ class Settings:
             raise self._conflict("maximize", "minimize", "choose one metric")
         if self.patience and not self.best_metric:
             raise JobError(f"patience = {self.patience} needs a metric", "name one in `maximize` or `minimize`")
+        if self.best_metric and self.method.asynchronous:
+            fix = "its evaluations leave out the busy clients: use a synchronous algorithm"
+            raise self._conflict("maximize" if self.maximize else "minimize", "algorithm", fix)
         if self.best_metric and not self.evaluate_every:
             raise self._conflict("maximize" if self.maximize else "minimize", "evaluate_every", "turn evaluation on")
 

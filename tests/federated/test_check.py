@@ -78,6 +78,25 @@ def test_the_one_site_that_differs_is_named_wherever_it_stands(odd, change, row)
     assert {name for name, task in finish.items() if found.has in task.paused} == {odd}
 
 
+def test_a_wrong_path_for_the_test_rows_is_found_too():
+    def script(worker):
+        train(worker)
+        if worker.evaluating and worker.name == "b":
+            raise FileNotFoundError
+
+    _, events, _ = deployed({name: Site(script, name, data={}) for name in "abc"}, evaluate_every=1)
+    assert events("check", "differences") == [[("dry run", "b", "FileNotFoundError", "no error")]]
+
+
+def test_the_initial_model_must_be_the_checked_one():
+    def script(worker):
+        worker.data = {"width": 5} if (worker.name, worker.round) == ("a", 0) else {}
+        train(worker)
+
+    _, events, _ = deployed({name: Site(script, name) for name in "ab"})
+    assert (events("initial", "client"), events("round", "updates")) == (["b"], [2, 2])
+
+
 def test_of_two_sites_that_differ_neither_is_the_reference():
     _, events, _ = deployed({"a": Site(train, "a", data={}), "b": Site(train, "b", data={"width": 2})})
     assert [(row.site, row.has) for row in events("check", "differences")[0]] == [

@@ -228,6 +228,18 @@ def test_a_computing_site_stays_and_a_silent_one_times_out(federation: Federatio
     assert federation.events("disconnected", "client", "reason")[0] == ("b", "no heartbeat for 2 s")
 
 
+@pytest.mark.parametrize("answers", [[], [m.Update(7, 1.0, {})], [m.Evaluation(1)]])
+def test_a_site_that_is_ready_without_a_valid_answer_drops_out(federation: Federation, answers: list) -> None:
+    federation.serve("a,b", rounds=1)
+    a, b = federation.connect("a"), federation.connect("b")
+    initialize(a)
+    add_one(a)
+    receive(b)
+    b.answer(answers)
+    assert receive(a).weights["w"].tolist() == [1, 1]
+    assert federation.events("dropout", "client", "reason") == [("b", "no valid answer")]
+
+
 def test_sites_stay_while_the_server_saves_and_learn_of_its_failure(
     federation: Federation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -314,8 +314,7 @@ def test_an_idle_site_outlasts_a_strange_server_and_ends_when_it_is_revoked(monk
                 site.result(WAIT_S)
     finally:
         stop.set()
-    assert len(warnings) == 1
-    assert "another enrolment" in warnings[0]
+    assert ["another enrolment" in each for each in warnings if "a.key" not in each] == [True]  # Revoking deletes it.
     assert not events(study, "connected")
 
 

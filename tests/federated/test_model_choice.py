@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,20 @@ def test_an_evaluation_without_the_hardest_site_does_not_become_the_best():
     assert load_file(run.folder / "best.safetensors")["w"] == 3
 
 
+def test_the_sites_that_remain_choose_the_best_model():
+    run = Driver("ab", evaluate_every=1, rounds=9, minimize="loss", patience=2)
+    for losses in ({"a": 5, "b": 1}, {"a": 4}, {"a": 3}, {"a": 3.5, "b": 0}, {"a": 1, "b": math.nan}):
+        for name in list(run.tasks):
+            run.update(name, 1.0)
+        for name in "ab":
+            if name in losses:
+                run.send(name, m.Evaluation(run.tasks[name].round, {"loss": (losses[name], 1)}))
+            else:
+                run.call("drop", name)
+    assert run.events("evaluation", "is_best") == [True, True, True, False, False]
+    assert run.events("finish", "reason") == ["stopped early"]
+
+
 def test_a_misspelled_metric_pauses_after_one_round():
     with pytest.raises(TrainError, match=r"no site has reported 'los'.*gain, loss"):
         simulate(walk, minimize="los")
@@ -73,6 +88,16 @@ def test_a_misspelled_metric_pauses_after_one_round():
 def test_an_evaluation_only_run_trains_nothing():
     run = simulate(walk, rounds=0, initial_weights=simulate(walk, rounds=5).folder)
     assert (run.summary()["status"], run.rounds, run.metrics["loss"]) == ("completed", [], 2)
+
+
+@pytest.mark.parametrize(("file", "expected"), [("best.safetensors", 3), ("", 5)])
+def test_an_evaluation_only_run_uses_the_local_layers_that_belong_to_the_model(file, expected):
+    def script(worker):
+        worker.report(own=worker.prepare(nn.ParameterDict({"w": torch.zeros(()), "own": torch.zeros(())})).own)
+
+    first = simulate(walk, {"a": 0, "b": 0}, rounds=5, minimize="loss", local_layers="own")
+    run = simulate(script, {"new": 0, "b": 0, "a": 0}, rounds=0, initial_weights=first.folder / file)
+    assert run.metrics == {"own": expected, "own_with_new_local_layers": 0}
 
 
 def test_predictions_and_arrays_are_pooled():
@@ -97,9 +122,7 @@ def test_metrics_after_training_are_not_presented_as_the_global_models(local_lay
     def script(worker):
         model = worker.prepare(nn.ParameterDict({"w": torch.zeros(()), "own": torch.zeros(())}))
         worker.report(before=model.own)
-        optimizer = torch.optim.SGD([model.own], lr=1)
-        (-model.own).backward()
-        optimizer.step()
+        model.own.data += 1
         worker.report(own=model.own)
 
     run = simulate(script, rounds=1, local_layers=local_layers)

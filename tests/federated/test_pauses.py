@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import federated
 from paceline.errors import TrainError
-from paceline.federated import FederatedRun, Settings
+from paceline.federated import FederatedRun, Limits, Settings
 from paceline.federated import messages as m
 from paceline.federated.privacy import epsilon
 from paceline.federated.server import Server
@@ -213,3 +213,32 @@ def test_late_and_rejected_updates_count_in_epsilon():
     run.call("tick")
     run.server.note_late("b", m.Update(1, 1.0, {}, epsilon=2.0))
     assert run.server.mechanism.report()["example_epsilon"] == 2
+
+
+@pytest.mark.parametrize("budget", ["opacus", "server noise"])
+def test_a_straggler_does_not_make_the_others_spend_their_budgets(budget):
+    settings = {"clients": 3, "min_clients": 3, "deadline_s": 2, "stragglers": 0.5, "seed": 1}
+    if budget == "server noise":
+        limits = Limits(max_epsilon=100, trust_server_noise=True, share_initial=True)
+        settings |= {"limits": limits, "clip_norm": 1, "noise_multiplier": 5}
+    with pytest.raises(TrainError, match="4 attempts have spent privacy budget"):
+        simulate(private if budget == "opacus" else add_one, **settings)
+
+
+@pytest.mark.parametrize(("rounds", "text"), [(30, "has added only noise"), (2, "no round has used an update")])
+def test_rounds_in_which_every_client_is_late_do_not_complete_a_run(rounds, text):
+    settings = {"clients_per_round": 20, "sampling": "poisson", "clip_norm": 1, "noise_multiplier": 1}
+    with pytest.raises(TrainError, match=text):
+        simulate(add_one, clients=40, rounds=rounds, deadline_s=0.5, **settings)
+    assert len(FederatedRun("runs/run").rounds) <= 6
+
+
+def test_a_poisson_cohort_that_is_too_small_trains_nobody():
+    run = simulate(add_one, clients=8, clients_per_round=3, min_clients=3, sampling="poisson", rounds=10)
+    assert {each["sampled"] for each in run.rounds if each["status"] != "applied"} == {0}
+    assert run.weights()["w"] == 10
+
+
+def test_a_site_that_cannot_afford_one_step_is_named_by_the_check():
+    with pytest.raises(TrainError, match=r"dry run +BudgetError"):
+        simulate(private, max_epsilon=0.1)

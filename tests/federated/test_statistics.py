@@ -16,6 +16,7 @@ from paceline.federated import Limits, statistics
 from paceline.federated import messages as m
 from paceline.federated.site import Site
 from paceline.federated.statistics import query, sums
+from tests.federated.server.driver import Driver
 from tests.federated.test_check import deployed
 from tests.federated.test_site import ask
 
@@ -154,7 +155,7 @@ def test_a_site_with_a_privacy_budget_must_agree_to_statistics_and_epsilon_exclu
     ("script", "text"),
     [
         (lambda w: w.statistics(np.zeros((5, 2 + w.index))), "'features' of 3 columns"),
-        (lambda w: w.statistics([1.0], bins=[0, 1 + w.index]), r"edges \[0.0, 2.0\]"),
+        (lambda w: w.statistics([1.0], bins=[0, 1 + w.index]), "with 2 edges of hash"),
         (lambda w: w.class_counts([0, 1 + w.index], 2), "got the label 2"),
         (lambda w: w.statistics([1.0], bins=[0, next(w.data)]), "statistics"),
     ],
@@ -184,3 +185,37 @@ def test_invalid_values_are_errors(script, text):
 def test_a_name_serves_one_call():
     with pytest.raises(DataError, match="twice"):
         simulate(lambda worker: [worker.statistics(rows) for rows in ([1.0], [2.0])])
+
+
+def test_edges_that_come_from_a_sites_data_stay_there():
+    def script(worker):
+        worker.statistics(worker.data, bins=[min(worker.data), max(worker.data)])
+
+    server, events, finish = deployed({n: Site(script, n, data=[0.0, x]) for n, x in (("a", 777.125), ("b", 2.0))})
+    assert server.is_paused
+    site = Site(script, "a", data=[0.0, 777.125])
+    assert "777.125" not in str(ask(site, m.Check, {}))
+    assert "777.125" not in str((events.all, finish))
+
+
+def test_a_client_outside_the_checked_sample_cannot_add_other_columns():
+    def script(worker):
+        worker.declare(columns=["age", "income"][:: -1 if worker.index == 39 else 1])
+        worker.statistics(np.ones((1, 2)))
+
+    with pytest.raises(PacelineError, match=r"39.*differs from the federation in its columns"):
+        simulate(script, clients=40)
+
+
+def test_statistics_are_pooled_again_if_a_site_restarts_before_the_start():
+    def script(worker):
+        worker.statistics(worker.data)
+
+    sites = {"a": Site(script, "a", data=[1.0]), "b": Site(script, "b", data=[1000.0])}
+    run = Driver("ab", None, check=True, rounds=0)
+    run.run(sites, until=lambda: run.events("statistics", "name"))
+    del run.tasks["b"]
+    run.call("disconnect", "b")
+    run.run(sites).call("connect", "b")
+    run.run(sites | {"b": Site(script, "b", data=[3.0])})
+    assert run.server.state.statistics["features"].mean == [2]

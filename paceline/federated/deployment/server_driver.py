@@ -175,6 +175,8 @@ class ServerDriver:
                 self._on_answer(peer, meta_bytes, payload)
             case wire.Ready(), Peer(is_busy=True) as peer:
                 peer.max_answer_bytes = 0
+                if peer.waiting is None:  # No timeout applies to an idle site, so the server must not wait for it.
+                    self._call(self.server.drop, peer.name, time.monotonic(), "no valid answer")
                 self._send_next(peer)
             case wire.Heartbeat(), Peer():
                 pass
@@ -303,7 +305,9 @@ class WaitMonitor:
             return f"round {current.number} ({current.phase}) has waited {waited} for {_names(list(current.pending))}"
         offline = sorted(server.state.clients.keys() - server.state.revoked - server.connected)
         missing = f"offline: {_names(offline)}" if offline else "no other site has a key"
-        return f"the server has waited {waited} for more sites ({len(server.connected)} online; {missing})"
+        needed, online = server.settings.threshold(0), len(server.connected)
+        cause = f"; min_clients or secure_threshold demands {needed}" if online < needed > 1 else ""
+        return f"the server has waited {waited} for more sites ({online} online; {missing}{cause})"
 
 
 def _names(names: list[str]) -> str:

@@ -86,6 +86,9 @@ class History:
             case ev.Initial():
                 self.initial_site = roster.add(event.client)
             case ev.Check():
+                if event.passed and not self._attempts:  # All that has kept the run from starting is repaired.
+                    self.failures.clear()
+                    self.limits.clear()
                 clients = [roster.add(name) for name in event.clients]
                 fields = {"round": event.round, "passed": event.passed, "differences": event.differences}
                 self.checks.append(fields | {"clients": clients})

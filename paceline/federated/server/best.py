@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import math
+from typing import Any
+
+from paceline.federated.messages import Metrics
+from paceline.federated.server.aggregation import refusals
+from paceline.federated.server.rounds import EvaluationRound
 from paceline.federated.server.state import Best, State
 from paceline.federated.settings import Settings
 
@@ -12,26 +18,41 @@ def current(state: State, settings: Settings) -> Best | None:
     return best if best and (best.metric, best.is_maximum) == (settings.best_metric, bool(settings.maximize)) else None
 
 
-def consider(state: State, settings: Settings, value: float | None, clients: int) -> bool:
-    """Take the metric of the current weights, which rests on `clients` sites, and return whether they are the best.
-
-    Values from different sites are not comparable, so an evaluation with more sites always wins. One with fewer only
-    counts against `patience`. If evaluations are sampled, `clients` is the size of the sample.
-    """
-    best = current(state, settings)
-    if value is not None and (
-        best is None or (clients, _score(value, best)) > (best.clients, _score(best.value, best))
-    ):
-        state.best = Best(settings.best_metric, bool(settings.maximize), state.round, value, clients, state.round)
-        state.best_weights, state.best_accepted = state.weights, dict(state.accepted)
-    elif best is not None and best.last_round < state.round:
-        best.last_round, best.evaluations_since = state.round, best.evaluations_since + 1
-    return (best := current(state, settings)) is not None and best.round == state.round
+def consider(state: State, settings: Settings, closed: EvaluationRound, results: dict[str, Any]) -> bool:
+    """Take the evaluation of the current weights, and return whether they have become the best."""
+    name, best = settings.best_metric, current(state, settings)
+    if best is not None and best.last_round >= state.round:  # A resume has repeated the evaluation.
+        return False
+    sites = {
+        site: (own[name], results["weights"][site][name]) for site, own in results["clients"].items() if name in own
+    }
+    failures = sum(name in refusals(metrics) for metrics in closed.metrics.values()) + len(closed.failed)
+    if (value := results["metrics"].get(name)) is not None:
+        sites = {} if settings.evaluate_clients else sites  # Samples are compared as they are.
+        new = Best(name, bool(settings.maximize), state.round, value, sites, failures, state.round)
+        if best is None or _is_better(new, best):
+            state.best, state.best_weights, state.best_accepted = new, state.weights, dict(state.accepted)
+            return True
+    if best is not None:
+        best.last_round = state.round
+        # A site's lasting error must not end a run whose model still improves.
+        best.evaluations_since += bool(closed.metrics) and len(closed.failed) <= best.failures
+    return False
 
 
 def is_out_of_patience(state: State, settings: Settings) -> bool:
     return (best := current(state, settings)) is not None and 0 < settings.patience <= best.evaluations_since
 
 
-def _score(value: float, best: Best) -> float:
-    return value if best.is_maximum else -value
+def _is_better(new: Best, best: Best) -> bool:
+    """A model that makes sites fail, as with NaN, is worse. If others are absent, only the sites in both count."""
+    if new.failures != best.failures:
+        return new.failures < best.failures
+    now, before = new.value, best.value
+    if new.sites.keys() != best.sites.keys() and (common := new.sites.keys() & best.sites.keys()):
+        now, before = (_mean({site: each.sites[site] for site in common}) for each in (new, best))
+    return now > before if best.is_maximum else now < before
+
+
+def _mean(sites: Metrics) -> float:
+    return math.fsum(value * weight for value, weight in sites.values()) / math.fsum(w for _, w in sites.values())

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
+import msgspec
 import numpy as np
 import torch
 
 from paceline.errors import FrameError
+from paceline.federated import declaration
 from paceline.federated import messages as m
 from paceline.federated.server import differences
 from paceline.federated.server.differences import Difference
@@ -64,9 +66,11 @@ class StatisticsRound(Round):
 
     phase = "statistics"
 
-    def __init__(self, context: Context, number: int, cohort: list[str], now: float, query: m.Query) -> None:
+    def __init__(self, context: Context, number: int, cohort: list[str], now: float, asked: m.Description) -> None:
         super().__init__(context, number, cohort, now)
-        self.query, self.answers = query, (m.Sums,)
+        query = self.query = self._revealed = cast(m.Query, asked.query)
+        self.answers = (m.Sums,)
+        self._agreed = declaration.agreement(asked.declaration, "")  # A large simulation has checked only a sample.
         self._words = np.zeros(sums.size_of(query), np.int64)
         is_masked = context.settings.secure_aggregation
         self._secure = SecureSum(self, len(self._words), max(len(cohort), 2), self._task, m.Sums) if is_masked else None
@@ -81,6 +85,11 @@ class StatisticsRound(Round):
             self._secure.advance(now)
 
     def receive(self, client: str, message: Any, now: float) -> None:
+        if isinstance(message, m.Sums):
+            revealed = msgspec.structs.replace(self.query, edges=message.edges, digest="")
+            if sums.problem_of(revealed) or sums.concealed(revealed) != self.query:
+                raise FrameError("the statistics have other edges than in the check")
+            self._revealed = revealed
         if self._secure is not None:
             self._secure.receive(client, message)
         elif message.words.dtype != torch.int64:
@@ -96,10 +105,10 @@ class StatisticsRound(Round):
                 what, "repair the cause, which that site's log explains, or revoke the site", self.missing
             )
         try:
-            return sums.decode(self.query, self._secure.unmask() if self._secure else self._words, len(self.cohort))
+            return sums.decode(self._revealed, self._secure.unmask() if self._secure else self._words, len(self.cohort))
         except FrameError as error:
             return Pause(f"{what}: {error.what}", "check that enough sites are connected and run this release")
 
     def _task(self, client: str, shares: dict[int, bytes]) -> m.Summarize:
-        fields = {"query": self.query, "cohort": len(self.cohort), "shares": shares}
+        fields = {"query": self.query, "cohort": len(self.cohort), "shares": shares, "agreed": self._agreed}
         return self.context.task(m.Summarize, client, self.number, **fields)

@@ -109,7 +109,7 @@ def _query(query: Query | None) -> str:
         return "no further call"
     if query.classes:
         return f"{query.name!r} of the classes {list(query.classes)}"
-    bins = f", with the edges {list(query.edges[0])}" if query.edges else ""
+    bins = f", with {len(query.edges[0])} edges of hash {query.digest[:8]}" if query.edges else ""
     return f"{query.name!r} of {query.shape[0] if query.shape else 1} columns{bins}"
 
 

@@ -34,6 +34,7 @@ class Preparation:
         is_simulated: Whether the clients are simulated.
 
     Attributes:
+        has_budgets: Whether training spends a privacy budget of some site's own.
         is_interrupted: A site has left before the model exists, so the server has to wait for it again.
     """
 
@@ -43,8 +44,9 @@ class Preparation:
         self._context, self._state, self._settings = context, context.state, context.settings
         self._initial_weights, self._inherited, self._is_simulated = initial_weights, inherited, is_simulated
         self._is_check_due = self.is_interrupted = False
+        self.has_budgets = bool(self._settings.example_budget)
         self._suspects: list[str] = []
-        self._query: m.Query | None = None
+        self._asked: m.Description | None = None
         self._pooled: set[str] = set()
         self._interruptions = 0
         self._model: m.Description | None = None
@@ -64,10 +66,10 @@ class Preparation:
     def next_round(self, clients: list[str], now: float) -> Round:
         context, number = self._context, self._state.round + bool(self._settings.rounds)
         self.is_interrupted = False
-        if self._query is not None:
-            return StatisticsRound(context, number, clients, now, self._query)
+        if self._asked is not None:
+            return StatisticsRound(context, number, clients, now, self._asked)
         if not self._is_check_due:
-            return InitialRound(context, clients, now, self._initial_weights)
+            return InitialRound(context, clients, now, self._initial_weights, self._model)
         cohort = [client for client in clients if client in self._suspects] if self._suspects else clients
         if self._is_simulated and len(cohort) > MAX_SIMULATED_CHECKS:
             cohort = sampling.fixed(cohort, SAMPLED_CHECKS, np.random.default_rng([self._settings.seed, 0, 3]))
@@ -94,11 +96,12 @@ class Preparation:
         if self._state.weights and not (closed.descriptions or closed.failed):
             self._is_check_due = False
             return None
+        self.has_budgets |= any(each.has_budget for each in closed.descriptions.values())
         rows = closed.differences()
         blamed = {row.site for row in rows}
         agreeing = [description for site, description in closed.descriptions.items() if site not in blamed]
         if not rows and agreeing[0].query is not None:
-            return self._ask_for(agreeing[0].query)
+            return self._ask_for(agreeing[0], agreeing[0].query)
         fields = {"clients": closed.cohort, "differences": rows, "seconds": now - closed.started_s}
         declared = msgspec.to_builtins(agreeing[0].declaration) if agreeing else {}
         self._context.journal.write("check", round=closed.number, passed=not rows, declaration=declared, **fields)
@@ -124,12 +127,12 @@ class Preparation:
             return False
         if self._state.round:
             return True
-        is_private = settings.noise_multiplier or settings.max_epsilon or agreeing[0].uses_opacus
+        is_private = settings.noise_multiplier or settings.max_epsilon or any(each.has_budget for each in agreeing)
         is_strict = is_private or agreeing[0].declaration != declaration.Declaration()
         is_sampled = self._is_simulated and len(connected) > MAX_SIMULATED_CHECKS
         return self._is_simulated and (is_sampled or not is_strict) and all(row.what == DRY_RUN for row in rows)
 
-    def _ask_for(self, query: m.Query) -> Pause | None:
+    def _ask_for(self, description: m.Description, query: m.Query) -> Pause | None:
         state = self._state
         if query.name in self._pooled or (query.name in state.statistics and state.round):
             what = (
@@ -138,11 +141,11 @@ class Preparation:
             return Pause(what, "use the same in every call, or give the new statistics another name")
         if len(self._pooled) >= MAX_STATISTICS:
             return Pause(f"the script asks for more than {MAX_STATISTICS} statistics", "give many columns in one call")
-        self._query = query
+        self._asked = description
         return None
 
     def _close_statistics(self, closed: StatisticsRound) -> Pause | None:
-        self._query = None
+        self._asked = None
         if not closed.failed and self._begins_again(closed):
             return None
         if isinstance(pooled := closed.result(), Pause):
@@ -164,13 +167,15 @@ class Preparation:
             closed.failed |= closed.missing
             return False
         self.is_interrupted = not self._state.weights
-        self._is_check_due, self._query = self._settings.check, None  # The site may come back with other data.
+        self._is_check_due, self._asked = self._settings.check, None
+        if self.is_interrupted:  # The site may come back with other data.
+            self._state.statistics, self._pooled = dict(self._inherited.statistics), set()
         return True
 
     def _adopt(self, agreeing: list[m.Description]) -> None:
         state, first = self._state, agreeing[0]
         state.declaration, state.adapter = first.declaration, first.adapter
-        state.agreed = {"checked": "yes", **declaration.digests(first.declaration, first.adapter)}
+        state.agreed = declaration.agreement(first.declaration, first.adapter)
         for name in ("script", "function") if self._settings.same_script else ():
             if known := next(filter(None, (getattr(each, name) for each in agreeing)), ""):
                 state.agreed[name] = known

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
@@ -15,12 +16,12 @@ from paceline.federated import array_metrics
 from paceline.federated.boundary import BudgetError
 from paceline.federated.compression import decompress
 from paceline.federated.messages import (
+    Description,
     Evaluate,
     Evaluation,
     Failure,
     Initial,
     Initialize,
-    MaskedUpdate,
     Message,
     Metrics,
     Notice,
@@ -29,6 +30,7 @@ from paceline.federated.messages import (
     Train,
     Update,
 )
+from paceline.federated.model_tensors import shapes_of
 from paceline.federated.server import global_model
 from paceline.federated.server.aggregation import MAX_WEIGHT, Aggregator, Total, average_metrics, means, refusals
 from paceline.federated.server.mechanism import Mechanism
@@ -55,6 +57,7 @@ class Context:
     mechanism: Mechanism
     study: str = ""
     args: dict[str, Any] = field(default_factory=dict)
+    local_from: Callable[[str], tuple[str, int] | None] = lambda _: None
     connected: set[str] = field(default_factory=set)
     outbox: Outgoing = field(default_factory=list)
 
@@ -71,6 +74,7 @@ class Context:
         state = self.state
         index, accepted = state.clients[client], state.accepted.get(client, 0)
         fields.setdefault("weights", state.weights)
+        fields.setdefault("agreed", state.agreed)
         return kind(
             settings=self._sent_settings,
             round=number,
@@ -78,13 +82,13 @@ class Context:
             accepted=accepted,
             run=state.run,
             frozen=state.frozen,
-            agreed=state.agreed,
             statistics=state.statistics,
             study=self.study,
             args=self.args,
             attempt=state.attempt,
             accepted_at_best=state.best_accepted.get(client, 0),
             ledgers=state.ledgers.get(client, {}),
+            local_from=self.local_from(client),
             notices=self._notices.pop(client, ()),
             **fields,
         )
@@ -113,8 +117,8 @@ class Round:
         """The reason for each dropout and rejection."""
         self.failed: dict[str, str] = {}
         """Those among them that are the client's own error or an invalid answer, and so may well happen again."""
-        self.has_answers = False
-        """Whether an update has arrived, valid or not."""
+        self.has_trained = False
+        """Whether a client was asked to train, which costs its budget even if the update never arrives."""
         self.offline = sorted(context.state.clients.keys() - context.state.revoked - context.connected)
         self.fields: dict[str, Any] = {}
         """Further fields of the round's event."""
@@ -145,6 +149,7 @@ class Round:
         if client in self.context.connected:
             self.counts["bytes_down"] += payload_bytes(message)
             self.context.outbox.append((client, message))
+            self.has_trained |= isinstance(message, Train)
         else:
             self.drop(client, "disconnected")
 
@@ -158,7 +163,6 @@ class Round:
             self.drop(client, message.error, detail=message.detail)
         elif isinstance(message, self.answers):
             self.counts["bytes_up"] += payload_bytes(message)
-            self.has_answers |= isinstance(message, Update | MaskedUpdate)
             try:
                 self.receive(client, message, now)
                 del self.pending[client]
@@ -210,9 +214,11 @@ class InitialRound(Round):
 
     phase, answers = "initialize", (Initial,)
 
-    def __init__(self, context: Context, cohort: list[str], now: float, values: Tensors | None) -> None:
+    def __init__(
+        self, context: Context, cohort: list[str], now: float, values: Tensors | None, checked: Description | None
+    ) -> None:
         super().__init__(context, 0, cohort, now)
-        self._values, self._untried = values, iter(cohort)
+        self._values, self._checked, self._untried = values, checked, iter(cohort)
 
     def start(self, now: float) -> None:
         self.advance(now)
@@ -222,6 +228,10 @@ class InitialRound(Round):
             self.ask(client, self.context.task(Initialize, client, 0, shapes_only=self._values is not None), now)
 
     def receive(self, client: str, message: Initial, now: float) -> None:
+        if (checked := self._checked) is not None:  # A layer may be frozen only from round 1 on.
+            shapes = {name: shape for name, shape in shapes_of(message.weights).items() if name not in checked.frozen}
+            if shapes != checked.tensors:
+                raise FrameError("its untrained model has other tensors than the sites have agreed on in the check")
         global_model.initialize(self.context.state, message, self._values)
         self.context.journal.write("initial", client=client, elements=sum(map(Tensor.numel, message.weights.values())))
 
@@ -240,11 +250,6 @@ class EvaluationRound(Round):
         self.take_metrics(client, message.metrics)
         if message.arrays:
             self._arrays[client] = message.arrays
-
-    def clients_behind(self, name: str, results: dict[str, Any]) -> int:
-        """Return the number of clients whose values are in a metric of `results`."""
-        reported = [client for client, weights in results["weights"].items() if name in weights]
-        return sum(name not in refusals(self.metrics[client]) for client in reported)
 
     def results(self) -> dict[str, Any]:
         """Return the fields of the event. A metric that the script has reported itself wins over a pooled one."""
@@ -331,6 +336,6 @@ def payload_bytes(message: Message) -> int:
             total += value.nbytes
         elif name == "shares":
             total += sum(map(len, value.values() if isinstance(value, dict) else value))
-        elif value:
+        elif isinstance(value, dict):
             total += sum([each.nbytes for each in value.values()])
     return total

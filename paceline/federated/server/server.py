@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -44,6 +44,7 @@ class Server:
         state: A checkpoint to resume from.
         initial_weights: Values that replace those of the first client's untrained model.
         inherited: The declaration and statistics that belong to `initial_weights`.
+        local_from: Returns a client's `Task.local_from`.
         study: The name under which sites keep the run's results.
         deployed: Whether the clients are real sites. All of those are checked, and they get the settings' `args`.
 
@@ -59,6 +60,7 @@ class Server:
         state: State | None = None,
         initial_weights: Tensors | None = None,
         inherited: Stored | None = None,
+        local_from: Callable[[str], tuple[str, int] | None] = lambda _: None,
         study: str = "",
         deployed: bool = False,
     ) -> None:
@@ -67,7 +69,7 @@ class Server:
         self.done = False
         self.pause: Pause | None = None
         self._context = Context(
-            settings, self.state, self.journal, self.mechanism, study, settings.args if deployed else {}
+            settings, self.state, self.journal, self.mechanism, study, settings.args if deployed else {}, local_from
         )
         self.connected = self._context.connected
         self._preparation = Preparation(self._context, initial_weights, inherited or Stored(), not deployed)
@@ -266,7 +268,8 @@ class Server:
             upcoming, self._upcoming = self._upcoming, None
             return upcoming or BufferedRound(self._context, number, now)
         kind = SecureRound if self.settings.secure_aggregation else TrainingRound
-        return kind(self._context, number, self.mechanism.sample(self._candidates(), number), now)
+        cohort = self.mechanism.sample(self._candidates(), number)
+        return kind(self._context, number, cohort if len(cohort) >= self.settings.threshold(0) else [], now)
 
     def _close_preparation(self, closed: Round, now: float) -> Pause | None:
         pause = self._preparation.close(closed, now)
@@ -293,16 +296,19 @@ class Server:
         self._record("round", closed, now, fields | ({"reason": reason} if reason else {}) | self.mechanism.report())
         if isinstance(closed, BufferedRound):
             self._upcoming = BufferedRound(self._context, state.round + 1, now, closed)
-        if not reason and (total.updates or not closed.failed):
+        if total.updates and not reason:
             self._void.reset()
             return None
-        return None if self._end_reason() else self._after_void_round(closed, reason)
+        if not self._end_reason():
+            return self._after_void_round(closed, reason)
+        if not state.accepted and (causes := self._void.causes | closed.missing):  # Noise alone is no result.
+            return because_of("no round has used an update", "that site's log has the details", causes)
+        return None
 
     def _after_void_round(self, closed: TrainingRound, reason: str | None) -> Pause | None:
-        """Without a `reason`, client-level privacy has applied pure noise, because every client has failed."""
-        is_costly = not reason or (closed.has_answers and bool(self.state.privacy.get("example_epsilon")))
-        what = f"cannot be applied, as {reason}" if reason else "has added only noise to the model"
-        pause = self._void.add(closed, f"round {closed.number} {what}", is_costly, self.connected)
+        """Without a `reason`, client-level privacy has applied pure noise."""
+        has_budgets = self._preparation.has_budgets or self.state.privacy.get("example_epsilon")
+        pause = self._void.add(closed, reason, bool(has_budgets), self.connected)
         if pause is None and self._void.suspects and not self.settings.method.asynchronous:
             self._preparation.check(self._void.suspects)
         return pause
@@ -310,8 +316,7 @@ class Server:
     def _close_evaluation(self, closed: EvaluationRound, now: float) -> Pause | None:
         self._evaluated, results, name = closed.number, closed.results(), self.settings.best_metric
         if name:
-            clients = self.settings.evaluate_clients or closed.clients_behind(name, results)
-            results["is_best"] = best.consider(self.state, self.settings, results["metrics"].get(name), clients)
+            results["is_best"] = best.consider(self.state, self.settings, closed, results)
             self._save()
         self._record("evaluation", closed, now, results)
         reported = sorted(
@@ -360,6 +365,6 @@ class Server:
                 fields = {
                     "weights": {},
                     "blamed": cause is not None,
-                    "paused": pause.what + (f": {cause}" if cause else ""),
+                    "paused": f"{pause.what}:{cause}" if cause else pause.what,
                 }
             self._context.outbox.append((client, self._context.task(Finish, client, state.round, **fields)))

@@ -6,18 +6,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline.federated.declaration import Declaration
-from paceline.federated.messages import Ledgers, Pooled, Tensors
+from paceline.federated.messages import Ledgers, Metrics, Pooled, Tensors
 
 
 @dataclass
 class Best:
-    """The round with the best value of a metric, and the number of clients behind that value."""
+    """The round with the best value of a metric."""
 
     metric: str
     is_maximum: bool
     round: int
     value: float
-    clients: int
+    sites: Metrics
+    """Each site's own value and weight."""
+    failures: int
+    """The number of sites that have failed in the evaluation, or whose value was refused."""
     last_round: int
     """The last round that was compared with it."""
     evaluations_since: int = 0

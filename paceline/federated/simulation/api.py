@@ -141,6 +141,11 @@ def simulate(
 
 def _drive(folder: RunFolder, clients: Clients) -> None:
     clients.folder = str(folder.path / "clients")
+    if earlier := folder.evaluated_run():
+        indices = checkpoint.load(earlier / CHECKPOINT).clients
+        clients.earlier_states = {
+            name: f"{earlier.absolute()}/clients/{index}/state" for name, index in indices.items()
+        }
     run: Any = clients.run
     with contextlib.ExitStack() as stack:
         if clients.options.ray or clients.options.processes > 1:

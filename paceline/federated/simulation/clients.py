@@ -67,6 +67,8 @@ class Clients:
     options: Options
     limits: Limits
     folder: str = ""
+    earlier_states: dict[str, str] = field(default_factory=dict)
+    """The clients' state in the run whose model is only evaluated, by name."""
     local_rank: int = 0
     _round: int = 0
     _sites: dict[int, Site] = field(default_factory=dict)
@@ -105,7 +107,7 @@ class Clients:
             self._sites.clear()
 
     def state_folder(self, index: int) -> str:
-        return f"{self.folder}/{index}/state"
+        return self.earlier_states.get(self.names[index]) or f"{self.folder}/{index}/state"
 
     def site(self, index: int, store: Store | None = None) -> Site:
         return Site(

@@ -39,8 +39,9 @@ class DataCalls:
     def verify(self, adapter: str | None = None) -> None:
         """Raise MismatchError unless the declaration, and the adapter if it is known, are those of the check."""
         self._may_declare, agreed = False, self._task.agreed
-        own = declaration.digests(self.declaration, adapter or "") if agreed else {}
-        for part in ("columns", "labels", "units", *(() if adapter is None else ("adapter",))):
+        own = declaration.agreement(self.declaration, adapter or "") if agreed else {}
+        has_adapter = adapter is not None and not isinstance(self._task, m.Summarize)
+        for part in ("columns", "labels", "units", *["adapter"] * has_adapter):
             if own.get(part) != agreed.get(part):
                 fix = "declare the same at every site, in every call of the train function"
                 raise MismatchError(f"this site differs from the federation in its {part}", fix)
@@ -56,7 +57,7 @@ class DataCalls:
                 what = f"{pooled.withheld} of {pooled.clients} sites have left small counts out of {query.name!r}"
                 notice(f"{what}, because of their min_count")
             return from_pooled(pooled)
-        if not (isinstance(task, m.Check) or (isinstance(task, m.Summarize) and task.query == query)):
+        if not (isinstance(task, m.Check) or (isinstance(task, m.Summarize) and task.query == sums.concealed(query))):
             fix = "leave `check` on, and make the same calls before prepare() at every site and in every round"
             raise MismatchError("the script asks for statistics that the federation has not pooled", fix)
         self.words = sums.encode(query, batches, self._min_count)  # The check finds bad values, and sends none.

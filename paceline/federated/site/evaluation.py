@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -13,10 +14,12 @@ from paceline.federated.model_tensors import ModelTensors
 from paceline.log import notice
 from paceline.train.base_worker import to_number
 
-SUFFIX = "_after_local_training"
+MAX_ALWAYS_COMPARED = 10**6
+SUFFIX, NEW_LAYERS = "_after_local_training", "_with_new_local_layers"
 TRAINED = (
     "the script has changed {} during an evaluation, so its later metrics are not the global model's, and their names "
-    f"get the suffix {SUFFIX}. Skip the training while worker.evaluating, or pass the optimizer to prepare()"
+    f"get the suffix {SUFFIX}. Skip the training while worker.evaluating, pass the optimizer to prepare(), or "
+    "report before the step"
 )
 TRAINING_MODE = (
     "the script has changed the buffer {} during an evaluation, so it has run the model in training mode. "
@@ -26,7 +29,7 @@ NO_ARRAYS = "arrays and predictions are sent only while worker.evaluating"
 
 
 class Reports:
-    """The metrics that a script has declared."""
+    """The metrics that a script has declared. Their names get `suffix` if they are not those of the global model."""
 
     def __init__(self, is_evaluation: bool) -> None:
         self.metrics: m.Metrics = {}
@@ -34,7 +37,7 @@ class Reports:
         self._is_evaluation = is_evaluation
         self._loaded: list[tuple[str, Tensor, Tensor]] = []
         self._stamp: int | None = None
-        self._suffix = ""
+        self.suffix, self._names, self._is_large = "", set[str](), False
 
     def watch(self, tensors: ModelTensors, loaded: m.Tensors) -> None:
         """Remember the values that `prepare` has loaded. An embedding with `max_norm` changes when it is read."""
@@ -44,41 +47,43 @@ class Reports:
             self._loaded = [
                 (name, live[name], value) for name, value in loaded.items() if id(live[name]) not in renormed
             ]
+            self._is_large = sum(value.numel() for value in loaded.values()) > MAX_ALWAYS_COMPARED
 
     def add(self, weight: float, values: dict[str, Any]) -> None:
         """See `FederatedWorker.report`."""
-        self._compare()
+        self._compare(values.keys())
         for name, value in values.items():
             if isinstance(value, list | tuple) or (isinstance(value, Tensor | np.ndarray) and _size(value) > 1):
                 if self._takes_arrays():
-                    self.arrays.add_mean(name + self._suffix, value, weight)
+                    self.arrays.add_mean(name + self.suffix, value, weight)
                 continue
-            mean, total = self.metrics.get(name + self._suffix, (0.0, 0.0))
+            mean, total = self.metrics.get(name + self.suffix, (0.0, 0.0))
             share = weight / (total + weight)
-            self.metrics[name + self._suffix] = mean + (to_number(name, value) - mean) * share, total + weight
+            self.metrics[name + self.suffix] = mean + (to_number(name, value) - mean) * share, total + weight
 
     def add_predictions(self, scores: Any, labels: Any, prefix: str) -> None:
         """See `FederatedWorker.report_predictions`."""
-        self._compare()
+        self._compare([prefix])
         if self._takes_arrays():
-            self.arrays.add_predictions(scores, labels, (prefix + self._suffix).lstrip("_"))
+            self.arrays.add_predictions(scores, labels, (prefix + self.suffix).lstrip("_"))
 
     def _takes_arrays(self) -> bool:
         if not self._is_evaluation:
             notice(NO_ARRAYS)
         return self._is_evaluation
 
-    def _compare(self) -> None:
-        """Compare the values at the first report, and again whenever PyTorch has counted a write."""
-        if self._suffix or not self._loaded:
+    def _compare(self, names: Collection[str]) -> None:
+        """Compare a small model at every report, and a large one for each new name and each counted write."""
+        if self.suffix or not self._loaded:
             return
         stamp = sum(live._version for _, live, _ in self._loaded if not live.is_inference())
-        if stamp == self._stamp:
+        if self._is_large and stamp == self._stamp and self._names.issuperset(names):
             return
         self._stamp = stamp
+        self._names.update(names)
         changed = [(name, live) for name, live, value in self._loaded if not _has_values(live, value)]
         if name := next((name for name, live in changed if isinstance(live, nn.Parameter)), ""):
-            self._suffix = SUFFIX
+            self.suffix = SUFFIX
             notice(TRAINED.format(name))
         elif changed:
             notice(TRAINING_MODE.format(changed[0][0]))

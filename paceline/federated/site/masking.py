@@ -52,8 +52,8 @@ class Masking:
         masked = self._client(task.round).mask(words, task.shares)
         return m.MaskedUpdate(task.round, torch.from_numpy(masked), update.epsilon, update.ledgers)
 
-    def mask_sums(self, task: m.Summarize, words: np.ndarray) -> m.Sums:
-        return m.Sums(task.round, torch.from_numpy(self._client(task.round).mask(words, task.shares)), is_masked=True)
+    def mask_words(self, task: m.Summarize, words: np.ndarray) -> np.ndarray:
+        return self._client(task.round).mask(words, task.shares)
 
     def _client(self, number: int) -> MaskingClient:
         if number not in self._by_round:

@@ -23,7 +23,7 @@ KEY = "privacy"
 
 TAINTED = (
     "this site has earlier sent an update without noise, or has lost its ledger, so no ε holds for its records",
-    "if this study uses other records, enrol the site under another name, with a new --folder",
+    "for other records, enrol the site under another name, with a new folder (--folder, or `folder` in site.toml)",
 )
 
 
@@ -84,7 +84,16 @@ class Charge:
 
 def foresee(session: Session, limits: Limits, store: Store) -> None:
     """Raise LimitError if a dry run shows that every update will break a privacy budget."""
-    _check_untainted(_read(store, session.task)[1], session, limits)
+    settings, ledgers = session.settings, _read(store, session.task)[1]
+    _check_untainted(ledgers, session, limits)
+    if (dp_sgd := session.dp_sgd) is not None and dp_sgd.steps and session.task.round == 1:
+        # The script decides how many steps a round has, so only the cost of the first is certain.
+        step = Release(dp_sgd.steps[0][0], float(dp_sgd.sampler.sample_rate) if dp_sgd.sampler else 1.0)
+        ledger = site_ledgers.totals(ledgers)[0].plus({step: 1})
+        if limits.max_epsilon and not (limits.trust_server_noise and settings.noise_multiplier):
+            check_budget(ledger.epsilon(limits.delta), limits.max_epsilon, "this site")
+        if settings.example_budget:
+            check_budget(ledger.epsilon(settings.delta), settings.example_budget, "the run")
     if session.loop.has_tried_step and not session.uses_opacus:
         if limits.max_epsilon and not (limits.trust_server_noise and session.settings.noise_multiplier):
             check_budget(math.inf, limits.max_epsilon, "this site")

@@ -21,12 +21,12 @@ from paceline.federated import adapter
 from paceline.federated import messages as m
 from paceline.federated.algorithms import LocalRound
 from paceline.federated.boundary import LimitError
-from paceline.federated.model_tensors import ModelTensors, copies, load
+from paceline.federated.model_tensors import ModelTensors, copies, load, shapes_of
 from paceline.federated.privacy.cohorts import assumes_no_state
 from paceline.federated.settings import Settings
 from paceline.federated.site import garbage, seeds
 from paceline.federated.site.data_calls import DataCalls
-from paceline.federated.site.evaluation import Reports
+from paceline.federated.site.evaluation import NEW_LAYERS, Reports
 from paceline.federated.site.loop import LocalLoop
 from paceline.federated.site.state import State
 from paceline.log import notice
@@ -49,9 +49,7 @@ REPLACED = (
     "the script has built the buffer {} with other values than the global model has, and the global values replace "
     "them. If it depends on this site's data, as class weights do, list it in local_layers"
 )
-UNTRAINED = (
-    "this run trains nothing, so its local layers are the script's. Load those of the earlier study in the script"
-)
+UNTRAINED = "this site has no trained local layers for the evaluated model, so it uses those that the script has built"
 
 
 class Session:
@@ -110,9 +108,10 @@ class Session:
         self.data_calls.verify(self.adapter)
         if isinstance(task, m.Check):  # The script may change the model after this, or keep it for later calls.
             self._described = self._describe()
-        if self.loop.is_dry_run:
+        is_rehearsal = not task.weights and isinstance(task, m.Check | m.Summarize | m.Evaluate)
+        if self.loop.is_dry_run or is_rehearsal:
             self.cleanup.callback(_restore, self._tensors, copies(self._tensors.shared | self._tensors.local))
-        if not isinstance(task, m.Initialize) and (task.weights or not isinstance(task, m.Check | m.Summarize)):
+        if not (is_rehearsal or isinstance(task, m.Initialize)):
             self._load(models[0])
         self.is_prepared = True
         if isinstance(task, m.Train):
@@ -190,16 +189,17 @@ class Session:
         tensors = self._tensors
         if not tensors.parameters:
             tensors.initial()  # It raises.
-        shapes = {name: f"{dtype_name(each.dtype)} {list(each.shape)}" for name, each in tensors.shared.items()}
-        return {"tensors": shapes, "frozen": tensors.frozen_digests(), "adapter": self.adapter}
+        return {"tensors": shapes_of(tensors.shared), "frozen": tensors.frozen_digests(), "adapter": self.adapter}
 
     def _load(self, owner: nn.Module) -> None:
         tensors, weights, local = self._tensors, self.task.weights, dict[str, torch.Tensor]()
-        if isinstance(self.task, m.Train):  # Training changes the other buffers, so only constant ones are compared.
+        if isinstance(self.task, m.Train) or not self.settings.rounds:
             built = {name: each for name, each in tensors.buffers.items() if not name.endswith(RUNNING_STATISTICS)}
             self._replaced = [
                 name for name, each in built.items() if not each.cpu().equal(weights.get(name, each).cpu())
             ]
+        if self._replaced and not self.settings.rounds:
+            notice(REPLACED.format(self._replaced[0]))
         load(tensors.shared, weights, "the global model")
         if tensors.local:
             if _untrained.get(owner, {}).keys() != tensors.local.keys():
@@ -207,6 +207,7 @@ class Session:
             load(tensors.local, local := self.state.get("local") or _untrained[owner], "the saved local layers")
             if not (self.settings.rounds or self.state.get("local")):
                 notice(UNTRAINED)
+                self.reports.suffix = NEW_LAYERS if self.task.local_from else ""
         self.reports.watch(tensors, weights | local)
         self._frozen = tensors.frozen_hash()
         if self.task.frozen not in ("", self._frozen) and self.task.frozen != tensors.released_frozen_hash():

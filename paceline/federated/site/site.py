@@ -29,6 +29,7 @@ from paceline.federated.site.session import Session
 from paceline.federated.site.state import FileStore, State, StateHistory, Store
 from paceline.federated.site.worker import FederatedWorker
 from paceline.federated.statistics import result as statistics
+from paceline.federated.statistics import sums
 from paceline.log import notice
 
 logger = logging.getLogger(__name__)
@@ -128,8 +129,7 @@ class Site:
 
     def model(self, task: m.Task) -> nn.Module:
         """Return the script's model with the task's global weights and this client's local layers."""
-        finish = m.Finish(*(getattr(task, field) for field in m.Task.__struct_fields__))
-        return self._run(finish, _settings_of(task), StateHistory(self.store, task).accepted).tensors.model
+        return self._run(_as(m.Finish, task), _settings_of(task), StateHistory(self.store, task).accepted).tensors.model
 
     def _note(self, task: m.Task) -> None:
         """Log the start of a study, and the server's notices."""
@@ -178,24 +178,30 @@ class Site:
 
     def _describe(self, task: m.Check, settings: Settings) -> m.Description:
         session = self._run(task, settings, StateHistory(self.store, task).accepted)
-        calls, fields = session.data_calls, dict[str, Any](self._hashes, uses_opacus=session.uses_opacus)
+        has_budget = session.uses_opacus or self.limits.max_epsilon is not None
+        calls, fields = session.data_calls, dict[str, Any](self._hashes, has_budget=has_budget)
         if calls.query is not None:
             boundary.admit(m.Summarize(task.settings, cohort=settings.clients), settings, self.limits, self._args)
         elif settings.rounds or session.is_prepared or not task.statistics:
             fields |= session.description()
         if settings.rounds:
             privacy_budget.foresee(session, self.limits, self.store)
+        is_declared = calls.declaration != Declaration()  # In other scripts, a failed evaluation is only a dropout.
+        if is_declared and settings.rounds and settings.evaluate_every and not (calls.query or task.weights):
+            del session  # It holds a model.
+            self._run(_as(m.Evaluate, task), settings, {}, is_logged=False)
         own_args = tuple(name for name in (*task.args, *settings.schedule) if name in self._args)
-        return m.Description(task.round, calls.declaration, query=calls.query, own_args=own_args, **fields)
+        query = calls.query and sums.concealed(calls.query)
+        return m.Description(task.round, calls.declaration, query=query, own_args=own_args, **fields)
 
     def _summarize(self, task: m.Summarize, settings: Settings) -> m.Sums:
-        if (words := self._run(task, settings, StateHistory(self.store, task).accepted).data_calls.words) is None:
+        calls = self._run(task, settings, StateHistory(self.store, task).accepted).data_calls
+        if calls.query is None or calls.words is None:
             raise boundary.MismatchError(
                 "the script does not ask for these statistics", "make the same calls every time"
             )
-        if settings.secure_aggregation:
-            return self._masking.mask_sums(task, words)
-        return m.Sums(task.round, torch.from_numpy(words))
+        words = self._masking.mask_words(task, calls.words) if settings.secure_aggregation else calls.words
+        return m.Sums(task.round, torch.from_numpy(words), settings.secure_aggregation, calls.query.edges)
 
     def _finish(self, task: m.Finish, settings: Settings) -> None:
         """Write the study's results. Only a study that has trained replaces the model at the top of the folder."""
@@ -245,11 +251,11 @@ class Site:
         history.propose(state if update.weight else history.accepted)  # A secure sum also accepts empty updates.
         return answer
 
-    def _run(self, task: m.Task, settings: Settings, state: State) -> Session:
+    def _run(self, task: m.Task, settings: Settings, state: State, is_logged: bool = True) -> Session:
         """Call the train function once."""
         garbage.collect()
         chosen = seeds.choose(task, self._seed, settings.seed, self.store)
-        session = Session(task, settings, state, chosen, self._log, self.limits.min_count)
+        session = Session(task, settings, state, chosen, self._log if is_logged else None, self.limits.min_count)
         args = {**task.args, **settings.scheduled(task.round), **self._args}
         seeds.apply(session.seeds.setup)
         try:
@@ -264,6 +270,10 @@ class Site:
                 raise
             notice(NO_BATCHES.format(repr(error)))
         return session
+
+
+def _as(kind: type[m.Task], task: m.Task) -> m.Task:
+    return kind(*(getattr(task, field) for field in m.Task.__struct_fields__))
 
 
 def _settings_of(task: m.Task) -> Settings:

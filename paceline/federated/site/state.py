@@ -11,7 +11,7 @@ from safetensors import SafetensorError
 
 from paceline.atomic_files import atomic_write, sync
 from paceline.errors import SaveError
-from paceline.federated.messages import Task
+from paceline.federated.messages import Task, Train
 from paceline.log import notice
 from paceline.model.serialization import state_dicts
 
@@ -63,10 +63,13 @@ class StateHistory:
 
     def __init__(self, store: Store, task: Task) -> None:
         self._store, self._task = store, task
-        self._key = f"run-{hashlib.sha256(task.run.encode()).hexdigest()[:16]}"  # The server chooses no file name.
+        self._key = _key_of(task.run)
         self._states: dict[int, State] = store.get(self._key) or {}
         self.accepted: State = {}
-        if self._states and task.accepted:
+        if task.local_from is not None and not isinstance(task, Train):
+            run, round = task.local_from
+            self.accepted = {"local": (store.get(_key_of(run)) or {}).get(round, {}).get("local", {})}
+        elif self._states and task.accepted:
             closest = min(self._states, key=lambda round: abs(round - task.accepted))
             self.accepted = self._states[closest]
             if closest != task.accepted:
@@ -85,3 +88,7 @@ class StateHistory:
             task, local = self._task, self.at_best.get("local")
             best = {task.accepted_at_best: {"local": local}} if local else {}
             self._store[self._key] = best | {task.accepted: self.accepted, task.round: state}
+
+
+def _key_of(run: str) -> str:
+    return f"run-{hashlib.sha256(run.encode()).hexdigest()[:16]}"  # The server chooses no file name.

@@ -78,7 +78,7 @@ def _edges(name: str, bins: Any, shape: tuple[int, ...]) -> tuple[tuple[float, .
     if not (edges.ndim == 1 or (edges.ndim == 2 and edges.shape[:1] == shape)):
         fix = "give edges that all sites share, such as np.linspace(0, 100, 11), or one row of edges for each column"
         raise DataError(f"statistics {name!r} got bins = {bins!r:.60}", fix)
-    return tuple(map(tuple, np.atleast_2d(edges).tolist()))
+    return tuple(map(tuple, np.atleast_2d(edges + 0.0).tolist()))
 
 
 def _checked(query: Query) -> Query:

@@ -7,10 +7,12 @@ large mean costs the variance no precision, no range has to be set, and the orde
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Iterable
 from fractions import Fraction
 
+import msgspec
 import numpy as np
 
 from paceline.errors import DataError, FrameError
@@ -47,6 +49,16 @@ def problem_of(query: Query) -> str:
         if edges.shape[1] < 2 or not np.isfinite(edges).all() or (edges[:, 1:] <= edges[:, :-1]).any():
             return "edges that are not two or more finite, rising numbers"
     return f"{cells_of(query):,} counts" if cells_of(query) > MAX_CELLS else ""
+
+
+def concealed(query: Query) -> Query:
+    """Replace the edges with their hash. Until all sites have the same, they may be one site's extreme values."""
+    if not query.edges:
+        return query
+    digest = hashlib.sha256(msgspec.msgpack.encode(query.edges)).hexdigest()[:16]
+    return msgspec.structs.replace(
+        query, edges=tuple(tuple(map(float, range(len(row)))) for row in query.edges), digest=digest
+    )
 
 
 def encode(query: Query, batches: Iterable[np.ndarray], min_count: int) -> np.ndarray:

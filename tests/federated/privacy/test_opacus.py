@@ -218,7 +218,7 @@ def test_the_ledger_survives_restarts_dropped_updates_and_new_runs(tmp_path):
 def test_an_earlier_plain_update_voids_the_guarantee(tmp_path):
     Site(lambda worker: worker.prepare(*build()), "a", folder=tmp_path).handle(task())
     (refusal,) = Site(train, "a", folder=tmp_path, limits=Limits(max_epsilon=8)).handle(task())
-    assert (refusal.error, "a new --folder" in refusal.detail) == ("LimitError", True)
+    assert (refusal.error, "a new folder" in refusal.detail) == ("LimitError", True)
 
 
 def test_no_update_leaves_unless_its_cost_is_saved():

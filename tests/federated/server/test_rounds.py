@@ -147,7 +147,7 @@ def cohorts(**settings):
         for name in found[-1]:
             run.tasks.pop(name)
             run.call("drop", name)
-    assert "200 attempts have failed" in run.server.failure
+    assert "attempts have failed" in run.server.failure
     return found, run.events("round", "sampled")
 
 
@@ -156,7 +156,7 @@ def test_sampling_is_seeded_and_has_the_right_distribution():
     assert (set(sizes), len(set(itertools.chain(*found)))) == ({2}, 20)
     assert cohorts(clients_per_round=2)[0] == found != cohorts(clients_per_round=2, seed=1)[0]
     _, sizes = cohorts(clients_per_round=2, sampling="poisson")
-    assert (len(sizes), min(sizes)) == (200, 0)
+    assert (np.count_nonzero(sizes), min(sizes)) == (200, 0)
     assert (np.mean(sizes), np.var(sizes)) == pytest.approx((2, 1.8), rel=0.25)
 
 
