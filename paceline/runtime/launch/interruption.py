@@ -23,13 +23,15 @@ class Interruption:
     def __init__(self, processes: Supervisor, folder: Path, poll: Callable[[], None]) -> None:
         self._processes, self._folder, self._poll = processes, folder, poll
 
-    def save_checkpoint(self) -> None:
-        """Wait until the run has saved a checkpoint or given up on it, or until another Ctrl-C."""
+    def save_checkpoint(self, announce: Callable[[], None]) -> None:
+        """Wait until the run has saved a checkpoint or given up on it, or until another Ctrl-C, which may follow
+        `announce` at once."""
         alive = {process.name: process for process in self._processes.alive}
         if (asked := alive.get("server-0") or alive.get("worker-0")) is None:
             return
         asked.send(control_socket.CHECKPOINT)
         with contextlib.suppress(KeyboardInterrupt):
+            announce()
             while asked.code is None and control_socket.ANSWERED not in asked.reported:
                 self._poll()
 

@@ -338,8 +338,7 @@ class Launcher:
         """Save a checkpoint if the run has them, and then the weights. A further signal skips the current step."""
         interruption = Interruption(self._processes, self.folder, self._poll)
         if any(self.job.saves) and self._has_begun():
-            self.say(SAVING)
-            interruption.save_checkpoint()
+            interruption.save_checkpoint(lambda: self.say(SAVING))
         self._is_interrupted = True
         if is_sigterm:
             interruption.limit(self.job.stop_s)
