@@ -16,7 +16,10 @@ import pytest
 
 import paceline
 from paceline import cli
+from paceline.artifacts.live.terminal_output import Line
 from paceline.artifacts.run import Run
+from paceline.runtime.launch import interruption
+from paceline.runtime.launch.interruption import DeferredSignals
 from tests.scripts import interrupted_wait
 from tests.support.models import HANGS_S, wait_for
 from tests.support.raw_events import read
@@ -194,3 +197,41 @@ def test_ctrl_c_while_all_workers_wait_loses_no_update(tmp_path, at, settings, t
     if "every" not in settings and settings.get("via") != "gossip":  # Otherwise an update is not one step.
         assert steps == kinds.count("update")
     assert len(list(tmp_path.glob("*.continued"))) == (settings["workers"] if then == "go on" else 0)
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)], ids=["Ctrl-C", "SIGTERM"])
+def test_a_signal_amid_a_line_of_output_loses_nothing(tmp_path, monkeypatch, capsys, number, code):
+    decode, signals = Line.__str__, [number]
+
+    def decode_after_signal(line):
+        if signals and line.text == b"first line":
+            signal.raise_signal(signals.pop())
+        return decode(line)
+
+    monkeypatch.setattr(Line, "__str__", decode_after_signal)
+    words = ["train", "tests.scripts.liveness:endless_with_output", "--workers", "1", "--runs", str(tmp_path)]
+    assert cli.run([*words, "--name", "run"]) == code
+    assert "worker-0 first line\nworker-0 second line\n" in capsys.readouterr().err
+    assert Run(tmp_path / "run").weights()["weight"].item() <= -2.0
+
+
+def test_each_deferred_signal_is_raised_once():
+    with DeferredSignals() as signals:
+        signal.raise_signal(signal.SIGINT)
+        signal.raise_signal(signal.SIGINT)
+        for _ in range(2):
+            with pytest.raises(KeyboardInterrupt):
+                signals.raise_pending()
+        assert not signals.is_pending
+    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    with pytest.raises(KeyboardInterrupt), DeferredSignals():
+        signal.raise_signal(signal.SIGINT)
+
+
+def test_a_repeated_signal_interrupts_a_blocked_launcher(monkeypatch):
+    monkeypatch.setattr(interruption, "BLOCKED_S", 0.0)
+    with DeferredSignals() as signals:
+        signal.raise_signal(signal.SIGINT)
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+        assert not signals.is_pending

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
+import os
 import sys
 import time
 from pathlib import Path
@@ -192,3 +194,14 @@ def in_the_middle(worker: Any) -> None:
         optimizer.zero_grad()
         mark(worker, f"{worker.rank} there")
         await_mark(worker, "over")
+
+
+def endless_with_output(worker: Any) -> None:
+    """Prints two lines in one write after its second step."""
+    model, optimizer = worker.prepare(*line())
+    for step in itertools.count():
+        if step == 2:
+            os.write(1, b"first line\nsecond line\n")
+        model(torch.ones(1, 1)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()

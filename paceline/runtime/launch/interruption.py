@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import signal
+import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import last, replay
@@ -16,6 +20,53 @@ from paceline.runtime.process.supervisor import Supervisor
 IDLE_S = 20.0
 """After Ctrl-C, workers are killed once all have been idle for this long."""
 
+BLOCKED_S = 3.0
+"""If a signal has been deferred for this long, the launcher is blocked, and the next signal interrupts it anywhere."""
+
+
+class DeferredSignals:
+    """Within this context, what the handlers of SIGINT and SIGTERM raise waits for `raise_pending`.
+
+    The launcher works on after a signal, so it must not be interrupted halfway through a line of output or the exit of
+    a process. Outside the main thread, nothing is deferred.
+    """
+
+    def __init__(self) -> None:
+        self._handlers: dict[int, Callable[[int, FrameType | None], object]] = {}
+        self._pending: deque[tuple[float, BaseException]] = deque()
+
+    def __enter__(self) -> DeferredSignals:
+        if threading.current_thread() is threading.main_thread():
+            for number in signal.SIGINT, signal.SIGTERM:
+                if callable(handler := signal.getsignal(number)):
+                    self._handlers[number] = handler
+                    signal.signal(number, self._on_signal)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler)
+        if kind is None:
+            self.raise_pending()
+
+    @property
+    def is_pending(self) -> bool:
+        return bool(self._pending)
+
+    def raise_pending(self) -> None:
+        """Raise the exception of the oldest deferred signal, if there is one."""
+        if self._pending:
+            raise self._pending.popleft()[1]
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        try:
+            self._handlers[number](number, frame)
+        except BaseException as error:
+            if self._pending and time.monotonic() - self._pending[0][0] >= BLOCKED_S:
+                self._pending.clear()
+                raise
+            self._pending.append((time.monotonic(), error))
+
 
 class Interruption:
     """`poll` lets the launcher handle output and exits for a moment."""
@@ -23,15 +74,13 @@ class Interruption:
     def __init__(self, processes: Supervisor, folder: Path, poll: Callable[[], None]) -> None:
         self._processes, self._folder, self._poll = processes, folder, poll
 
-    def save_checkpoint(self, announce: Callable[[], None]) -> None:
-        """Wait until the run has saved a checkpoint or given up on it, or until another Ctrl-C, which may follow
-        `announce` at once."""
+    def save_checkpoint(self) -> None:
+        """Wait until the run has saved a checkpoint or given up on it, or until another Ctrl-C."""
         alive = {process.name: process for process in self._processes.alive}
         if (asked := alive.get("server-0") or alive.get("worker-0")) is None:
             return
         asked.send(control_socket.CHECKPOINT)
         with contextlib.suppress(KeyboardInterrupt):
-            announce()
             while asked.code is None and control_socket.ANSWERED not in asked.reported:
                 self._poll()
 

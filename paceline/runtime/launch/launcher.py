@@ -38,7 +38,7 @@ from paceline.runtime.cluster import credentials, invitation, requeue
 from paceline.runtime.launch import stop_request
 from paceline.runtime.launch.emulated_hosts import hosts_of
 from paceline.runtime.launch.failure_report import add_recovery_hint, run_error
-from paceline.runtime.launch.interruption import Interruption
+from paceline.runtime.launch.interruption import DeferredSignals, Interruption
 from paceline.runtime.launch.server_recovery import ServerRecovery
 from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.process import control_socket
@@ -140,7 +140,7 @@ class Launcher:
             self._progress = Progress(folder, self._console, self._stderr.catch_up)
             self._processes = Supervisor(self._progress.print_line)
             try:
-                with self._progress, on_sigterm(self._on_sigterm):
+                with self._progress, on_sigterm(self._on_sigterm), DeferredSignals() as self._signals:
                     try:
                         invited = invitation.create(self.job, listeners[0], addresses[0], self._token)
                         self._start()  # It may close this process's copies of the listeners.
@@ -199,7 +199,7 @@ class Launcher:
         """Return each role's fork servers, best first. Workers prefer one that has imported the script's libraries."""
         if (base := ensure_fork_server()) is None:
             return {"worker": [], "server": []}
-        base.wait(self._progress.update)
+        base.wait(self._poll_while_starting)
         if not self._local_workers:
             return {"worker": [], "server": [base]}
         search = self.script.search_path(sys.path)
@@ -208,6 +208,10 @@ class Launcher:
             imports = [*imports, "import paceline.runtime.process.split_worker_parts"]
         workers = [base.with_imports(imports, search), base] if imports else [base]
         return {"worker": workers, "server": [base]}
+
+    def _poll_while_starting(self) -> None:
+        self._progress.update()
+        self._signals.raise_pending()
 
     def _start(self) -> None:
         self._fork_servers = self._start_fork_servers()
@@ -246,7 +250,7 @@ class Launcher:
         ranks = self.job.parallel.ranks if role == "worker" else 1
         threads = self.job.threads or (max(1, cores() // (self.job.workers * ranks)) if role == "worker" else 1)
         for server in self._fork_servers[role][:1]:
-            server.wait(self._progress.update)
+            server.wait(self._poll_while_starting)
         spec = ProcessSpec(
             role=role,
             index=index,
@@ -300,13 +304,14 @@ class Launcher:
         return True
 
     def _poll(self) -> None:
-        """Handle output and exits, and stop processes that outlive the shutdown deadline."""
+        """Handle output and exits, stop processes that outlive the shutdown deadline, and raise a deferred signal."""
         for process in self._processes.poll(0.1):
             self._on_exit(process)
         self._progress.update({process.name: process.unfinished for process in self._leaders})
         self._log.flush()
         if self._deadline_s is not None and time.monotonic() > self._deadline_s:
             self._processes.stop(grace_s=0.5)
+        self._signals.raise_pending()
 
     def _on_sigterm(self) -> None:
         self._is_preempted = True
@@ -338,7 +343,8 @@ class Launcher:
         """Save a checkpoint if the run has them, and then the weights. A further signal skips the current step."""
         interruption = Interruption(self._processes, self.folder, self._poll)
         if any(self.job.saves) and self._has_begun():
-            interruption.save_checkpoint(lambda: self.say(SAVING))
+            self.say(SAVING)
+            interruption.save_checkpoint()
         self._is_interrupted = True
         if is_sigterm:
             interruption.limit(self.job.stop_s)
@@ -349,7 +355,8 @@ class Launcher:
         self._log.write("exit", name=process.name, code=process.code)
         spec = process.spec
         if spec.role == "worker" and process.died and self._deadline_s is None:
-            if self.job.when_lost == "restart" and spec.incarnation < MAX_RESTARTS and not self._is_interrupted:
+            is_ending = self._is_interrupted or self._signals.is_pending
+            if self.job.when_lost == "restart" and spec.incarnation < MAX_RESTARTS and not is_ending:
                 self._spawn("worker", spec.index, spec.incarnation + 1)
                 return
             if control_socket.CONNECTED not in process.reported or (
