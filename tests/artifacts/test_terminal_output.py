@@ -108,3 +108,14 @@ def test_bars_are_seen_while_they_run(tmp_path: Path, monkeypatch: pytest.Monkey
         progress.print_line("worker-0", "text")
     assert "worker-0" in out.getvalue()
     assert terminal == ("\x1b[32m" in out.getvalue())
+
+
+def test_the_table_is_redrawn_once_for_many_lines(tmp_path):
+    (tmp_path / "events").mkdir()
+    out = io.StringIO()
+    with Progress(tmp_path, Console(file=out, force_terminal=True, color_system=None, width=80)) as progress:
+        progress.update()
+        before = out.getvalue().count("examples/s")
+        progress.print_lines("worker-0", [f"line {n}" for n in range(100)])
+        assert out.getvalue().count("examples/s") == before + 1
+    assert "".join(f"worker-0 line {n}\n" for n in range(100)) in out.getvalue()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -70,16 +71,26 @@ class Progress:
             self._live.stop()
 
     def print_line(self, name: str, text: str) -> None:
-        """Show a line of a process's output under its name. Identical paceline diagnostics are shown only once."""
-        if text.startswith(PREFIX):
-            if text.startswith((LOST, UNRECORDED)):
-                self._count = "at least {} updates"
-            return None if text.startswith(UNRECORDED) else notice(text)
-        if self._live is not None:
-            self._console.print(_prefixed(name, text), soft_wrap=True)
-        elif not self._console.quiet and text not in self._unfinished.get(name, ()):  # not printed yet
-            print(f"{name} {CONTROL.sub('', text)}", file=self._console.file)  # much faster than rich
-        return None
+        self.print_lines(name, [text])
+
+    def print_lines(self, name: str, lines: Sequence[str]) -> None:
+        """Show lines of a process's output under its name. Identical paceline diagnostics are shown only once."""
+        for is_diagnostic, texts in itertools.groupby(lines, lambda text: text.startswith(PREFIX)):
+            if is_diagnostic:
+                for text in texts:
+                    self._print_diagnostic(text)
+            elif self._live is not None:  # Each call redraws the table.
+                self._console.print(Text("\n").join(_prefixed(name, text) for text in texts), soft_wrap=True)
+            elif not self._console.quiet:
+                for text in texts:
+                    if text not in self._unfinished.get(name, ()):  # not printed yet
+                        print(f"{name} {CONTROL.sub('', text)}", file=self._console.file)  # much faster than rich
+
+    def _print_diagnostic(self, text: str) -> None:
+        if text.startswith((LOST, UNRECORDED)):
+            self._count = "at least {} updates"
+        if not text.startswith(UNRECORDED):
+            notice(text)
 
     def restart(self, text: str) -> None:
         """Reset the display after a rollback, and show `text`."""
@@ -104,8 +115,7 @@ class Progress:
             self._printed_s = now_s
             self._print(self._line())
             for name, lines in unfinished.items():
-                for line in lines:
-                    self.print_line(name, line)
+                self.print_lines(name, lines)
             self._unfinished = unfinished
 
     def _poll(self) -> None:

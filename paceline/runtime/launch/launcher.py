@@ -138,7 +138,7 @@ class Launcher:
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
             status, error = "failed", None
             self._progress = Progress(folder, self._console, self._stderr.catch_up)
-            self._processes = Supervisor(self._progress.print_line)
+            self._processes = Supervisor(self._progress.print_lines)
             try:
                 with self._progress, on_sigterm(self._on_sigterm), DeferredSignals() as self._signals:
                     try:
@@ -299,7 +299,7 @@ class Launcher:
             return False
         self._log.write("again", lost=lost.what, how=how)
         self._progress.restart(f"{lost.what}; restarting {how}")
-        self._processes, self._deadline_s = Supervisor(self._progress.print_line), None
+        self._processes, self._deadline_s = Supervisor(self._progress.print_lines), None
         self._spawn_all()
         return True
 

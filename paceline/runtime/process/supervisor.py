@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import selectors
 import signal
@@ -21,6 +22,9 @@ from paceline.runtime.process.fork_client import ForkServer
 from paceline.runtime.process.interpreter import command, environment
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.utf8 import pack
+
+READ_S = 0.05
+"""A poll turns from a process that keeps printing after this long, so that signals and exits are not delayed."""
 
 
 class Child(Protocol):
@@ -121,10 +125,10 @@ class Supervisor:
     A leader stands for its whole worker: followers appear only in `alive`, and their output goes only to their logs.
     """
 
-    def __init__(self, print_line: Callable[[str, str], None]) -> None:
+    def __init__(self, print_lines: Callable[[str, Sequence[str]], None]) -> None:
         self.alive: list[Process] = []
         self.ended: list[Process] = []
-        self._print_line = print_line
+        self._print_lines = print_lines
         self._selector = selectors.DefaultSelector()
 
     def start(self, spec: ProcessSpec, servers: Sequence[ForkServer] = (), files: Sequence[int] = ()) -> Process:
@@ -147,7 +151,7 @@ class Supervisor:
     def poll(self, timeout_s: float) -> list[Process]:
         """Forward output for up to `timeout_s`, and return the processes that exited."""
         for key, _ in self._selector.select(timeout_s if self._selector.get_map() else 0.01):
-            self._read(key.data)
+            self._read(key.data, READ_S)
         ended = []
         for process in list(self.alive):
             if (code := process.child.poll()) is None:
@@ -188,17 +192,18 @@ class Supervisor:
         while self.alive:
             self.poll(0.05)
 
-    def _read(self, process: Process) -> None:
+    def _read(self, process: Process, limit_s: float = math.inf) -> None:
+        until_s = time.monotonic() + limit_s
         for _ in range(64):
             try:
                 data = os.read(process.output, 65536)
             except BlockingIOError:
                 return
-            for line in process.lines(data):
-                if process.leader is None or line.startswith(PREFIX):
-                    self._print_line(process.name, line)
+            shown = [line for line in process.lines(data) if process.leader is None or line.startswith(PREFIX)]
+            self._print_lines(process.name, shown)
             if not data:
                 self._forget(process)
+            if not data or time.monotonic() > until_s:
                 return
 
     def _forget(self, process: Process) -> None:
