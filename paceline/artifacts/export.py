@@ -51,7 +51,7 @@ def export(run: Path, out: Path) -> str:
     return which
 
 
-def write_plain(weights: dict[str, Tensor], out: Path) -> None:
+def write_plain(weights: dict[str, Tensor], out: Path, metadata: dict[str, str] | None = None) -> None:
     """Write a state dict without paceline's header. Raises ModelError for an unsupported dtype, and SaveError."""
     tensors: dict[str, Tensor] = {}
     for name, value in weights.items():
@@ -61,7 +61,7 @@ def write_plain(weights: dict[str, Tensor], out: Path) -> None:
             raise ModelError(f"{name} is complex128, which safetensors does not support", "use run.weights() in Python")
         else:
             tensors[name] = value.clone(memory_format=torch.contiguous_format)
-    save_tensors(tensors, out, {"format": "pt"})
+    save_tensors(tensors, out, {"format": "pt"} | (metadata or {}))
 
 
 def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:

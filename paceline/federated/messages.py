@@ -176,6 +176,7 @@ class Description(Message, frozen=True, tag="description"):
         adapter: The configuration of a PEFT adapter, as JSON.
         has_budget: Whether training spends a privacy budget of the site's own.
         own_args: The names of the server's arguments for which this site has its own value.
+        has_other_rows: Whether the site's share of a statistic is no longer the one that it has sent.
     """
 
     round: int
@@ -188,6 +189,7 @@ class Description(Message, frozen=True, tag="description"):
     adapter: Annotated[str, Meta(max_length=1 << 20)] = ""
     own_args: tuple[str, ...] = ()
     has_budget: bool = False
+    has_other_rows: bool = False
 
 
 class Sums(Message, frozen=True, tag="sums"):

@@ -100,8 +100,8 @@ class RunFolder(Journal):
         """Return a server that continues from this folder's checkpoint and writes to this folder."""
         state, weights, inherited = self.load(), None, None
         if self.settings.initial_weights and not state.weights:
-            weights, origin = _read_initial_weights(self.settings), _origin(self.settings)
-            inherited = statistics.load(origin) if origin else None
+            weights = _read_initial_weights(self.settings)
+            inherited = statistics.inherited_by(_initial_file(self.settings))
         local_from = _local_from(self.settings)
         return Server(self.settings, self, state, weights, inherited, local_from, self.path.name, deployed)
 
@@ -132,12 +132,13 @@ class RunFolder(Journal):
             self._export(state, state.best_weights, found.round, BEST)
 
     def export_statistics(self, state: State) -> None:
-        statistics.write(self.path, state.declaration, state.statistics)
+        statistics.write(self.path, state.run, state.declaration, state.statistics)
 
     def _export(self, state: State, weights: Tensors, round: int, file: str) -> None:
         tensors = weights | {alias: weights[name] for alias, name in state.aliases.items()}
         pairs = [name for name, value in tensors.items() if value.dtype == torch.complex128]
         header = encode_header({"version": round, "aliases": state.aliases, "plain": {}, "complex128": pairs})
+        header |= statistics.header(state.run, state.declaration, state.statistics)
         save_tensors(tensors, self.path / file, header)
         if state.adapter:
             try:
@@ -171,26 +172,25 @@ def _to_toml(settings: Settings) -> str:
     return to_utf8(tomlkit.dumps({key: value for key, value in table.items() if value is not None}))
 
 
+def _initial_file(settings: Settings) -> Path:
+    path = Path(settings.initial_weights).expanduser()
+    return path / WEIGHTS if path.is_dir() else path
+
+
 def _read_initial_weights(settings: Settings) -> Tensors | None:
     if not settings.initial_weights:
         return None
-    path = Path(settings.initial_weights).expanduser()
     try:
-        return load_weights(path / WEIGHTS if path.is_dir() else path)
+        return load_weights(_initial_file(settings))
     except (OSError, SafetensorError) as error:
         what = f"cannot read initial_weights = {settings.initial_weights!r}: {error}"
         raise JobError(what, "give a safetensors file, or the folder of a finished run") from None
 
 
-def _origin(settings: Settings) -> Path | None:
-    """Return the run folder or site's study folder that holds `initial_weights`, if it may be one."""
-    path = Path(settings.initial_weights).expanduser()
-    return path.parent if path.name in (WEIGHTS, BEST) else path if settings.initial_weights and path.is_dir() else None
-
-
 def _evaluated_run(settings: Settings) -> Path | None:
-    origin = None if settings.rounds else _origin(settings)
-    return origin if origin and (origin / CHECKPOINT).is_file() and (origin / SETTINGS).is_file() else None
+    if settings.rounds or not settings.initial_weights or (file := _initial_file(settings)).name not in (WEIGHTS, BEST):
+        return None
+    return file.parent if (file.parent / CHECKPOINT).is_file() and (file.parent / SETTINGS).is_file() else None
 
 
 def _local_from(settings: Settings) -> Callable[[str], tuple[str, int] | None]:

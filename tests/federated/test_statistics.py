@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import shutil
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -19,6 +21,7 @@ from paceline.federated.statistics import query, sums
 from tests.federated.server.driver import Driver
 from tests.federated.test_check import deployed
 from tests.federated.test_site import ask
+from tests.support.deployment import WAIT_S
 
 pytestmark = pytest.mark.usefixtures("fresh")
 simulate = functools.partial(federated.simulate, progress=False, rounds=0)
@@ -97,6 +100,66 @@ def test_a_run_from_an_earlier_model_keeps_that_models_scaling():
     first = simulate(script, [[1.0], [3.0]], rounds=1)
     assert simulate(script, [[10.0], [30.0]], initial_weights=first.folder).metrics == {"mean": 2}
     assert simulate(script, [[10.0], [30.0]]).metrics == {"mean": 20}
+
+
+def report_mean(worker):
+    worker.declare(**worker.args)
+    mean = worker.statistics(worker.data).mean
+    worker.prepare(nn.Linear(1, 1))
+    worker.report(mean=float(mean))
+
+
+@pytest.mark.parametrize("way", ["copy", "export", "site"])
+def test_a_moved_model_needs_its_own_statistics_beside_it(way):
+    if way == "site":
+        site = Site(report_mean, "a", data=[1.0, 3.0], folder="site")
+        deployed({"a": site}, rounds=1)
+        moved, statistics_file = site.model_file, next(Path("site").glob("studies/*/statistics.json"))
+    else:
+        first = simulate(report_mean, [[1.0], [3.0]], rounds=1)
+        moved, statistics_file = Path("moved.safetensors"), first.folder / "statistics.json"
+        if way == "copy":
+            shutil.copy(first.folder / "model.safetensors", moved)
+        else:
+            assert f"needs {statistics_file}" in first.export(moved)
+    shutil.copy(simulate(report_mean, [[7.0]], rounds=1).folder / "statistics.json", moved.parent)
+    with pytest.raises(TrainError, match="statistics 'features', which are not beside it"):
+        simulate(report_mean, [[10.0], [30.0]], initial_weights=moved, name="test")
+    shutil.copy(statistics_file, moved.parent)
+    assert simulate(report_mean, [[10.0], [30.0]], resume="runs/test").metrics == {"mean": 2}
+
+
+@pytest.mark.parametrize(
+    ("change", "row"),
+    [
+        ({"columns": ["chol", "age"]}, "another order: 'chol' in place 1 +initial_weights: 'age' in place 1"),
+        ({"units": {"age": "months"}}, "months +initial_weights: years"),
+        ({"labels": ["ill", "well"]}, "another order: 'ill' in place 1 +initial_weights: 'well' in place 1"),
+    ],
+)
+def test_sites_must_declare_what_the_initial_weights_were_trained_with(change, row, caplog):
+    declared = {"columns": ["age", "chol"], "labels": ["well", "ill"], "units": {"age": "years"}}
+    first = simulate(report_mean, [[1.0]], rounds=1, args=declared)
+    later = functools.partial(simulate, report_mean, [[1.0]], initial_weights=first.folder, args=declared | change)
+    with pytest.raises(TrainError, match=row):
+        later()
+    if "labels" in change:
+        assert later(rounds=1).summary()["status"] == "completed"
+        assert "the sites declare other labels" in caplog.text
+    else:
+        with pytest.raises(TrainError, match=row):
+            later(rounds=1)
+
+
+def test_data_that_has_changed_since_the_statistics_is_reported_at_a_resume():
+    def study(rows, **settings):
+        with federated.serve(progress=False, **settings) as server:
+            federated.join(report_mean, "runs/r/keys/north.key", data=rows, folder="site")
+            return " ".join(str(server.wait(WAIT_S)).split())
+
+    assert "changed data" not in study([12.0, 36.0], sites=["north"], name="r", rounds=1)
+    assert "changed data" not in study([12.0, 36.0], resume="runs/r", rounds=2)
+    assert "changed data north: the data differs" in study([1.0, 3.0], resume="runs/r", rounds=3)
 
 
 @pytest.mark.parametrize(

@@ -405,12 +405,14 @@ class Initial(_Tagged):
 
 
 class Check(_Tagged):
-    """The `clients` were compared before training. A difference has the subject, a site, its value and the others'."""
+    """The `clients` were compared before training. A difference has the subject, a site, its value and the others'.
+    The data of the `changed` sites differs from that in the statistics."""
 
     round: int = 0
     passed: bool = False
     clients: list[str] = []
     differences: list[list[Any]] = []
+    changed: list[str] = []
 
 
 class Statistics(_Tagged):

@@ -91,7 +91,7 @@ class History:
                     self.limits.clear()
                 clients = [roster.add(name) for name in event.clients]
                 fields = {"round": event.round, "passed": event.passed, "differences": event.differences}
-                self.checks.append(fields | {"clients": clients})
+                self.checks.append(fields | {"clients": clients, "changed": event.changed})
             case ev.Statistics():
                 self.statistics[event.name] = {key: getattr(event, key) for key in ("clients", "withheld", "masked")}
             case ev.Resume():

@@ -18,6 +18,7 @@ from paceline.federated.report.roster import Roster
 from paceline.federated.run_folder import CHECKPOINT, EVENTS, SETTINGS, SIMULATION
 from paceline.federated.server import best as best_model
 from paceline.federated.settings import Settings
+from paceline.federated.statistics import result as statistics_file
 from paceline.user_input import read_json
 
 
@@ -139,9 +140,11 @@ class FederatedRun:
             adapter.write(path, state.adapter, weights)
             note = ", as a PEFT adapter"
         else:
-            write_plain(weights, path)
+            write_plain(weights, path, statistics_file.header(state.run, state.declaration, state.statistics))
             is_partial = state.frozen or self.settings.local_layers
             note = ", without frozen and local layers: load it with strict=False" if is_partial else ""
+        if state.statistics:
+            note += f". The model also needs {self.folder / statistics_file.FILE}"
         if best and state.best:
             return text.printable(f"the best global model, {text.best(vars(state.best))}{note}")
         return f"the global model after round {state.round}{note}"

@@ -10,6 +10,7 @@ from typing import Any
 
 from paceline.costs.units import Bytes, Seconds
 from paceline.federated.settings import Settings
+from paceline.federated.statistics.result import OTHER_ROWS
 
 EPSILONS = {"epsilon": "client-level ε", "example_epsilon": "example-level ε"}
 MAX_NAMES = 4
@@ -163,6 +164,8 @@ def _setup_rows(summary: Summary, settings: Settings) -> Rows:
                 for what, site, has, others in each["differences"][:MAX_SITES]:
                     yield "difference", f"{what} at {site}: {has}" + (f"; others have {others}" if others else "")
     yield from (("statistics", pooled(name, event)) for name, event in summary["statistics"].items())
+    if changed := sorted({site for each in checks for site in each["changed"]}):
+        yield "changed data", f"{names(changed)}: {OTHER_ROWS}"
     if site := summary["initial_site"]:
         given = f"{settings.initial_weights}, with the shapes of site {site}"
         yield "initial model", given if settings.initial_weights else f"from site {site}"

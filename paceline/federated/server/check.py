@@ -21,6 +21,7 @@ from paceline.federated.statistics import sums
 DRY_RUN = "dry run"
 FIXES = {
     DRY_RUN: "a failed site's log has the error",
+    "setting": "or correct the server's setting, by adding its flag to the resume",
     "script": "same_script = false allows different scripts",
     "tensor": "load the same base model everywhere, and call torch.manual_seed() before building random frozen layers",
 }
@@ -43,9 +44,9 @@ class CheckRound(Round):
             raise FrameError(f"its statistics have {problem}")
         self.descriptions[client] = message
 
-    def differences(self) -> list[Difference]:
-        """Return a row for each failure and each disagreement."""
-        rows = differences.compare(self.descriptions, self.context.settings.same_script)
+    def differences(self, trained: declaration.Declaration) -> list[Difference]:
+        """Return a row for each failure and each disagreement, also with the declaration of the initial weights."""
+        rows = differences.compare(self.descriptions, self.context.settings.same_script, trained)
         failures, passed = (self.failed, "no error") if self.descriptions else (self.failed or self.missing, "")
         return [Difference(DRY_RUN, site, cause, passed) for site, cause in sorted(failures.items())] + rows
 
@@ -56,6 +57,7 @@ class CheckRound(Round):
         kinds = {row.what for row in rows} | {
             "tensor" for row in rows if "frozen" in row.has and "frozen" in row.others
         }
+        kinds |= {"setting" for row in rows if row.what == DRY_RUN and "the server " in row.has}
         fix = "; ".join(["repair the cause at the named sites", *(fix for kind, fix in FIXES.items() if kind in kinds)])
         what = f"the check before round {self.number} has failed at {differences.listed(sites)}"
         return Pause(what, fix, blamed, f":\n{differences.table(rows)}\nThe run has paused")

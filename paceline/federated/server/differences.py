@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from paceline.federated.adapter import LAYOUT
+from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Description, Query
 
 MAX_PER_SITE, MAX_ROWS, MAX_NAMES, MAX_CELL = 5, 30, 3, 300
@@ -25,8 +26,11 @@ class Difference(NamedTuple):
     others: str
 
 
-def compare(descriptions: Mapping[str, Description], same_script: bool) -> list[Difference]:
-    """Return the differences. A site that has stopped at a statistic has not described its model yet."""
+def compare(descriptions: Mapping[str, Description], same_script: bool, trained: Declaration) -> list[Difference]:
+    """Return the differences. A site that has stopped at a statistic has not described its model yet.
+
+    `trained` is the declaration of the initial weights. It replaces the majority in each part that all sites declare.
+    """
 
     def each(
         part: Callable[[Description], _Value], only_if_known: bool = False
@@ -41,10 +45,13 @@ def compare(descriptions: Mapping[str, Description], same_script: bool) -> list[
         rows += [
             Difference("script", site, f"SHA-256 {a[:12]}", f"SHA-256 {b[:12]}") for site, (a, b) in scripts.items()
         ]
-    rows += [Difference("columns", site, *_names(a, b)) for site, a, b in each(lambda d: d.declaration.columns)]
-    rows += [Difference("labels", site, *_names(a, b)) for site, a, b in each(lambda d: d.declaration.labels)]
-    for site, a, b in each(lambda d: d.declaration.units):
-        rows += _entries("unit of", site, a, b)
+    for part in "columns", "labels", "units":
+        declared = {site: getattr(description.declaration, part) for site, description in descriptions.items()}
+        if (required := getattr(trained, part)) and all(declared.values()):
+            found = [row for site, own in declared.items() for row in _declared(part, site, own, required)]
+            rows += [row._replace(others=row.others and f"initial_weights: {row.others}") for row in found]
+        else:
+            rows += [row for site, own, others in _outliers(declared) for row in _declared(part, site, own, others)]
     explained = {row.site for row in rows}
     for site, query, other in each(lambda d: d.query):
         if site not in explained:
@@ -83,6 +90,12 @@ def _outliers(values: Mapping[str, _Value]) -> Iterator[tuple[str, _Value, _Valu
         for site, key in keys.items():
             if key != first or most == fewer:
                 yield site, values[site], value_of[second if key == first else first]
+
+
+def _declared(part: str, site: str, own: Any, others: Any) -> list[Difference]:
+    if part == "units":
+        return _entries("unit of", site, own, others)
+    return [] if own == others else [Difference(part, site, *_names(own, others))]
 
 
 def _names(own: Sequence[str], others: Sequence[str]) -> tuple[str, str]:

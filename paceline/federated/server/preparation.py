@@ -13,7 +13,7 @@ from paceline.federated.server.check import DRY_RUN, CheckRound, StatisticsRound
 from paceline.federated.server.differences import Difference, listed, printable, table
 from paceline.federated.server.pauses import Pause, because_of
 from paceline.federated.server.rounds import Context, InitialRound, Round
-from paceline.federated.statistics.result import Stored
+from paceline.federated.statistics.result import FILE, OTHER_ROWS, Inherited
 from paceline.log import notice
 
 MAX_SIMULATED_CHECKS, SAMPLED_CHECKS = 16, 4
@@ -39,7 +39,7 @@ class Preparation:
     """
 
     def __init__(
-        self, context: Context, initial_weights: m.Tensors | None, inherited: Stored, is_simulated: bool
+        self, context: Context, initial_weights: m.Tensors | None, inherited: Inherited, is_simulated: bool
     ) -> None:
         self._context, self._state, self._settings = context, context.state, context.settings
         self._initial_weights, self._inherited, self._is_simulated = initial_weights, inherited, is_simulated
@@ -97,13 +97,16 @@ class Preparation:
             self._is_check_due = False
             return None
         self.has_budgets |= any(each.has_budget for each in closed.descriptions.values())
-        rows = closed.differences()
+        rows = closed.differences(self._required_declaration())
         blamed = {row.site for row in rows}
         agreeing = [description for site, description in closed.descriptions.items() if site not in blamed]
         if not rows and agreeing[0].query is not None:
             return self._ask_for(agreeing[0], agreeing[0].query)
         fields = {"clients": closed.cohort, "differences": rows, "seconds": now - closed.started_s}
         declared = msgspec.to_builtins(agreeing[0].declaration) if agreeing else {}
+        if changed := [site for site, each in closed.descriptions.items() if each.has_other_rows]:
+            fields["changed"] = changed
+            notice(f"{printable(listed(changed))}: {OTHER_ROWS}")
         self._context.journal.write("check", round=closed.number, passed=not rows, declaration=declared, **fields)
         if rows:
             pause = closed.pause(rows)
@@ -115,6 +118,11 @@ class Preparation:
             _tell_of_own_args(closed.descriptions)
         self._is_check_due = False
         return None
+
+    def _required_declaration(self) -> declaration.Declaration:
+        """Return what the initial weights were trained with. Further training may teach them other labels."""
+        trained = self._inherited.inputs.declaration
+        return msgspec.structs.replace(trained, labels=()) if self._settings.rounds else trained
 
     def _may_go_on(self, rows: list[Difference], agreeing: list[m.Description]) -> bool:
         """A failed check stops the start of a study. Later it stops only a run that cannot do without those sites.
@@ -139,6 +147,9 @@ class Preparation:
                 f"the script asks for the statistics {printable(query.name)!r} with other columns or bins than before"
             )
             return Pause(what, "use the same in every call, or give the new statistics another name")
+        if query.name in self._inherited.inputs.statistics and not self._inherited.statistics:
+            what = f"initial_weights was trained with the statistics {printable(query.name)!r}, which are not beside it"
+            return Pause(what, f"copy that run's {FILE} into its folder, or rename the statistics to pool new ones")
         if len(self._pooled) >= MAX_STATISTICS:
             return Pause(f"the script asks for more than {MAX_STATISTICS} statistics", "give many columns in one call")
         self._asked = description
@@ -186,8 +197,8 @@ class Preparation:
 
     def _compare_with_inherited(self) -> None:
         state, inherited = self._state, self._inherited
-        for part in ("columns", "labels", "units"):
-            if (before := getattr(inherited.declaration, part)) and before != getattr(state.declaration, part):
+        for part in ("columns", "labels", "units"):  # The check has stopped for the differences that are always wrong.
+            if (before := getattr(inherited.inputs.declaration, part)) and before != getattr(state.declaration, part):
                 notice(f"the sites declare other {part} than the run that has trained initial_weights")
         if reused := sorted(inherited.statistics.keys() - self._pooled):
             notice(f"the statistics {listed(reused)} are those of the run that has trained initial_weights")

@@ -23,7 +23,7 @@ from paceline.federated.server.rounds import Context, EvaluationRound, Outgoing,
 from paceline.federated.server.secure_round import SecureRound
 from paceline.federated.server.state import Journal, State
 from paceline.federated.settings import Settings
-from paceline.federated.statistics.result import Stored
+from paceline.federated.statistics.result import Inherited
 
 RECONNECT_S = 60.0
 """Without `deadline_s`, a restarted server waits this long for the other clients after the first has reconnected."""
@@ -59,7 +59,7 @@ class Server:
         journal: Journal | None = None,
         state: State | None = None,
         initial_weights: Tensors | None = None,
-        inherited: Stored | None = None,
+        inherited: Inherited | None = None,
         local_from: Callable[[str], tuple[str, int] | None] = lambda _: None,
         study: str = "",
         deployed: bool = False,
@@ -72,7 +72,7 @@ class Server:
             settings, self.state, self.journal, self.mechanism, study, settings.args if deployed else {}, local_from
         )
         self.connected = self._context.connected
-        self._preparation = Preparation(self._context, initial_weights, inherited or Stored(), not deployed)
+        self._preparation = Preparation(self._context, initial_weights, inherited or Inherited(), not deployed)
         if not (self.state.weights and self._end_reason()):
             self._preparation.check()
         self._void = VoidRounds(settings)
@@ -324,7 +324,9 @@ class Server:
         )
         if name and self.state.best is None and name not in reported and (closed.metrics or closed.failed):
             what = f"no site has reported {name!r}, which chooses the best model"
-            return Pause(what, f"the sites have reported {printable(listed(reported)) or 'nothing'}")
+            flag = "--maximize" if self.settings.maximize else "--minimize"
+            fix = f"report it in the script, or correct {flag}; the sites have reported "
+            return Pause(what, fix + (printable(listed(reported)) or "nothing"))
         if not self.settings.rounds and closed.missing and not closed.metrics:
             return because_of("no site has evaluated the model", "the log at that site has the details", closed.missing)
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 
 import numpy as np
@@ -21,6 +22,7 @@ class DataCalls:
     Attributes:
         query: That statistic.
         words: The site's share of it, unless the task needs only the query.
+        digests: The hash of the site's share of that statistic. A check after the start has those of all statistics.
     """
 
     def __init__(self, task: m.Task, min_count: int) -> None:
@@ -28,6 +30,7 @@ class DataCalls:
         self.declaration = declaration.Declaration()
         self.query: m.Query | None = None
         self.words: np.ndarray | None = None
+        self.digests: dict[str, str] = {}
         self._names: set[str] = set()
         self._may_declare = True
 
@@ -43,7 +46,7 @@ class DataCalls:
         has_adapter = adapter is not None and not isinstance(self._task, m.Summarize)
         for part in ("columns", "labels", "units", *["adapter"] * has_adapter):
             if own.get(part) != agreed.get(part):
-                fix = "declare the same at every site, in every call of the train function"
+                fix = f"compare its data file and its call of declare() with the {part} in the server's statistics.json"
                 raise MismatchError(f"this site differs from the federation in its {part}", fix)
 
     def statistics(self, query: m.Query, batches: Iterator[np.ndarray]) -> Statistics:
@@ -56,10 +59,17 @@ class DataCalls:
             if pooled.withheld:
                 what = f"{pooled.withheld} of {pooled.clients} sites have left small counts out of {query.name!r}"
                 notice(f"{what}, because of their min_count")
+            if isinstance(task, m.Check) and task.weights:
+                self._encode(query, batches)
             return from_pooled(pooled)
         if not (isinstance(task, m.Check) or (isinstance(task, m.Summarize) and task.query == sums.concealed(query))):
             fix = "leave `check` on, and make the same calls before prepare() at every site and in every round"
             raise MismatchError("the script asks for statistics that the federation has not pooled", fix)
-        self.words = sums.encode(query, batches, self._min_count)  # The check finds bad values, and sends none.
+        self.words = self._encode(query, batches)  # The check finds bad values, and sends none.
         self.query = query
         raise Stopped
+
+    def _encode(self, query: m.Query, batches: Iterator[np.ndarray]) -> np.ndarray:
+        words = sums.encode(query, batches, self._min_count)
+        self.digests[query.name] = hashlib.sha256(words.tobytes()).hexdigest()
+        return words

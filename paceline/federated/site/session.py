@@ -29,6 +29,7 @@ from paceline.federated.site.data_calls import DataCalls
 from paceline.federated.site.evaluation import NEW_LAYERS, Reports
 from paceline.federated.site.loop import LocalLoop
 from paceline.federated.site.state import State
+from paceline.federated.statistics import result as statistics
 from paceline.log import notice
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.replica.cpu import check_buffer
@@ -183,7 +184,8 @@ class Session:
         tensors = ModelTensors(self.tensors.model)
         pairs = [name for name, each in tensors.all.items() if each.dtype == torch.complex128]
         header = {"version": self.task.round, "aliases": tensors.aliases, "plain": {}, "complex128": pairs}
-        write_tensors(tensors.all, path, encode_header(header))
+        inputs = statistics.header(self.task.run, self.data_calls.declaration, self.task.statistics)
+        write_tensors(tensors.all, path, encode_header(header) | inputs)
 
     def _describe(self) -> dict[str, Any]:
         tensors = self._tensors

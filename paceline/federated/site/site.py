@@ -190,6 +190,8 @@ class Site:
         if is_declared and settings.rounds and settings.evaluate_every and not (calls.query or task.weights):
             del session  # It holds a model.
             self._run(_as(m.Evaluate, task), settings, {}, is_logged=False)
+        if calls.digests and task.weights and (sent := self.store.get(_shares_key(task))):
+            fields["has_other_rows"] = any(sent.get(name, own) != own for name, own in calls.digests.items())
         own_args = tuple(name for name in (*task.args, *settings.schedule) if name in self._args)
         query = calls.query and sums.concealed(calls.query)
         return m.Description(task.round, calls.declaration, query=query, own_args=own_args, **fields)
@@ -200,6 +202,8 @@ class Site:
             raise boundary.MismatchError(
                 "the script does not ask for these statistics", "make the same calls every time"
             )
+        if self._server:  # Thousands of simulated clients would each write a file.
+            self.store[_shares_key(task)] = (self.store.get(_shares_key(task)) or {}) | calls.digests
         words = self._masking.mask_words(task, calls.words) if settings.secure_aggregation else calls.words
         return m.Sums(task.round, torch.from_numpy(words), settings.secure_aggregation, calls.query.edges)
 
@@ -209,11 +213,11 @@ class Site:
             return
         folder, history = study_folder.create(self.folder, task), StateHistory(self.store, task)
         if not task.weights:
-            statistics.write(folder, Declaration(), task.statistics)
+            statistics.write(folder, task.run, Declaration(), task.statistics)
             self.model_file = folder / statistics.FILE
             return
         session = self._save(task, settings, history.accepted, folder / study_folder.MODEL, "adapter")
-        statistics.write(folder, session.data_calls.declaration, task.statistics)
+        statistics.write(folder, task.run, session.data_calls.declaration, task.statistics)
         if task.best:
             best = msgspec.structs.replace(task, weights=task.best, round=task.best_round)
             self._save(best, settings, history.at_best, folder / study_folder.BEST, "best-adapter")
@@ -270,6 +274,10 @@ class Site:
                 raise
             notice(NO_BATCHES.format(repr(error)))
         return session
+
+
+def _shares_key(task: m.Task) -> str:
+    return f"statistics-{study_folder.name_of(task)}"
 
 
 def _as(kind: type[m.Task], task: m.Task) -> m.Task:

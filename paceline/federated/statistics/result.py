@@ -1,4 +1,4 @@
-"""`Statistics`, as scripts see it, and the file `statistics.json`."""
+"""`Statistics`, as scripts see it, the file `statistics.json`, and a weights file's reference to it."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 import torch
+from safetensors import safe_open
 
 from paceline.atomic_files import atomic_write
 from paceline.errors import DataError, JobError
@@ -18,6 +19,11 @@ from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Pooled
 
 FILE = "statistics.json"
+HEADER_KEY = "paceline.inputs"
+OTHER_ROWS = (
+    "the data differs from that in the statistics, which stay fixed, as do earlier scores. If that data was wrong, "
+    "start a new study"
+)
 CONSTANT = 1e-12
 """A column counts as constant if its deviation is below this share of its mean."""
 
@@ -77,6 +83,23 @@ class Stored(msgspec.Struct):
 
     declaration: Declaration = Declaration()
     statistics: dict[str, Pooled] = {}
+    run: str = ""
+
+
+class Inputs(msgspec.Struct):
+    """What a weights file records about its model's inputs. It has only the names of the statistics, because ε does not
+    cover their values."""
+
+    declaration: Declaration = Declaration()
+    statistics: tuple[str, ...] = ()
+    run: str = ""
+
+
+class Inherited(NamedTuple):
+    """The `inputs` of a run's initial weights, and those of their `statistics` that were found beside the file."""
+
+    inputs: Inputs = Inputs()
+    statistics: Mapping[str, Pooled] = {}
 
 
 def from_pooled(pooled: Pooled) -> Statistics:
@@ -104,9 +127,29 @@ def load(folder: Path) -> Stored:
         raise JobError(f"cannot read {folder / FILE}: {error}", "restore it from a backup") from None
 
 
-def write(folder: Path, declaration: Declaration, statistics: Mapping[str, Pooled]) -> None:
+def header(run: str, declaration: Declaration, statistics: Mapping[str, Pooled]) -> dict[str, str]:
+    """Return the metadata for a weights file, which is empty if the script has used neither."""
+    inputs = Inputs(declaration, tuple(statistics), run)
+    return {} if inputs == Inputs(run=run) else {HEADER_KEY: msgspec.json.encode(inputs).decode()}
+
+
+def inherited_by(weights: Path) -> Inherited:
+    """Read a weights file's `header`, and the statistics of the same run in its folder. Raises JobError."""
+    with safe_open(weights, framework="pt") as file:
+        text = (file.metadata() or {}).get(HEADER_KEY)
+    if text is None:
+        return Inherited()
+    try:
+        inputs = msgspec.json.decode(text, type=Inputs)
+    except msgspec.DecodeError as error:
+        raise JobError(f"cannot read {HEADER_KEY} in {weights}: {error}", "export the model again") from None
+    stored = load(weights.parent)
+    return Inherited(inputs, stored.statistics if stored.run == inputs.run else {})
+
+
+def write(folder: Path, run: str, declaration: Declaration, statistics: Mapping[str, Pooled]) -> None:
     """Replace the file, or remove it if there is nothing to store. Raises SaveError."""
-    if (stored := Stored(declaration, dict(statistics))) == Stored():
+    if (stored := Stored(declaration, dict(statistics), run)) == Stored(run=run):
         (folder / FILE).unlink(missing_ok=True)
         return
     with atomic_write(folder / FILE) as temporary:
