@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, cast
 
 import msgspec
@@ -57,7 +58,7 @@ class CheckRound(Round):
         kinds = {row.what for row in rows} | {
             "tensor" for row in rows if "frozen" in row.has and "frozen" in row.others
         }
-        kinds |= {"setting" for row in rows if row.what == DRY_RUN and "the server " in row.has}
+        kinds |= {"setting" for row in rows if row.what == DRY_RUN and re.search("the server( sets|'s --)", row.has)}
         fix = "; ".join(["repair the cause at the named sites", *(fix for kind, fix in FIXES.items() if kind in kinds)])
         what = f"the check before round {self.number} has failed at {differences.listed(sites)}"
         return Pause(what, fix, blamed, f":\n{differences.table(rows)}\nThe run has paused")
