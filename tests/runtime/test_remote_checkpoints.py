@@ -18,6 +18,8 @@ from benchmarks.faults.workload import WorkerSideAdam
 from paceline.artifacts import checkpoint_folder
 from paceline.artifacts.checkpoint_integrity import encode_manifest
 from paceline.artifacts.export import export
+from paceline.exchange.client.run_files import RemoteRunFolder
+from paceline.protocol import messages as m
 from paceline.runtime.launch import joined_worker
 from paceline.runtime.process.worker_session import run_worker
 
@@ -96,3 +98,17 @@ def test_remote_workers_save_and_resume(tmp_path: Path, capfd, backend: str) -> 
     assert resumed.metrics["examples"] == 16
     torch.testing.assert_close(resumed.weights(), expected, rtol=0, atol=0.05 if backend == "ssp" else 0)
     assert "Traceback" not in capfd.readouterr().err
+
+
+def test_another_files_failure_does_not_fail_the_final_weights(tmp_path, monkeypatch):
+    """The server removes an unfinished checkpoint when the workers finish, even during its upload."""
+    receive = RemoteRunFolder._on_written
+
+    def receive_after_a_failure(folder, server, written, payload):
+        if written.name == "model.safetensors":
+            receive(folder, server, m.FileWritten("cuts/6/worker-0.safetensors", 0, "No such file"), payload)
+        receive(folder, server, written, payload)
+
+    monkeypatch.setattr(RemoteRunFolder, "_on_written", receive_after_a_failure)
+    run = serve_and_join(workers=2, runs=str(tmp_path), lease_s=1000)
+    assert load_file(run.folder / "model.safetensors")["1.weight"].shape == (8, 600)

@@ -87,7 +87,8 @@ class RemoteRunFolder(RunFolder):
         self._appended: list[str] = []
         self._sent: dict[str, int] = {}
         self._acknowledged: dict[str, int] = {}
-        self._problem = ""
+        self._problems: dict[str, str] = {}
+        """The first problem of each file's upload. A checkpoint and the final weights may be sent at the same time."""
         self._thread = 0
         self._reading = threading.Lock()
 
@@ -151,7 +152,7 @@ class RemoteRunFolder(RunFolder):
         """Send a file, and wait until the server has written it."""
         client, size, start = self._client, path.stat().st_size, 0
         assert client is not None
-        self._acknowledged[name], self._problem = 0, ""
+        self._acknowledged[name], self._problems[name] = 0, ""
         incarnation = client.protocol.incarnation
 
         def send(write: m.WriteFile, data: bytes) -> None:
@@ -163,10 +164,10 @@ class RemoteRunFolder(RunFolder):
                 client.call(send, m.WriteFile(name, start, size), data)
                 start += len(data)
                 self._wait(self._has(name, size if start == size else start - IN_FLIGHT_BYTES), incarnation)
-                if self._problem:
+                if self._problems[name]:
                     break
-        if self._problem:
-            raise SaveError(self._problem, "free disk space on server 0, or set `runs` to a writable folder")
+        if problem := self._problems.pop(name):
+            raise SaveError(problem, "free disk space on server 0, or set `runs` to a writable folder")
 
     def _is_linked(self, incarnation: int) -> bool:
         """Return whether an upload's link is still up. Continuing on a new one could leave a hole in the file."""
@@ -183,13 +184,15 @@ class RemoteRunFolder(RunFolder):
             time.sleep(0.005)
 
     def _has(self, name: str, size: int) -> Callable[[], bool]:
-        return lambda: bool(self._problem) or self._acknowledged[name] >= size
+        return lambda: bool(self._problems[name]) or self._acknowledged[name] >= size
 
     def _on_written(self, _server: int, written: m.FileWritten, _payload: memoryview) -> None:
         self._acknowledged[written.name] = written.size
-        self._problem = self._problem or written.problem
+        if written.problem and self._problems.get(written.name) == "":
+            self._problems[written.name] = written.problem
 
     def _rewind(self) -> None:
         """Resend the unacknowledged records after a rejoin, and fail an upload whose replies will never arrive."""
-        self._problem = "the connection to server 0 closed during an upload"
+        for name in list(self._problems):
+            self._problems[name] = "the connection to server 0 closed during an upload"
         self._sent = {name: self._acknowledged.get(name, 0) for name in self._appended}
