@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import multiprocessing
 import os
 import pty
 import re
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import termios
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +90,20 @@ def test_an_enrolment_keeps_its_keys_and_port_and_runs_one_study_at_a_time(capsy
     assert federated.list_sites("e") == federated.list_sites(study.folder) == status
     assert sorted(each.name for each in Path("runs").iterdir()) == ["elsewhere", "first"]
     assert not (study.folder / keys.CREDENTIALS).exists()
+
+
+def test_a_forked_process_does_not_keep_the_port_from_the_next_study() -> None:
+    """A loader's worker inherits the listener, and so does any child until it has started its program."""
+    federated.enrol("e", sites="a")
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(WAIT_S,))
+    with serve(enrolment="e") as first:
+        child.start()
+    try:
+        with serve(enrolment="e") as second:
+            assert second.address == first.address
+    finally:
+        child.kill()
+        child.join()
 
 
 def test_a_study_selects_sites_and_a_resume_remembers_them() -> None:

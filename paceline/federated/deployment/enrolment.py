@@ -58,7 +58,7 @@ def enrol(
         listener, credentials = listen_on(
             keys.read_credentials(folder) if exists else new_credentials(), listen, address
         )
-        listener.close()
+        release_port(listener)
         with contextlib.suppress(OSError):  # Writing reports the error.
             folder.mkdir(0o700, parents=True)
         save_credentials(folder, credentials)
@@ -98,6 +98,12 @@ def listen_on(saved: keys.Credentials, listen: str, address: str) -> tuple[socke
     if warning := loopback_warning(host, bound, told):
         logger.warning("%s", warning)
     return listener, replace(saved, listen=str(named), address=format_endpoints(told))
+
+
+def release_port(listener: socket.socket) -> None:
+    """Close a listener, and on Linux free its port for the next study even if a child process has inherited it."""
+    with listener, contextlib.suppress(OSError):
+        listener.shutdown(socket.SHUT_RDWR)
 
 
 class Enrolment:

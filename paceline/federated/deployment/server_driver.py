@@ -23,7 +23,7 @@ from paceline.costs.units import Seconds
 from paceline.errors import FrameError, JobError, TimedOut
 from paceline.federated import messages as m
 from paceline.federated.deployment import keys, wire
-from paceline.federated.deployment.enrolment import Enrolment
+from paceline.federated.deployment.enrolment import Enrolment, release_port
 from paceline.federated.report.text import printable
 from paceline.federated.run_folder import RunFolder
 from paceline.federated.server import Server
@@ -69,7 +69,7 @@ class ServerDriver:
         self.server = folder.server(deployed=True)
         self.server.restore_ledgers(enrolment.ledgers)
         self._folder, self._credentials, self._enrolment = folder, credentials, enrolment
-        self._session = secrets.token_hex(16)
+        self._listener, self._session = listener, secrets.token_hex(16)
         self._sites: dict[str, str] = {}
         self._peers: dict[str, Peer] = {}
         self._waits = WaitMonitor(self.server, folder.path, credentials.timeout_s, time.monotonic())
@@ -81,9 +81,11 @@ class ServerDriver:
         """Serve until the connected sites have the final model, or until `loop.stop`."""
         self.loop.call_every(TICK_S, self._tick)
         self.loop.call_steadily(wire.heartbeat_period_s(self._credentials.lease_s), self._send_heartbeats)
+        listener = socket.socket(fileno=socket.dup(self._listener.fileno()))  # The loop closes its own.
         try:
             self.loop.run()
         finally:
+            release_port(listener)
             for name in self._peers:
                 self._folder.write("disconnected", client=name, reason="the server has stopped")
 
