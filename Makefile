@@ -3,53 +3,78 @@ BIN := .venv/bin
 READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.
 unexport PYTHONDONTWRITEBYTECODE
+INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
+# Tests import a small part of the optional libraries, and compiling the rest would take minutes.
+INSTALL_FOR_TESTS := $(INSTALL) --no-compile
+# With SHARE=2/4, each target runs only the second quarter of its slowest tests.
+PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
-.PHONY: demo quick test cluster ray spark integrations deploy matrix gpu monitoring keras fuzz lint bench docs clean
+.PHONY: demo test test-slow test-optional test-all
+.PHONY: cluster ray spark integrations deploy matrix gpu monitoring keras fuzz lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
 	$(BIN)/paceline compare examples/digits.toml --when bsp --when quorum:3 --when ssp:3 --when asp
 
-## make quick: lint, and the tests that start no process
-quick: lint
-	$(BIN)/python -m pytest -n auto --quick
-
-## make test: lint, and the tests that need no optional software; .ci/run adds the others
+## make test: lint, and the fast tier of the tests that need no optional software
 test: lint
-	$(BIN)/python -m pytest -n 3
-	$(BIN)/python -m pytest -n 2 tests/devices
+	$(PYTEST) -n 3 --tier fast
+	$(PYTEST) tests/devices --tier fast
+
+## make test-slow: the slow tier of the same tests, which are mostly whole runs
+test-slow: $(READY)
+	$(PYTEST) -n 3 --tier slow
+	$(PYTEST) -n 2 tests/devices --tier slow
+
+## make test-optional: the tests that install more software
+test-optional:
+	$(MAKE) cluster
+	$(MAKE) ray
+	$(MAKE) integrations
+	$(MAKE) matrix CELLS=90 PAIRS=60
+	$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),10,40)
+	$(MAKE) monitoring
+	$(MAKE) spark
+	$(MAKE) keras
+	$(MAKE) deploy  # last, because transformers imports torchao once it is installed
+
+## make test-all: every test that .ci/run takes its share from
+test-all:
+	$(MAKE) test
+	$(MAKE) test-slow
+	$(MAKE) test-optional
 
 ## make cluster: real SLURM, mpirun and torchrun in network namespaces; needs root, and installs Debian's packages
 cluster: $(READY)
 	tests/cluster/install.sh
-	$(BIN)/python -m pytest -n 3 -rsfE --timeout 900 tests/cluster
+	$(PYTEST) -n 3 -rsfE --timeout 900 tests/cluster
 
 ## make ray: runs on a Ray cluster of several nodes, all on this host
 ray: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[ray]'
-	$(BIN)/python -m pytest tests/ray
+	$(INSTALL_FOR_TESTS) -e '.[ray]'
+	$(PYTEST) tests/ray
 
 ## make spark: runs on a Spark cluster of two executors on this host; installs Debian's Java if there is none
 spark: $(READY)
 	command -v java || { apt-get update -qq && apt-get install -qq --no-install-recommends default-jre-headless procps; }
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[spark]'
-	$(BIN)/python -m pytest tests/spark
+	$(INSTALL_FOR_TESTS) -e '.[spark]'
+	$(PYTEST) tests/spark
 
 ## make integrations: Trainer, TRL, PEFT, accelerate and Lightning on two workers, compared with one process
 integrations: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]' trl
-	$(BIN)/python -m pytest -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
+	$(INSTALL) -e '.[huggingface,lightning]' trl
+	$(PYTEST) -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
 		--ignore=paceline/integrations/keras
 
 ## make deploy: the example that distils, prunes and quantizes a model, and runs it in ONNX Runtime
 deploy: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[deploy]'
-	$(BIN)/python -m pytest tests/deploy
+	$(INSTALL_FOR_TESTS) -e '.[deploy]'
+	$(PYTEST) tests/deploy
 
 ## make matrix: every loop idiom under every setting against one process, or a seeded sample with CELLS=100 SEED=1
 matrix: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]'
-	$(BIN)/python -m pytest -n 2 tests/matrix $(if $(CELLS),--cells $(CELLS)) --pairs $(or $(PAIRS),200) \
+	$(INSTALL) -e '.[huggingface,lightning]'
+	$(PYTEST) -n 2 tests/matrix $(if $(CELLS),--cells $(CELLS)) --pairs $(or $(PAIRS),200) \
 		--seed $(or $(SEED),0)
 	$(BIN)/python -m docs.make
 
@@ -59,26 +84,26 @@ ON_DEVICE := $(if $(filter fake,$(DEVICE)),FAKE_DEVICES=2 PYTHONPATH=$(CURDIR)/t
 gpu: $(READY)
 ifndef ON_DEVICE
 	@$(BIN)/python -m benchmarks.gpu_report --probe
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface,lightning]'
+	$(INSTALL) -e '.[huggingface,lightning]'
 endif
 	$(ON_DEVICE) $(BIN)/python -m benchmarks.gpu_report --cells $(or $(CELLS),120) --seed $(or $(SEED),0)
 
 ## make monitoring: `paceline watch` in headless Chromium, which it installs on Debian, Prometheus and trackers
 monitoring: $(READY)
 	tests/monitoring/install.sh
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[tensorboard,mlflow,wandb]' prometheus-client
-	$(BIN)/python -m pytest tests/monitoring
+	$(INSTALL_FOR_TESTS) -e '.[tensorboard,mlflow,wandb]' prometheus-client
+	$(PYTEST) tests/monitoring
 
 ## make keras: the Keras callback on TensorFlow, JAX and PyTorch, compared with one process
 keras: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[keras]' tensorflow-cpu jax
-	KERAS_BACKEND=tensorflow $(BIN)/python -m pytest -n 2 tests/keras
-	KERAS_BACKEND=jax $(BIN)/python -m pytest tests/keras/test_callback.py tests/keras/test_own_device.py
-	KERAS_BACKEND=torch $(BIN)/python -m pytest tests/keras/test_callback.py
+	$(INSTALL_FOR_TESTS) -e '.[keras]' tensorflow-cpu jax
+	KERAS_BACKEND=tensorflow $(PYTEST) -n 2 tests/keras
+	KERAS_BACKEND=jax $(PYTEST) tests/keras/test_callback.py tests/keras/test_own_device.py
+	KERAS_BACKEND=torch $(PYTEST) tests/keras/test_callback.py
 
 ## make fuzz: coverage-guided fuzzing of the federated server, for FUZZ_S=900 seconds within FUZZ_MB=2048 of memory
 fuzz: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt atheris
+	$(INSTALL) atheris
 	$(BIN)/python -m tests.fuzz.target --seconds $(or $(FUZZ_S),900) --memory-mb $(or $(FUZZ_MB),2048)
 
 lint: $(READY)
@@ -90,7 +115,7 @@ lint: $(READY)
 
 ## make bench: run all benchmarks, or ONLY="tls small", and refresh their tables in the manual
 bench: $(READY)
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[bench,huggingface]' trl
+	$(INSTALL) -e '.[bench,huggingface]' trl
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1
 
 ## make docs: regenerate docs/reference from the code
@@ -99,7 +124,7 @@ docs: $(READY)
 
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv
-	$(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	$(INSTALL) -e '.[dev]'
 	touch $@
 
 clean:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,19 +14,13 @@ from paceline import cli, job
 from paceline.job import DOCUMENTED_NAMES
 from paceline.policies import REGISTRY
 from tests.support.models import logged
+from tests.support.warm_python import run_warm
 
 ROOT = Path(__file__).parents[1]
 
 
 def paceline_command(*argv: str, timeout_s: float = 200) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "paceline", *argv],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
+    return run_warm(["-m", "paceline", *argv], timeout_s, ROOT)
 
 
 @pytest.mark.timeout(400)

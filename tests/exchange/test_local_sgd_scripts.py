@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import signal
-import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -24,6 +22,7 @@ from paceline.runtime.launch.threads import launch_threads
 from tests.exchange.test_local_sgd import BATCH, OUTERS, WORKERS, alone, train
 from tests.scripts import trains
 from tests.support.models import HANGS_S, OPTIMIZERS, difference, mse, regression, small_model, values, wait_for
+from tests.support.warm_python import WarmPython
 
 NESTEROV = "nesterov:0.7,0.9"
 
@@ -246,7 +245,7 @@ def test_a_restarted_worker_loading_initial_weights_undoes_no_training(tmp_path:
 def test_a_signal_checkpoints_unexchanged_steps(tmp_path: Path) -> None:
     settings = ["--workers", "2", "--every", "1000000", "--save-every", "1000000", "--args.folder", str(tmp_path)]
     words = ["train", f"{trains.__file__}:go_on", *settings, "--runs", str(tmp_path), "--name", "run"]
-    with subprocess.Popen([sys.executable, "-m", "paceline", *words]) as process:
+    with WarmPython(["-m", "paceline", *words]) as process:
         wait_for(lambda: all((tmp_path / str(rank)).exists() for rank in range(2)) or process.poll())
         process.send_signal(signal.SIGTERM)
         assert process.wait(HANGS_S) == Suspended.exit_code

@@ -23,6 +23,7 @@ from paceline.runtime.process.spec import ProcessSpec
 from tests.scripts import ends_early, trains
 from tests.support.models import HANGS_S, wait_for
 from tests.support.raw_events import read
+from tests.support.warm_python import WarmPython
 
 
 def pids(folder: Path) -> list[int]:
@@ -226,11 +227,8 @@ def test_too_many_local_processes_raise_before_anything_starts(
 
 
 def test_two_jobs_run_at_the_same_time(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "paceline", "train", "tests.scripts.trains:fit", "--workers", "2"]
-    jobs = [
-        subprocess.Popen([*command, "--runs", str(tmp_path)], stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-        for _ in "ab"
-    ]
+    command = ["-m", "paceline", "train", "tests.scripts.trains:fit", "--workers", "2", "--runs", tmp_path]
+    jobs = [WarmPython(command) for _ in "ab"]
     assert [job.wait(timeout=HANGS_S) for job in jobs] == [0, 0]
     assert len(list(tmp_path.glob("*/model.safetensors"))) == 2
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,13 +21,13 @@ from paceline.runtime.launch.interruption import DeferredSignals
 from tests.scripts import interrupted_wait
 from tests.support.models import HANGS_S, wait_for
 from tests.support.raw_events import read
+from tests.support.warm_python import WarmPython
 
 LAUNCHER = """
-import signal, sys
+import sys
 from paceline.cli import main
 from paceline.runtime.launch import interruption
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore SIGINT.
     interruption.IDLE_S = 4.0
     main(sys.argv[1:])
 """
@@ -41,7 +39,7 @@ def doing(folder: Path, worker: int) -> str:
     return next((e["doing"] for e in reversed(read(path)) if e["kind"] == "now"), "") if path.exists() else ""
 
 
-def press_ctrl_c(launcher: subprocess.Popen[str]) -> None:
+def press_ctrl_c(launcher: WarmPython) -> None:
     """Signal the whole process group, as a terminal does."""
     os.killpg(launcher.pid, signal.SIGINT)
 
@@ -75,23 +73,11 @@ def run_until(ready: Callable[[], bool], number: signal.Signals, tmp_path: Path,
 def training(tmp_path: Path, *settings: str, target: str = "tests.scripts.liveness:endless") -> Iterator[Any]:
     """Run `paceline train` in a subprocess."""
     (tmp_path / "launcher.py").write_text(LAUNCHER)
-    command = [sys.executable, str(tmp_path / "launcher.py"), "train", target, "--runs", str(tmp_path), "--name", "run"]
-    command += ["--args.marks", str(tmp_path), "--workers", "2", *settings]
-    environment = os.environ | {"PYTHONPATH": os.getcwd()}
-    launcher = subprocess.Popen(
-        command,
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
-    try:
+    command = [tmp_path / "launcher.py", "train", target, "--runs", tmp_path, "--name", "run"]
+    command += ["--args.marks", tmp_path, "--workers", "2", *settings]
+    with WarmPython(command, env=os.environ | {"PYTHONPATH": os.getcwd()}) as launcher:
         yield launcher
         assert_all_exit(tmp_path)
-    finally:
-        launcher.kill()
-        launcher.wait()
 
 
 @pytest.mark.parametrize(
@@ -130,7 +116,7 @@ def test_a_worker_that_hangs_after_ctrl_c_is_killed(tmp_path: Path) -> None:
     with training(tmp_path, "--args.then", "hang") as launcher:
         wait_for(lambda: (tmp_path / "held").exists())
         press_ctrl_c(launcher)
-        output = launcher.communicate(timeout=HANGS_S)[0]
+        output = "".join(launcher.communicate(timeout=HANGS_S))
     assert launcher.returncode == 130, output
     assert Run(tmp_path / "run").weights()["weight"].item() <= -2.0
 
@@ -141,7 +127,7 @@ def test_a_second_ctrl_c_ends_at_once(tmp_path: Path) -> None:
         press_ctrl_c(launcher)
         wait_for(lambda: (tmp_path / "1 heard").exists())
         press_ctrl_c(launcher)
-        output = launcher.communicate(timeout=HANGS_S)[0]
+        output = "".join(launcher.communicate(timeout=HANGS_S))
     assert launcher.returncode == 130, output
 
 
@@ -156,7 +142,7 @@ def test_ctrl_c_while_the_script_is_loaded(tmp_path: Path) -> None:
     with training(tmp_path, target=f"{script}:train") as launcher:
         wait_for(lambda: (tmp_path / "loading").exists())
         press_ctrl_c(launcher)
-        output = launcher.communicate(timeout=HANGS_S)[0]
+        output = "".join(launcher.communicate(timeout=HANGS_S))
     assert launcher.returncode == 130, output
     assert "Traceback" not in output
 

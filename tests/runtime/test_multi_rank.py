@@ -22,9 +22,7 @@ TRAIN = f"{multi_rank.__file__}:train"
 
 
 @pytest.fixture(autouse=True)
-def _no_orphans(tmp_path, pytestconfig):
-    if pytestconfig.getoption("--quick"):
-        pytest.skip("it starts a process")
+def _no_orphans(tmp_path):
     yield
     assert list(tmp_path.glob("*.pid"))
     assert not multi_rank.running(tmp_path)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -26,6 +24,7 @@ from tests.scripts import preempted
 from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all
 from tests.support.raw_events import stream
+from tests.support.warm_python import WarmPython
 
 
 @pytest.fixture(autouse=True)
@@ -122,7 +121,7 @@ def test_a_joined_worker_saves_and_leaves_the_run_running(tmp_path: Path) -> Non
             "PYTHONPATH": str(Path(__file__).parents[2]),
             "PACELINE_INVITATION": served.invitation,
         }
-        with subprocess.Popen([sys.executable, "-m", "paceline", "join"], env=variables) as guest:
+        with WarmPython(["-m", "paceline", "join"], env=variables) as guest:
             wait_for(lambda: preempted.paused_pid(tmp_path) or guest.poll() is not None)
             guest.terminate()
             assert guest.wait(HANGS_S) == 75

@@ -44,6 +44,12 @@ class WarmPython(ForkedProcess):
         files = [each if isinstance(each, int) else each.fileno() for each in self._outputs]
         super().__init__(server, server.request("fork", *request, files=files))
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.kill()
+
     @property
     def returncode(self):
         return self.poll()
@@ -70,6 +76,13 @@ class WarmPython(ForkedProcess):
 
     def kill(self):
         self.send_signal(signal.SIGKILL)
+
+
+def run_warm(words, timeout_s, cwd=".", env=os.environ):
+    """Run `python WORDS...` to its end, and return what `subprocess.run` would."""
+    process = WarmPython(words, cwd=cwd, env=env)
+    stdout, stderr = process.communicate(timeout_s)
+    return subprocess.CompletedProcess(process.args, process.returncode, stdout, stderr)
 
 
 @functools.cache

@@ -5,8 +5,6 @@ from __future__ import annotations
 import functools
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -26,6 +24,7 @@ from tests.scripts import resumed
 from tests.scripts.resumed import EPOCHS, Net, fit
 from tests.support.models import HANGS_S, wait_for
 from tests.support.raw_events import stream
+from tests.support.warm_python import WarmPython, run_warm
 
 EXAMPLES = 48
 
@@ -178,15 +177,13 @@ def test_a_signal_saves_the_run_and_ends_it(never_stopped: Callable[[str], Run],
     settings = {"--workers": 2, "--servers": 2, "--threads": 1, "--save-every": 1000, "--runs": tmp_path}
     args = {"--name": folder.name, "--args.optimizer": "momentum", "--args.folder": folder, "--args.stops": "true"}
     words = [str(word) for pair in (settings | args).items() for word in pair]
-    command = [sys.executable, "-m", "paceline", "train", script, *words]
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+    with WarmPython(["-m", "paceline", "train", script, *words]) as process:
         wait_for(lambda: (folder / "waits").exists())
         process.send_signal(signal.SIGTERM)
         _, said = process.communicate(timeout=HANGS_S)
         assert process.returncode == Suspended.exit_code
     assert f"--resume {folder}\n" in said
-    command = [sys.executable, "-m", "paceline", "train", "--resume", str(folder)]
-    assert subprocess.run(command, timeout=HANGS_S, check=False).returncode == 0
+    assert run_warm(["-m", "paceline", "train", "--resume", folder], HANGS_S).returncode == 0
     check_same(run.folder, folder)
     check_examples(folder)
 

@@ -1,0 +1,34 @@
+"""The tiers and shares must leave no test out."""
+
+import pytest
+
+from tests import tiers
+
+DURATIONS = {"a.py::slow": 0.5, "a.py::slower": 3.0, "b.py::slowest": 20.0}
+SLOWEST = {f"a.py::slower[{case}]" for case in range(9)} | {"b.py::slowest"}
+TESTS = ["a.py::new[1]", "a.py::new[2]", "a.py::slow", *SLOWEST]
+
+
+def test_each_test_is_in_one_tier():
+    assert tiers.select(TESTS, DURATIONS, "fast") == {"a.py::new[1]", "a.py::new[2]"}
+    assert tiers.select(TESTS, DURATIONS, "slow") == {"a.py::slow", *SLOWEST}
+    assert tiers.select(TESTS, DURATIONS) == set(TESTS)
+
+
+@pytest.mark.parametrize("count", [1, 3, 4, 20])
+def test_each_of_the_slowest_tests_is_in_one_share_and_the_others_are_in_all(count):
+    shares = [tiers.select(TESTS, DURATIONS, share=(index + 1, count)) for index in range(count)]
+    assert sorted(test for share in shares for test in share & SLOWEST) == sorted(SLOWEST)
+    assert all(share - SLOWEST == set(TESTS) - SLOWEST for share in shares)
+    assert max(map(len, shares)) - min(map(len, shares)) <= 1
+
+
+@pytest.mark.parametrize("text", ["0/4", "5/4", "2", "a/b"])
+def test_an_invalid_share_is_an_error(text):
+    with pytest.raises(pytest.UsageError, match=text):
+        tiers.parse_share(text)
+
+
+def test_durations_are_read_as_written_without_the_fast_ones(tmp_path):
+    tiers.write_durations(tmp_path / "durations.txt", DURATIONS | {"a.py::fast": 0.01})
+    assert tiers.read_durations(tmp_path / "durations.txt") == DURATIONS
