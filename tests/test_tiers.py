@@ -15,12 +15,17 @@ def test_each_test_is_in_one_tier():
     assert tiers.select(TESTS, DURATIONS) == set(TESTS)
 
 
-@pytest.mark.parametrize("count", [1, 3, 4, 20])
+@pytest.mark.parametrize("count", [1, 3, 4, 10])
 def test_each_of_the_slowest_tests_is_in_one_share_and_the_others_are_in_all(count):
     shares = [tiers.select(TESTS, DURATIONS, share=(index + 1, count)) for index in range(count)]
     assert sorted(test for share in shares for test in share & SLOWEST) == sorted(SLOWEST)
     assert all(share - SLOWEST == set(TESTS) - SLOWEST for share in shares)
     assert max(map(len, shares)) - min(map(len, shares)) <= 1
+
+
+def test_whole_runs_are_divided_without_a_duration_and_no_share_is_empty():
+    tests = ["tests/ray/test_ray.py::a", "tests/ray/test_ray.py::b"]
+    assert [tiers.select(tests, {}, share=(index, 3)) for index in (1, 2, 3)] == [{tests[0]}, {tests[1]}, {tests[1]}]
 
 
 @pytest.mark.parametrize("text", ["0/4", "5/4", "2", "a/b"])

@@ -17,6 +17,8 @@ SLOW_S = 0.4
 """A test function belongs to the slow tier from this duration."""
 SHARED_S = 1.0
 """From this duration, a function's cases are divided among the shares. Shorter ones belong to every share."""
+WHOLE_RUNS = tuple(f"tests/{name}/" for name in ("cluster", "deploy", "keras", "matrix", "monitoring", "ray", "spark"))
+"""These folders test on real servers and frameworks, so their cases are divided among the shares unless listed."""
 REMINDER_S = 10.0
 """The summary names tests of the fast tier that took longer than this, since their duration may not be recorded."""
 
@@ -52,14 +54,21 @@ def parse_share(text):
 
 
 def select(node_ids, durations, tier=None, share=(1, 1)):
-    """Return the tests to run. The slowest are dealt out like cards, so each share gets cases of every kind."""
-    duration_s = {each: durations.get(function_of(each), 0.0) for each in node_ids}
+    """Return the tests to run. The slowest are dealt out like cards, so each share gets cases of every kind.
+
+    If there are fewer of them than shares, the other shares repeat the last, because pytest fails without any test.
+    """
+    duration_s = {each: durations.get(function_of(each), _assumed_s(each)) for each in node_ids}
     in_tier = {each for each in node_ids if tier in (None, "slow" if duration_s[each] >= SLOW_S else "fast")}
     slowest = sorted(
         (each for each in in_tier if duration_s[each] >= SHARED_S), key=lambda each: (-duration_s[each], each)
     )
     index, count = share
-    return in_tier.difference(slowest).union(slowest[index - 1 :: count])
+    return in_tier.difference(slowest).union(slowest[index - 1 :: count] or slowest[-1:])
+
+
+def _assumed_s(node_id):
+    return SHARED_S if node_id.startswith(WHOLE_RUNS) else 0.0
 
 
 def cpu_s():

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from benchmarks.faults.trial import BACKENDS, TARGETS, Plan
 
 HAS_TRAINER = importlib.util.find_spec("transformers") is not None
@@ -17,8 +19,12 @@ KILLS_A_WORKER_UNDER_AUTO = [
 SEEDS = sorted({*SEEDS, *KILLS_A_WORKER_UNDER_AUTO})
 
 
-def test_runs_survive_seeded_faults() -> None:
+def test_the_seeds_include_every_kind_of_fault() -> None:
     assert {kind for seed in SEEDS for kind, _ in Plan.of(seed).faults} == TARGETS.keys()
-    command = [sys.executable, "-m", "benchmarks.faults", *map(str, SEEDS)]
+
+
+@pytest.mark.parametrize("seeds", [SEEDS[first::4] for first in range(4)], ids=str)
+def test_runs_survive_seeded_faults(seeds: list[int]) -> None:
+    command = [sys.executable, "-m", "benchmarks.faults", *map(str, seeds)]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=600)
-    assert (done.returncode, done.stderr.count(" passed in ")) == (0, len(SEEDS)), done.stderr
+    assert (done.returncode, done.stderr.count(" passed in ")) == (0, len(seeds)), done.stderr
