@@ -27,15 +27,21 @@ from safetensors.torch import save_file
 import paceline
 
 RELEASES = Path(__file__).resolve().parent / "releases"
+WITH_FEATURES = ("5ff8729", "1477fc8f")
+"""The releases that `record_features.py` has recorded too."""
+
 CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
 TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
-EXTRAS = ("huggingface", "keras")
+EXTRAS = ("huggingface", "keras", "lightning", "spark")
+"""Recording needs these integrations' libraries. Each integration's own tests check its names."""
+
 DOCUMENTED = {
     "cli": "policies_markdown main",
     "codecs.core": "Codec Form register",
     "engines.compare": "compare compare_methods",
     "engines.threads": "launch_threads",
     "exchange.core": "Contribution Exchange",
+    "integrations.spark": "Partition TorchEstimator TorchModel check launch",
     "plan.pace": "Pace Quality",
     "policies.core": "Action Policy State merge register release",
     "presets": "PRESETS flags",
@@ -168,9 +174,10 @@ def in_release(function, file):
     with tempfile.TemporaryDirectory() as folder:
         source = subprocess.check_output(["git", "archive", sys.argv[1], "paceline"])
         subprocess.run(["tar", "-x"], input=source, cwd=folder, check=True)
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join([folder, str(RELEASES.parents[2])])}
+        paths = [folder, str(RELEASES.parents[2]), os.environ.get("PYTHONPATH")]
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
         command = [sys.executable, Path(file).resolve(), sys.argv[1]]
-        subprocess.run(command, cwd=folder, env=environment, check=True, timeout=600)
+        subprocess.run(command, cwd=folder, env=environment, check=True, timeout=3600)
 
 
 if __name__ == "__main__":

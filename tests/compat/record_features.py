@@ -19,6 +19,9 @@ from paceline import federated
 from tests.compat import record
 
 SPLIT = {"fsdp": {"workers": 1, "fsdp": 2, "via": "allreduce"}, "pipeline": {"workers": 1, "pipeline": 2}}
+POOLED = {"machines": 2, "pipeline": 2}
+"""Each machine saves its own stage, which makes a checkpoint of format 4."""
+
 LIBRARIES = ("trainer", "accelerate", "lightning")
 SITES = ("a", "b")
 FEDERATION = {"algorithm": "scaffold", "local_layers": ["2.*"], "sites": SITES}
@@ -101,6 +104,8 @@ def store(out):
     Path("runs").mkdir()
     for name, settings in SPLIT.items():
         store_interrupted(name, record_features.train, **settings)
+    if hasattr(paceline.Job, "machines"):
+        store_interrupted("machines", record_features.train, **POOLED)
     for name in LIBRARIES:
         store_interrupted(name, getattr(released_scripts, f"with_{name}"), workers=2)
     for site, file in federate(Path("whole"), runs="whole", rounds=4, **FEDERATION).items():

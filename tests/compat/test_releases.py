@@ -15,7 +15,8 @@ from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
 from tests.compat import record, record_features
 
-each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729"])
+each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729", "1477fc8f"])
+each_with_features = pytest.mark.parametrize("release", record.WITH_FEATURES)
 
 
 @each_release
@@ -67,7 +68,7 @@ def key_paths(value, prefix=""):
     return key_paths(value[0], prefix) if isinstance(value, list) and value else set()
 
 
-@pytest.mark.parametrize("release", ["79ad4ec", "5ff8729"])
+@pytest.mark.parametrize("release", ["79ad4ec", "5ff8729", "1477fc8f"])
 @pytest.mark.parametrize("name", record.RESUMED)
 def test_a_checkpoint_resumes(name, release, tmp_path):
     runs = record.unpack(release, "runs", tmp_path)
@@ -75,15 +76,25 @@ def test_a_checkpoint_resumes(name, release, tmp_path):
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
+@each_with_features
 @pytest.mark.parametrize("name", record_features.SPLIT)
-def test_a_split_models_checkpoint_resumes(name, tmp_path):
-    runs = record.unpack("5ff8729", "features", tmp_path)
+def test_a_split_models_checkpoint_resumes(name, release, tmp_path):
+    runs = record.unpack(release, "features", tmp_path)
     run = paceline.launch(record_features.train, resume=runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
-def test_a_federations_server_and_sites_resume(tmp_path):
-    runs = record.unpack("5ff8729", "features", tmp_path)
+def test_a_checkpoint_with_stage_files_resumes(tmp_path):
+    runs = record.unpack("1477fc8f", "features", tmp_path)
+    (manifest,) = runs.glob("machines/cuts/*/manifest.json")
+    assert json.loads(manifest.read_text())["format"] == 4
+    run = paceline.launch(record_features.train, resume=runs / "machines")
+    torch.testing.assert_close(run.weights(), load_file(runs / "machines.safetensors"))
+
+
+@each_with_features
+def test_a_federations_server_and_sites_resume(release, tmp_path):
+    runs = record.unpack(release, "features", tmp_path)
     stored = federated.FederatedRun(runs / "federation")
     torch.testing.assert_close(stored.weights(), load_file(runs / "federation-halfway.safetensors"), rtol=0, atol=0)
     assert cli.run(["show", str(stored.folder)]) == 0

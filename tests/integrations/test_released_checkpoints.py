@@ -12,14 +12,18 @@ import paceline
 from tests.compat import record, record_features
 from tests.integrations import released_scripts
 
+pytestmark = pytest.mark.parametrize("release", record.WITH_FEATURES)
 
-def test_released_names_and_parameters_remain() -> None:
-    assert not record.broken_names("5ff8729", extra="huggingface")
+
+def test_released_names_and_parameters_remain(release: str) -> None:
+    assert not record.broken_names(release, extra="huggingface") + record.broken_names(release, extra="lightning")
 
 
 @pytest.mark.parametrize("library", record_features.LIBRARIES)
-def test_a_released_checkpoint_resumes(library: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_released_checkpoint_resumes(
+    library: str, release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)  # Trainer creates its output folder.
-    runs = record.unpack("5ff8729", "features", tmp_path)
+    runs = record.unpack(release, "features", tmp_path)
     run = paceline.launch(getattr(released_scripts, f"with_{library}"), resume=runs / library)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{library}.safetensors"))

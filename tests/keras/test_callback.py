@@ -297,5 +297,6 @@ def test_mistakes_raise(launch):
             shard(worker, data)
 
 
-def test_released_names_and_parameters_remain():
-    assert not record.broken_names("5ff8729", extra="keras")
+@pytest.mark.parametrize("release", record.WITH_FEATURES)
+def test_released_names_and_parameters_remain(release):
+    assert not record.broken_names(release, extra="keras")
