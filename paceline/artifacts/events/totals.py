@@ -119,7 +119,7 @@ class RunTotals:
 
     Attributes:
         processes: Each process's own totals, by its name.
-        applied: The examples in updates.
+        applied: The examples in updates. `applied_weight` has their weights, which may count tokens.
         versions: The latest version of each optimizer group.
         earlier_updates: The sum of the versions with which earlier training stages ended.
         discards: The number of unused contributions by worker. `discarded` has them by reason.
@@ -131,6 +131,7 @@ class RunTotals:
         self.job, self.network = ev.Job(0.0), ""
         self.plan: ev.Plan | None = None
         self.updates, self.applied = 0, Throughput(start_s)
+        self.applied_weight = Throughput(start_s)
         self.versions: dict[int, int] = {}
         self.earlier_updates = 0
         self.staleness, self.discards, self.discarded = Counter[int](), Counter[int](), Counter[str]()
@@ -138,11 +139,17 @@ class RunTotals:
         self.epochs: list[ev.Epoch] = []
         self.missing_data: set[int] = set()
         self._used = defaultdict[int, defaultdict[int, float]](lambda: defaultdict(float))
+        self._weights = defaultdict[int, defaultdict[int, float]](lambda: defaultdict(float))
 
     @property
     def used(self) -> Mapping[int, float]:
         """The applied examples by worker, in the optimizer group with the most."""
         return max(self._used.values(), key=lambda used: sum(used.values()), default={})
+
+    @property
+    def weights(self) -> Mapping[int, float]:
+        """Like `used`, for the weights of the contributions."""
+        return max(self._weights.values(), key=lambda weights: sum(weights.values()), default={})
 
     def add(self, name: str, event: ev.TypedEvent) -> None:
         """Add the next event of the process `name`."""
@@ -178,6 +185,8 @@ class RunTotals:
         self.versions[update.optimizer_index] = update.version
         used, examples = self._used[update.optimizer_index], update.examples
         self.applied.add(update.t, update.optimizer_index, sum(examples))
+        self.applied_weight.add(update.t, update.optimizer_index, sum(each.weight for each in update.contributions))
         for contribution, count in zip(update.contributions, examples, strict=True):
             used[contribution.worker] += count
+            self._weights[update.optimizer_index][contribution.worker] += contribution.weight
             self.staleness[contribution.staleness] += 1

@@ -43,6 +43,8 @@ class WorkerRow(Struct):
     bytes_in: int = 0
     bytes_out: int = 0
     shares: dict[str, float] = {}
+    weight: float | None = None
+    weight_per_s: float | None = None
 
 
 class ServerRow(Struct):
@@ -96,6 +98,9 @@ class Summary(Struct):
     """The failed workers whose own data the run left out."""
     has_local_steps: bool = False
     """Whether workers stepped their own models between exchanges."""
+    weight: float | None = None
+    """Like `examples`, in the unit that batches were weighted by, such as tokens. Older runs have None."""
+    weight_per_s: float | None = None
 
 
 def summarise(folder: Path) -> Summary:
@@ -119,6 +124,8 @@ def summarise(folder: Path) -> Summary:
         updates=totals.updates,
         examples=sum(totals.used.values()),
         examples_per_s=round(totals.applied.mean(), 1),
+        weight=sum(totals.weights.values()),
+        weight_per_s=round(totals.applied_weight.mean(), 1),
         mean_staleness=round(sum(tau * n for tau, n in staleness.items()) / count, 3) if count else 0.0,
         max_staleness=max(staleness, default=0),
         staleness=dict(sorted(staleness.items())),
@@ -183,7 +190,7 @@ def _status(process: ProcessTotals, left: str = "finished") -> str:
 
 
 def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
-    examples = totals.used.get(rank, 0.0)
+    examples, weight = totals.used.get(rank, 0.0), totals.weights.get(rank, 0.0)
     spent_s: dict[str, Any] = {key: round(time_s, 6) for key, time_s in worker.spent_s.items()}
     row = WorkerRow(
         worker=rank,
@@ -191,6 +198,8 @@ def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
         steps=worker.steps,
         examples=examples,
         examples_per_s=round(per_second(examples, sum(spent_s.values())), 1),
+        weight=weight,
+        weight_per_s=round(per_second(weight, sum(spent_s.values())), 1),
         discarded=totals.discards[rank],
         loss=worker.loss,
         not_finite=worker.not_finite,
