@@ -22,7 +22,7 @@ from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
 from paceline.protocol.backends.servers import ServerBackend, SharedMemoryBackend
 from paceline.protocol.coordinator.backend_choice import BackendChoice
-from paceline.protocol.coordinator.state import RunState
+from paceline.protocol.coordinator.state import UNPREPARED, RunState
 from paceline.protocol.coordinator.training import Training
 from paceline.protocol.coordinator.updates import UpdateLoop
 from paceline.protocol.dispatch.epochs import create_epochs
@@ -45,6 +45,7 @@ class Startup:
         self._digest = ""
         self._failed: dict[int, str] = {}  # why each worker that the start still waits for has left
         self._short_since_s: float | None = None
+        self._left_out: set[int] = set()  # the workers that have left, and that the start does not wait for
 
     def register(self, rank: int, message: m.Register) -> list[Action]:
         """Handle a worker's `prepare()`. Raise ModelError or DataError if it does not match the other workers."""
@@ -61,6 +62,7 @@ class Startup:
         warnings = self.compare(run.registered or self._reference, rank, message)
         run.registered[rank] = message
         self._failed.pop(rank, None)
+        self._left_out.discard(rank)
         run.reconnect_s.pop(rank, None)
         if message.reconnect_s:
             run.reconnect_s[rank] = message.reconnect_s
@@ -85,7 +87,10 @@ class Startup:
         run = self.run
         if run.phase != "gathering" or run.admission.launched or run.training_stage or run.interrupted:
             return []
+        if run.on_loss == "continue" and (run.expected or run.registered):
+            return self._start_without(rank)
         self._failed[rank], self._short_since_s = reason, None
+        self._left_out.discard(rank)
         self._expect_any_ranks()
         if not run.expected or not run.connected:
             return []
@@ -193,7 +198,7 @@ class Startup:
             what = f"worker {behind[0]} has joined again, but the others are past its {run.gathers[behind[0]].name!r}"
             return run.abort("WorkerLost", what, "start the run and all its workers again")
         absent = sorted(self._failed.keys() - run.connected)
-        if not run.connected or not 0 < run.workers - len(run.connected) <= len(absent):
+        if not run.connected or not 0 < self._needed - len(run.connected) <= len(absent):
             self._short_since_s = None
         elif self._short_since_s is None:
             self._short_since_s = now_s
@@ -201,8 +206,19 @@ class Startup:
             return self._give_up_on(absent[0])
         return []
 
+    def _start_without(self, rank: int) -> list[Action]:
+        """Stop waiting for a worker that has left. The run still needs one worker."""
+        self._failed.pop(rank, None)
+        self._left_out.add(rank)
+        self._short_since_s = None
+        self._expect_any_ranks()
+        return [notice(f"the run starts without worker {rank}, so its global batch is smaller until a worker joins")]
+
     def _give_up_on(self, rank: int) -> list[Action]:
+        """End the wait for a worker. One whose script has returned may never have been meant to train."""
         run = self.run
+        if self._failed[rank] == UNPREPARED and run.registered:
+            return self._start_without(rank) + self.set_up_if_ready()
         return run.abort(
             "TimedOut",
             f"the run needs {run.workers} workers, but worker {rank} left before training began "
@@ -215,12 +231,17 @@ class Startup:
         fix = f"see {self.run.logs.of(('worker', ranks[0]))}; raise start_s if starting takes longer"
         return self.run.abort("TimedOut", f"worker {', '.join(map(str, ranks))} did not {task}", fix)
 
+    @property
+    def _needed(self) -> int:
+        """The number of workers with which a served run starts."""
+        return max(1, self.run.workers - len(self._left_out))
+
     def _expect_any_ranks(self) -> None:
         """A run that launched no workers waits for a number of them, not for particular ranks."""
         run = self.run
         if run.phase == "gathering" and not run.admission.launched and not run.training_stage:
             free = (rank for rank in range(run.admission.slots) if rank not in run.registered)
-            run.expected = set(islice(free, max(0, run.workers - len(run.registered))))
+            run.expected = set(islice(free, max(0, self._needed - len(run.registered))))
 
     def _request_archive(self, first: m.Register, has_shards: bool) -> list[Action]:
         """Have the frozen weights archived if servers, checkpoints or a remote worker's final save will need them."""
