@@ -30,14 +30,17 @@ class WorkerAccelerator(accelerate.Accelerator):
     _gathers_fillers = False
     """Whether `gather` and `reduce` include a training filler, because scripts also use them for running totals."""
 
-    def __init__(self, lockstep: Lockstep, divide_evaluation: bool | None, **kwargs: Any) -> None:
+    def __init__(
+        self, lockstep: Lockstep, divide_evaluation: bool | None, collectives: bool = True, **kwargs: Any
+    ) -> None:
         self._lockstep, self._divide_evaluation = lockstep, divide_evaluation
+        self._is_alone = lockstep.world == 1 or not collectives
         self.is_building_training_loader = False
         self.worker = lockstep.worker
         with process_state.launcher_hidden(), process_state.as_one_process():
             super().__init__(**kwargs)
         self.dataloader_config.dispatch_batches = False  # Every worker reads its own batches.
-        if lockstep.world > 1 and not divide_evaluation:
+        if not (self._is_alone or divide_evaluation):
             lockstep.loop.cleanup.enter_context(self._gathered_once())
             if "torchmetrics" in sys.modules:
                 lockstep.loop.cleanup.enter_context(self._metrics_counted_once())
@@ -115,7 +118,7 @@ class WorkerAccelerator(accelerate.Accelerator):
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
         """Like `gather`, but return what one process would for each example, exactly once. Lists are joined too."""
         evaluated, batch = self._lockstep.evaluated, self._lockstep.batch
-        if self._lockstep.world == 1 or (evaluated is not None and evaluated.is_shared):
+        if self._is_alone or (evaluated is not None and evaluated.is_shared):
             self._note_gather(input_data)
             with process_state.as_one_process():
                 return accelerate.Accelerator.gather_for_metrics(self, input_data, use_gather_object)
@@ -128,6 +131,12 @@ class WorkerAccelerator(accelerate.Accelerator):
         own = recursively_apply(lambda tensor: tensor[:rows] if tensor.ndim else tensor, input_data)
         return self._joined("gather_for_metrics", self._of_all("gather_for_metrics", own, False))
 
+    def pad_across_processes(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
+        """Pad tensors to the workers' largest size, except in an evaluation that they do not divide."""
+        if getattr(self._lockstep.evaluated, "is_shared", False):
+            return tensor
+        return super().pad_across_processes(tensor, *args, **kwargs)
+
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """Return the sum, mean or maximum of the workers' tensors."""
         columns = zip(*map(_tensors, self._of_all("reduce", tensor, self._gathers_fillers)), strict=True)
@@ -138,7 +147,7 @@ class WorkerAccelerator(accelerate.Accelerator):
     def _of_all(self, name: str, data: Any, with_filler: bool, is_objects: bool = False) -> list[Any]:
         """Return the `data` of each worker that has computed it from examples of its own."""
         lockstep, evaluated = self._lockstep, self._lockstep.evaluated
-        if lockstep.world == 1 or (evaluated is not None and evaluated.is_shared):
+        if self._is_alone or (evaluated is not None and evaluated.is_shared):
             self._note_gather(data if name == "gather" else None)
             return [data]
         is_filler = evaluated.is_filler if evaluated is not None else not (with_filler or lockstep.batch.examples)
@@ -201,7 +210,7 @@ class WorkerAccelerator(accelerate.Accelerator):
 
     def _joined(self, name: str, parts: list[Any]) -> Any:
         lockstep = self._lockstep
-        if lockstep.world == 1 or lockstep.has_read_in_full or getattr(lockstep.evaluated, "is_shared", False):
+        if self._is_alone or lockstep.has_read_in_full or getattr(lockstep.evaluated, "is_shared", False):
             return parts[0]
         parts = [recursively_apply(torch.atleast_1d, part) for part in parts]
         for column in zip(*map(_tensors, parts), strict=True):

@@ -266,6 +266,7 @@ class DistributedTrainer(TrainerFiles):
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(dataloader, EvaluationLoader):  # A subclass has built it without the accelerator.
             dataloader = EvaluationLoader(dataloader, self._lockstep, divides=False)
+        dataloader.is_division_optional = True
         self._deferred.flush("train")  # An evaluation logs the number of trained tokens too.
         output = super().evaluation_loop(dataloader, *args, **kwargs)
         self._deferred.flush("eval")

@@ -48,7 +48,8 @@ class DividedEvaluation(Callback):
         limit = getattr(trainer, f"limit_{trainer.state.stage.dataloader_prefix}_batches")
         is_possible = type(limit) is float and limit == 1 and self._lockstep.worker.job.parallel.fsdp == 1
         is_wanted = not _has_own_hooks(trainer) if self._divides is None else self._divides
-        wrapped.divides = is_possible and is_wanted and wrapped.can_give_each_a_batch
+        is_same = is_possible and is_wanted and wrapped.has_same_size_everywhere()
+        wrapped.divides = is_same and wrapped.can_give_each_a_batch
         return wrapped
 
     def _start(self, trainer: Any, module: Any) -> None:

@@ -19,7 +19,7 @@ from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership import leases
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.protocol.membership.log_locations import LogLocations
-from paceline.protocol.messages.gather import OUT_OF_BATCHES
+from paceline.protocol.messages.gather import EVALUATION, OUT_OF_BATCHES
 
 UNPREPARED = "it returned before prepare()"
 
@@ -119,6 +119,7 @@ class RunState:
         A worker that still replays its script is elsewhere in it, so it gathers alone. A replacement that has
         entered the next epoch takes no part in the others' calls at the end of the previous one. Workers that have run
         out of batches can never enter a call inside the loop. They count as being in another call, which is an error.
+        Only an evaluation may begin while others are in another call. They then keep waiting in theirs.
         """
         replaying = self.training.progress.entering if self.training is not None else set()
         if alone := sorted(replaying & self.gathers.keys()):
@@ -129,7 +130,11 @@ class RunState:
         absent = (self.expected | self.registered.keys()) - replaying - ahead - self.ending.keys() - self.gathers.keys()
         if absent and not self._are_blocked_by_gather(absent):
             return []
-        requests = {rank: self.gathers.pop(rank) for rank in sorted(self.gathers.keys() - ahead)}
+        names = {rank: self.gathers[rank].name for rank in sorted(self.gathers.keys() - ahead)}
+        evaluating = [rank for rank, name in names.items() if name.startswith(EVALUATION)]
+        if evaluating and len(set(names.values())) > 1:
+            return [SendTo(("worker", rank), m.Gathered({rank: self.gathers.pop(rank)})) for rank in evaluating]
+        requests = {rank: self.gathers.pop(rank) for rank in names}
         return broadcast(
             sorted(requests), m.Gathered(requests | dict.fromkeys(sorted(absent), m.Gather(OUT_OF_BATCHES)))
         )

@@ -9,6 +9,9 @@ from paceline.protocol.messages.base import Message
 OUT_OF_BATCHES = "the end of its batches"
 """The name that the coordinator gives to the call of a worker that waits for the end of the epoch instead."""
 
+EVALUATION = "start of an evaluation"
+"""A call whose name starts with this is answered for each worker alone, if another worker is in a different call."""
+
 
 class Gather(Message, frozen=True, tag="Gather"):
     """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`.

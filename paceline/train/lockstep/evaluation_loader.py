@@ -9,6 +9,7 @@ from typing import Any
 
 from paceline.errors import DataError
 from paceline.log import notice
+from paceline.protocol.messages.gather import EVALUATION
 from paceline.train.data.epoch_order import Sampling, digest
 from paceline.train.data.loader_state import LoaderBookmarks
 from paceline.train.data.loader_views import drawing_from, listed_sampling
@@ -24,6 +25,10 @@ DIVIDED = (
 UNDIVIDED = (
     "every worker evaluates all batches, because the script has read the loader's length before its loop showed that "
     "it gathers. To divide the batches among the workers, as under DDP, pass divide_evaluation=True"
+)
+OWN_DATA = (
+    "the workers' evaluation loaders differ, so each evaluates all of its own batches. Pass divide_evaluation=False "
+    "to confirm this, or give every worker the same dataset"
 )
 
 
@@ -48,6 +53,8 @@ class EvaluationLoader(LoaderWrapper):
         divides: False gives every worker all batches. None does so for the first batch, and divides the others if the
             script has gathered that one's results and has not asked for the undivided length.
         fills: Whether all workers get equally many batches, as they must to gather after each.
+
+    A pass is not divided if the other workers do not make it.
     """
 
     def __init__(self, loader: Any, lockstep: Lockstep, divides: bool | None, fills: bool = True) -> None:
@@ -55,7 +62,9 @@ class EvaluationLoader(LoaderWrapper):
         self.divides, self._fills = divides if lockstep.world > 1 else False, fills
         self._shared_batches = 0
         self._passes = 0
-        self._has_told_length = self._has_divided = False
+        self._has_told_length = self._has_divided = self._is_whole = False
+        self.is_division_optional = False
+        """Whether a pass stays undivided if the workers' loaders differ, although `divides` is True."""
         self._rank, self._world = lockstep.rank, lockstep.world
 
     @property
@@ -63,8 +72,15 @@ class EvaluationLoader(LoaderWrapper):
         """Whether the loader is known to have a batch for every worker."""
         return listed_sampling(self._loader) is not None and len(self._loader) >= self._lockstep.world
 
+    def has_same_size_everywhere(self) -> bool:
+        """Return whether the other workers are about to evaluate as many examples and batches. All call this."""
+        sampling = listed_sampling(self._loader)
+        return self._agree("" if sampling is None else f"{sampling.count(0)} in {len(self._loader)}")
+
     def __len__(self) -> int:
         length, shared = len(self._loader), self._shared_batches
+        if self._is_whole:
+            return length
         if not (self.divides or shared):
             self._has_told_length |= not self._has_divided  # The script may divide a sum by it.
             return length
@@ -84,34 +100,43 @@ class EvaluationLoader(LoaderWrapper):
                     )
         finally:
             lockstep.evaluated = None
-            lockstep.has_read_in_full = lockstep.world > 1 and not (self.divides or self._shared_batches)
+            is_divided, self._is_whole = (self.divides or self._shared_batches) and not self._is_whole, False
+            lockstep.has_read_in_full = lockstep.world > 1 and not is_divided
 
     def _batches(self) -> Iterator[tuple[Any, EvaluationBatch]]:
         if self.divides is False:
-            yield from ((batch, EvaluationBatch(is_shared=True)) for batch in self._loader)
+            yield from _shared(self._loader)
         elif (sampling := listed_sampling(self._loader)) is None:
-            self._agree("")
             yield from self._of_stream()
         else:
-            indices = sampling.batches(sampling.order(self._passes))
-            self._agree(digest(indices))
-            yield from self._of_indices(sampling, indices)
+            yield from self._of_indices(sampling, sampling.batches(sampling.order(self._passes)))
 
-    def _agree(self, order: str) -> None:
-        """Divide among the workers that are still in the run. Raises DataError if their orders differ."""
-        orders = self._lockstep.gather("start of an evaluation", order)
+    def _agree(self, order: str) -> bool:
+        """Return whether other workers make this pass too, in the same order. They are then the ones that divide it."""
+        orders = self._lockstep.gather(EVALUATION, order)
+        self._rank, self._world = list(orders).index(self._lockstep.rank), len(orders)
         if len(set(orders.values())) > 1:
+            notice(OWN_DATA)
+            return False
+        return len(orders) > 1
+
+    def _begin_divided(self, order: str) -> bool:
+        """Return whether to divide a pass that should be. Raises DataError if differing loaders must be."""
+        if self._agree(order):
+            return True
+        if self._world > 1 and not self.is_division_optional:
             what = "An evaluation loader's examples or their order differ between workers"
             raise DataError(what, "give every worker the whole dataset, or pass divide_evaluation=False")
-        self._rank, self._world = list(orders).index(self._lockstep.rank), len(orders)
+        self._is_whole = True
+        return False
 
-    def _share_until_gathered(self, batches: Iterable[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
+    def _share_until_gathered(self, batches: Iterable[Any], order: str) -> Iterator[tuple[Any, EvaluationBatch]]:
         """Yield all batches, or only the first if the script gathers its results."""
         for index, batch in enumerate(batches):
             yield batch, (current := EvaluationBatch(is_shared=True))
             if index == 0 and current.was_gathered and self._has_told_length:
                 notice(UNDIVIDED)
-            elif index == 0 and current.was_gathered:
+            elif index == 0 and current.was_gathered and self._agree(order):
                 self._shared_batches, self._has_divided = 1, True
                 notice(DIVIDED)
                 return
@@ -121,24 +146,32 @@ class EvaluationLoader(LoaderWrapper):
             drawn = [indices[index] for index in chosen]
             return _closing(drawing_from(self._loader, sampling, drawn.__iter__, persistent_workers=False))
 
-        rank, count = self._rank, len(indices)
-        if self.divides is None:
+        count, order = len(indices), digest(indices)
+        if self.divides is None or not self._begin_divided(order):
             with load(range(count)) as batches:
-                yield from self._share_until_gathered(batches)
+                yield from _shared(batches) if self._is_whole else self._share_until_gathered(batches, order)
             if not self._shared_batches:
                 return
+        rank = self._rank
         starts = range(self._shared_batches, count - (0 if self._fills else rank), self._world)
         with load([start + rank if start + rank < count else start for start in starts]) as batches:
             for batch, start in zip(batches, starts, strict=True):
                 yield batch, EvaluationBatch(is_last=start + rank == count - 1, is_filler=start + rank >= count)
 
     def _of_stream(self) -> Iterator[tuple[Any, EvaluationBatch]]:
-        rank, stream = self._rank, read_shared(LoaderBookmarks(self._loader), self._passes, seed=self._passes)
+        stream = read_shared(LoaderBookmarks(self._loader), self._passes, seed=self._passes)
         if self.divides is None:
-            yield from self._share_until_gathered(stream)
+            yield from self._share_until_gathered(stream, "")
+        elif not self._begin_divided(""):
+            yield from _shared(stream)
+        rank = self._rank
         for batches in rounds(self._loader, stream, self._world):
             is_last = rank == len(batches) - 1 and getattr(self._loader, "end_of_dataloader", False)
             yield batches[rank if rank < len(batches) else 0], EvaluationBatch(False, is_last, rank >= len(batches))
+
+
+def _shared(batches: Iterable[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
+    return ((batch, EvaluationBatch(is_shared=True)) for batch in batches)
 
 
 @contextlib.contextmanager
