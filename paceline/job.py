@@ -11,6 +11,7 @@ import tomllib
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Literal
 
 from paceline.comm.emulation import NetworkSpec
@@ -209,8 +210,9 @@ class Job:
     they measure themselves, and divide each batch, form a pipeline or leave machines out, whichever is fastest."""
     on_mismatch: Literal["auto", "stop", "warn", "ignore"] = "auto"
     """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
-    changes to gradients may not average as in one process. "auto" refuses a worker with other data, and warns of the
-    rest. "stop" makes every finding an error, "warn" none, and "ignore" skips the checks."""
+    changes to gradients may not average as in one process. "auto" warns, but refuses a machine that joins with other
+    data, unless the script has read its rank or seed. "stop" makes every finding an error, "warn" none, and "ignore"
+    skips the checks."""
     stop_s: float = 60.0
     """After SIGTERM, SIGHUP or Ctrl-C, workers get this many seconds to reach their next batch, where the checkpoint is
     taken. Twice the longest time between two updates so far is added. A worker that takes longer counts as hung."""
@@ -426,6 +428,8 @@ def job(base: Job | None = None, **changes: Any) -> Job:
 def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
     """Read a job file. A relative script path is looked up beside the file first.
 
+    The `job.toml` in a run's folder keeps the meaning that it had in the release that wrote it.
+
     Args:
         path: A TOML file.
         sets: Overrides of the form "key=value", such as "when.slack=2".
@@ -442,7 +446,17 @@ def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
     if script.endswith(".py") and not os.path.isabs(script):
         beside = os.path.join(os.path.dirname(os.path.abspath(path)), script)
         table["script"] = (beside if os.path.exists(beside) else script) + colon + function
+    is_stored = os.path.basename(path) == "job.toml" and Path(path).with_name("environment.json").exists()
+    if is_stored and is_of_first_version(table):
+        table.setdefault("stop_s", "1 day")
+        if table.get("autotune") and table.get("assignment") == "auto":
+            table["assignment"] = "fixed"
     return job(**with_sets(table, sets))
+
+
+def is_of_first_version(stored: Mapping[str, Any]) -> bool:
+    """Return whether paceline 0.1.0 wrote this table. A run's `job.toml` has all the keys that its release knew."""
+    return "piece_bytes" in stored and "on_mismatch" not in stored
 
 
 def with_sets(table: dict[str, Any], sets: tuple[str, ...]) -> dict[str, Any]:

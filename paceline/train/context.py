@@ -41,6 +41,8 @@ class WorkerContext:
     """Whether the job's `batch_size` was applied to a loader."""
     in_lockstep: bool = False
     """Whether a library's loop needs all workers at every step."""
+    expects_same_data: bool = False
+    """Whether machines join by invitation, and the script has had no reason to give this worker other data so far."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """Removes hooks and patches when the worker leaves."""
     stage_cleanup: ExitStack = field(default_factory=ExitStack)

@@ -123,14 +123,21 @@ class Preparation:
 
     def _describe_setup(self) -> None:
         """Take the data's fingerprint if anything will be compared with it, and tell the client what to register."""
-        job, state = self._context.job, self._context.state
+        context, job = self._context, self._context.job
         has_peers = job.on_mismatch != "ignore" and job.max_workers * job.parallel.ranks > 1
         is_shared = has_peers and self._shares_data()
-        is_needed = is_shared or any(job.saves) or state.position is not None
-        loader = self._loader if is_needed else None
-        self._fingerprint = DataFingerprint(loader, self._data_owner, job if is_shared else None)
+        is_saved = any(job.saves) or context.state.position is not None
+        self._fingerprint = DataFingerprint(
+            self._loader if is_shared or is_saved else None,
+            self._data_owner,
+            job if is_shared else None,
+            is_saved=is_saved,
+            can_refuse=context.expects_same_data,
+        )
+        self._fingerprint.is_enforced = job.on_mismatch in ("auto", "stop")
         if has_peers:
-            self._context.client.setup = describe_setup(self._fingerprint.sample if self._shard else None)
+            data = self._fingerprint.sample if self._shard else None
+            context.client.setup = describe_setup(data, may_differ=not context.expects_same_data)
 
     def _describe_devices(self) -> m.Devices | None:
         return describe_devices(each.device for each in self._model.parameters())

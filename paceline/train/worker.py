@@ -41,6 +41,22 @@ if TYPE_CHECKING:
     from paceline.train.micro_batches import BatchLoss
 
 
+class _Identity:
+    """An attribute that differs between workers. A script that has read one may have seeded its dataset with it."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, worker: Worker | None, owner: type | None = None) -> Any:
+        if worker is None:
+            return self
+        worker._context.expects_same_data = False
+        return vars(worker)[self._name]
+
+    def __set__(self, worker: Worker, value: int) -> None:
+        vars(worker)[self._name] = value
+
+
 class Worker(BaseWorker):
     """One model replica in a distributed run. The train function receives it, calls `prepare`, and runs a plain loop.
 
@@ -65,6 +81,9 @@ class Worker(BaseWorker):
     """
 
     _stepper_class = Stepper
+
+    if not TYPE_CHECKING:
+        rank, data_rank, seed = _Identity(), _Identity(), _Identity()
 
     def __init__(
         self,
@@ -92,6 +111,10 @@ class Worker(BaseWorker):
         self.record_weight = self._stepper.add_weight
         self._context.cleanup.enter_context(table.applied(job.patch_torch))
         self._context.cleanup.enter_context(torch_save.watching(lambda: state.is_replaying))
+
+    def _expect_same_data(self) -> None:
+        """Have other data refused, unless the script reads its rank or seed from now on."""
+        self._context.expects_same_data = True
 
     @property
     def world(self) -> int:

@@ -15,18 +15,26 @@ SAME_DATA = (
     "use the same examples in the same order everywhere: sort file listings and sets, and seed random splits alike. "
     "Pass shard=False to prepare() if each worker has its own data"
 )
+UNLESS_AUGMENTED = (
+    "unless that is augmentation, sort file listings and seed random splits alike, or pass shard=False to prepare()"
+)
 HASH_SEED = "the two processes order sets of strings differently, so try PYTHONHASHSEED=0 in their environment, and "
 
 
 def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: str = "worker") -> list[Difference]:
-    """Return how `theirs`, the setup of `ranks[1]`, differs from that of `ranks[0]`. The data comes first."""
+    """Return how `theirs`, the setup of `ranks[1]`, differs from that of `ranks[0]`. The data comes first.
+
+    Other data is fatal for machines, which the script sees as one process, and for workers whose data must not differ.
+    """
     first, second = (f"{role} {rank}" for rank in ranks)
     found = []
     if (data := _data_difference(ours.data, theirs.data)) is not None:
         place, is_certain = data
         what = f"{second}'s training data {'differs' if is_certain else 'may differ'} from {first}'s: {place}"
-        fix = SAME_DATA if ours.string_hash == theirs.string_hash else HASH_SEED + SAME_DATA
-        found.append(Difference(DataError(what, fix), ranks, is_certain))
+        must_agree = role == "machine" or (role == "worker" and not (ours.may_differ or theirs.may_differ))
+        hint = "" if ours.string_hash == theirs.string_hash else HASH_SEED
+        fix = hint + (SAME_DATA if must_agree else UNLESS_AUGMENTED)
+        found.append(Difference(DataError(what, fix), ranks, is_certain and must_agree))
     for subject, places, fix in _code_differences(ours, theirs):
         more = f" and {len(places) - MAX_NAMED} more" if len(places) > MAX_NAMED else ""
         what = f"{second}'s {subject} from {first}'s: {', '.join(places[:MAX_NAMED])}{more}"

@@ -35,6 +35,8 @@ class Setup(Struct, frozen=True):
     """The hash of a fixed string, which tells whether sets of strings have the same order."""
     data: DataSample | None = None
     """Set if the training data is divided, so that all must have the same."""
+    may_differ: bool = False
+    """Whether other data on another worker can be right, as with augmentation that the script seeds for each."""
 
 
 class WeightSample(Struct, frozen=True):

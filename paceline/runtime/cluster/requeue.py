@@ -12,6 +12,7 @@ import logging
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -24,6 +25,7 @@ from paceline.atomic_files import atomic_write
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.runtime.cluster.launcher_environment import RUN_ID, RankInfo
+from paceline.user_input import read_toml
 
 logger = logging.getLogger(__name__)
 
@@ -67,9 +69,13 @@ def identify(job: Job, variables: Mapping[str, str], ranks: RankInfo | None = No
         run_id = variables.get(RUN_ID) or (ranks.run if ranks.launcher == "srun" else "")
         # torchrun's log folder has a random name. Its run id does not serve, because users reuse a fixed --rdzv-id.
         agent = variables.get("TORCHELASTIC_ERROR_FILE", "").rpartition("/attempt_")[0]
-    settings = sorted(item for item in jobs.to_table(job).items() if item[0] not in PLACEMENT)
-    digest = hashlib.sha256(ascii(settings).encode()).hexdigest()
+    digest = _digest(jobs.to_table(job))
     return Attempt(run_id, agent, slurm_job, int(requeues) if requeues.isdecimal() else 0, digest, time.time())
+
+
+def _digest(table: Mapping[str, Any]) -> str:
+    settings = sorted(item for item in table.items() if item[0] not in PLACEMENT)
+    return hashlib.sha256(ascii(settings).encode()).hexdigest()
 
 
 @contextlib.contextmanager
@@ -116,11 +122,11 @@ def _record(folder: Path, attempt: Attempt) -> None:
 def _earlier_folder(job: Job, attempt: Attempt) -> Path | None:
     if name := job.name or attempt.run_id:
         folder = Path(job.runs) / name
-        earlier = _read(folder)
+        earlier = _read_updated(folder, job, attempt)
         is_repeated = earlier.settings == attempt.settings and _was_preempted(folder)
         is_named_by_id = not job.name and (folder / "events").is_dir()
         return folder if is_named_by_id or is_repeated or attempt.continues(earlier) else None
-    attempts = {file.parent: _read(file.parent) for file in Path(job.runs).glob(f"*/{FILE}")}
+    attempts = {file.parent: _read_updated(file.parent, job, attempt) for file in Path(job.runs).glob(f"*/{FILE}")}
     folders = [folder for folder, earlier in attempts.items() if attempt.continues(earlier)]
     # The run that this torchrun has already begun comes before those of the job that are still waiting.
     return min(
@@ -132,6 +138,17 @@ def _read(folder: Path) -> Attempt:
     with contextlib.suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode((folder / FILE).read_bytes(), type=Attempt)
     return Attempt()
+
+
+def _read_updated(folder: Path, job: Job, attempt: Attempt) -> Attempt:
+    """Read an attempt. If an older release recorded it for the same settings, give it their digest of today."""
+    earlier = _read(folder)
+    with contextlib.suppress(JobError):
+        stored = read_toml(folder / "job.toml", "job file")
+        table = {key: value for key, value in jobs.to_table(job).items() if key in stored}
+        if earlier.settings == _digest(table | ({"via": job.via} if jobs.is_of_first_version(stored) else {})):
+            return msgspec.structs.replace(earlier, settings=attempt.settings)
+    return earlier
 
 
 def _was_preempted(folder: Path) -> bool:

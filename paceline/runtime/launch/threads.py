@@ -121,13 +121,11 @@ class _Threads:
         return threading.Thread(target=self._body, args=arguments, daemon=True)
 
     def _body(self, role: Any, index: int, listener: socket.socket | None = None) -> None:
-        # Threads draw from one generator, so even a seeded script gives each of them other random data.
-        lenient = {"on_mismatch": "warn"} if self._job.on_mismatch == "auto" else {}
         spec = ProcessSpec(
             role=role,
             index=index,
             incarnation=0,
-            job=jobs.to_table(self._job) | lenient,
+            job=jobs.to_table(self._job),
             addresses=self._addresses,
             token=self._token,
             folder=str(self._folder),

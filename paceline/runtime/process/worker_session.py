@@ -130,6 +130,9 @@ class Session:
         elif spec.local_rank >= 0 and mesh is None:
             self.worker.local_rank = spec.local_rank
         self._mesh = mesh
+        # A launcher's ranks can read their number from the environment, and threads draw from one generator.
+        is_own_process = threading.current_thread() is threading.main_thread()
+        self._expects_same_data = job.is_open and place is None and is_own_process
         self._is_joined, self._run_name = link is not None, Path(spec.folder).name
         self._is_closed, self._is_terminated = threading.Event(), False
         self._is_prepared = False
@@ -164,6 +167,8 @@ class Session:
                 share_cores(joined.hosts.get(transport.host(), 1), self._threads)
 
         self.worker.on_prepared = prepared
+        if self._expects_same_data:
+            self.worker._expect_same_data()
 
     def finish(self, early: bool = False) -> None:
         """Leave the run; the last worker saves the final weights. After an `early` exit, others train on."""

@@ -31,7 +31,7 @@ INVITATION_PREFIXES = ("tls:", "tcp:", "unix:")
 _INSTALLED = (os.path.join(sysconfig.get_path("stdlib"), ""), os.path.join(Path(__file__).parents[2], ""))
 
 
-def describe_setup(data: m.DataSample | None) -> m.Setup:
+def describe_setup(data: m.DataSample | None, may_differ: bool = False) -> m.Setup:
     """Return this process's setup, with the modules that it has imported so far."""
     files, versions = {}, {}
     for name, module in sorted(sys.modules.copy().items()):
@@ -50,7 +50,7 @@ def describe_setup(data: m.DataSample | None) -> m.Setup:
     versions = {"Python": "{}.{}".format(*sys.version_info)} | first | versions
     is_script = bool(sys.argv) and _is_local(sys.argv[0])  # Otherwise the arguments are those of Ray or a notebook.
     arguments = list(comparable_arguments(sys.argv[1:])) if is_script else None
-    return m.Setup(files, arguments, versions, hash("paceline"), data)
+    return m.Setup(files, arguments, versions, hash("paceline"), data, may_differ)
 
 
 def comparable_arguments(words: Sequence[str]) -> Iterator[str]:

@@ -1,11 +1,13 @@
 """Summarize a dataset's contents and order, to compare it between workers and with that of a resumed run.
 
 A fingerprint reads a few examples twice, which measures the noise of augmentation. It leaves random generators, the
-dataset's attributes and its files as they were.
+dataset's attributes and its files as they were. It cannot undo other effects of a read, so a run that has no need to
+read examples compares what the dataset stores.
 """
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import copy
 import inspect
@@ -20,7 +22,16 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset, default_collate, default_convert
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    Dataset,
+    IterableDataset,
+    Subset,
+    TensorDataset,
+    default_collate,
+    default_convert,
+)
 
 from paceline.errors import DataError
 from paceline.job import Job
@@ -40,6 +51,8 @@ BLOCKS = 16
 MAX_BLOCK_ELEMENTS = 1 << 18
 STREAM_DEPTH = 4
 COLLATED = " after collate_fn"
+STORED = (TensorDataset, list, tuple, torch.Tensor, np.ndarray)
+"""The datasets whose examples are read without any of the script's code."""
 
 
 class DataFingerprint:
@@ -48,18 +61,32 @@ class DataFingerprint:
     Args:
         owner: Names the share of a worker that has its own data, or is "".
         job: The job, if other processes will be compared with this one. That takes more than checkpoints store.
+        is_saved: Whether checkpoints store the fingerprint, or it is compared with one that they have stored.
+        can_refuse: Whether a worker with other data would be refused, although the job does not ask for that.
+
+    Attributes:
+        is_enforced: Whether other data than a checkpoint's is an error instead of a warning.
     """
 
-    def __init__(self, loader: Any, owner: str = "", job: Job | None = None) -> None:
+    def __init__(
+        self, loader: Any, owner: str = "", job: Job | None = None, *, is_saved: bool = True, can_refuse: bool = True
+    ) -> None:
         self.sample: m.DataSample | None = None
+        self.is_enforced = True
         self._owner = owner
         data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         is_indexed = isinstance(loader, DataLoader | list | tuple | torch.Tensor | np.ndarray)
         if is_indexed and not isinstance(data, IterableDataset):
             try:
-                self.sample = _sample(data, is_thorough=job is not None)
-                if self.sample is not None and job is not None and _may_number_sets(loader, job):
-                    self.sample.fields.update(_collated_fields(loader))
+                if job is not None and (can_refuse or job.on_mismatch != "auto" or job.machines > 1):
+                    self.sample = _sample(data, is_thorough=True)
+                    if self.sample is not None and _may_number_sets(loader, job):
+                        self.sample.fields.update(_collated_fields(loader))
+                elif is_saved or type(data) in STORED:
+                    self.sample = _sample(data, is_thorough=job is not None and type(data) in STORED)
+                else:
+                    rows = _StoredRows(data)
+                    self.sample = m.DataSample(len(data), _read_twice(rows, sampled_indices(len(data))))
             except Exception as error:  # A dataset may accept only the keys of its own sampler.
                 logger.debug("the dataset has no fingerprint: %r", error)
 
@@ -81,18 +108,19 @@ class DataFingerprint:
         if now.length != saved["length"]:
             notice(f"the training data has {now.length} items, but the run was saved with {saved['length']}")
             return
+        is_enforced = self.is_enforced and not saved.get("is_of_other_rank")  # Its augmentation may have another seed.
         for place, is_certain in differences(m.DataSample(now.length, saved["fields"], {}, now.is_stored), now):
-            if is_certain:
+            if is_certain and is_enforced:
                 raise DataError(
                     f"the training data has changed since the run was saved: {place} differs",
                     "use the same examples in the same order (sort file listings, and seed random splits), or start a "
                     "new run from the weights that `paceline export` writes",
                 )
-            notice(f"{place} may have changed since the run was saved")
+            notice(f"{place} {'has' if is_certain else 'may have'} changed since the run was saved")
 
 
 def _sample(data: Any, is_thorough: bool) -> m.DataSample | None:
-    is_stored = type(data) in (TensorDataset, list, tuple, torch.Tensor, np.ndarray)
+    is_stored = type(data) in STORED
     blocks = {field: _block_summaries(rows) for field, rows in _stored_tensors(data).items()} if is_thorough else {}
     indices = sampled_indices(len(data))[: None if is_thorough and not blocks else SPACED_EXAMPLES]
     with contextlib.ExitStack() as undo:
@@ -106,6 +134,36 @@ def _sample(data: Any, is_thorough: bool) -> m.DataSample | None:
                 undo.callback(generators.set_state, generator, generators.get_state(generator))
             data = _detached(data)
         return m.DataSample(len(data), _read_twice(data, indices), blocks, is_stored)
+
+
+class _StoredRows:
+    """What a dataset holds for each example, such as a path and a label. Reading it runs no script's code."""
+
+    def __init__(self, data: Any) -> None:
+        self._data = data
+
+    def __getitem__(self, index: int) -> Any:
+        return self._row(self._data, index, STREAM_DEPTH)
+
+    def _row(self, data: Any, index: int, depth: int) -> Any:
+        is_arrow = type(data).__module__ == "datasets.arrow_dataset" and data.format["type"] != "custom"
+        if type(data) in (*STORED, np.memmap, range) or is_arrow:
+            return data[index]
+        if not depth:
+            return None
+        if isinstance(data, Subset):
+            inner = int(data.indices[index])
+            row = self._row(data.dataset, inner, depth - 1)
+            return {"subset index": inner} | (row if isinstance(row, dict) else {"row": row})
+        if isinstance(data, ConcatDataset):
+            part = bisect.bisect_right(data.cumulative_sizes, index)
+            return self._row(data.datasets[part], index - [0, *data.cumulative_sizes][part], depth - 1)
+        rows = {}
+        for name, member in getattr(data, "__dict__", {}).items():
+            with contextlib.suppress(TypeError):  # It has no length.
+                if isinstance(member, (*STORED, Dataset)) and len(member) == len(data):  # type: ignore[arg-type]
+                    rows[name] = self._row(member, index, depth - 1)
+        return rows
 
 
 def _may_number_sets(loader: Any, job: Job) -> bool:

@@ -86,11 +86,12 @@ class Peers:
         return of_source(name, self.gather(name, value if self.rank == source else None), source)
 
     def compare_data(self, loader: Any) -> None:
-        """Raise DataError on all ranks unless they have the same dataset, which they are about to divide."""
+        """Warn on all ranks, or raise DataError, unless they have the same dataset, which they are about to divide."""
         job = self.worker.job
         if job.on_mismatch == "ignore" or self.world * job.machines == 1:
             return
-        own = m.Setup(string_hash=hash("paceline"), data=DataFingerprint(loader, job=job).sample)
+        data = DataFingerprint(loader, job=job, is_saved=False, can_refuse=False).sample
+        own = m.Setup(string_hash=hash("paceline"), data=data, may_differ=True)  # Libraries hand out the rank freely.
         found = []
         if job.machines > 1:
             machines = msgspec.convert(self.loop.from_all_ranks(own), list[m.Setup])

@@ -161,6 +161,8 @@ class WorkerState:
                 self.position |= {"read": 0, "source": None}
         if self._rank not in checkpoint.workers or not is_own:
             del self._to_restore["random"]
+            if self._to_restore.get("data"):
+                self._to_restore["data"]["is_of_other_rank"] = True
             self._to_restore["variables"]["drawn"] = {}
             self.position |= {"began": {}, "ahead": None}
             if not self.position.get("start", {}).get("shared"):
