@@ -8,8 +8,8 @@ from torch.nn import functional as F
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
 from paceline.parallel.divided.division import describe_terms, find_division, weighted_mean
-from paceline.parallel.divided.observer import PassObserver
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.pass_observer import PassObserver
 from paceline.parallel.pipeline.micro_batches import Workload
 
 torch.manual_seed(0)

@@ -256,7 +256,8 @@ class AdaptiveModel(Pipeline):
                 return super()._enter(module, forward, args, kwargs)
             with self._interceptor.routed_to(_compute):
                 if is_whole or (found := self._divide(work, module)) is None:
-                    return forward(*args, **kwargs)
+                    with randomness.kept_in_step(self._mesh.device):
+                        return forward(*args, **kwargs)
                 summed = functools.partial(self._summed, work)
                 output = passes.run_forward(self._placement.model, work, *found, self._channel, arguments, summed)
         if is_training:
@@ -281,7 +282,8 @@ class AdaptiveModel(Pipeline):
                 return super().backward(loss_fn, batch, weight, scale)
             with self._interceptor.routed_to(_compute):
                 if (found := self._divide(work, caller)) is None:
-                    torch.autograd.backward(scale(loss := loss_fn(batch)))
+                    with randomness.kept_in_step(self._mesh.device):
+                        torch.autograd.backward(scale(loss := loss_fn(batch)))
                     return loss.detach()
                 summed = functools.partial(self._summed_gradients, sends_early=self.way.micro_batches == 1)
                 mean = None

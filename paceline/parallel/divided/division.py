@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.model import trees
-from paceline.parallel.divided.observer import PassObserver, Term
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline import huggingface, probe, remote_outputs
 from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.pipeline.tracing import Dataflow
@@ -106,7 +106,7 @@ def _verify(
     norms = probe.weight_norms(model)  # A first pass may clamp or round them, as the real one will.
     parts = [_run(model, work, batched, rows, device) for rows in ranges]
     probe.check_weights(model, norms)
-    is_coarse = whole.flow.has_half_precision or device.type != "cpu"
+    is_coarse = probe.is_coarse(whole.flow, device)
     tolerances = [
         probe.HALF_TOLERANCE if is_coarse else each for each in (probe.OUTPUT_TOLERANCE, probe.LOSS_TOLERANCE)
     ]
@@ -115,6 +115,7 @@ def _verify(
     if work.is_loss:
         losses, weights = [float(part.leaves[0]) for part in parts], [work.weigh(batched, rows) for rows in ranges]
         probe.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
+        probe.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
         return Division(batched, [], whole.flow.is_random)
     if any(len(part.leaves) != len(whole.leaves) for part in parts):
         raise ModelError("the number of the model's outputs depends on the number of examples")
@@ -127,17 +128,17 @@ def _verify(
 
 def _run(model: nn.Module, work: Workload, batched: list[int], rows: slice, device: torch.device) -> _Trial:
     flow = Dataflow({}, PART_DRAW if rows.start and not work.is_loss else WHOLE_DRAW)
-    with (state := BlockState(model)).replayed(), probe.without_side_effects(model, device) as changed_buffers:
+    with (
+        (state := BlockState(model)).replayed(),
+        probe.without_side_effects(model, device, is_compared=True) as changed_buffers,
+    ):
         batch = take_rows(work.batch, batched, rows)
         flow.label_output([leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched])
         with flow, PassObserver() as observer:
             output = huggingface.without_caches(work.function(batch))
         if not work.is_loss and not remote_outputs.can_send(output):
             raise ModelError(f"the model returns a {type(output).__name__} with objects that cannot be sent or joined")
-        terms = [
-            [Term(each.mean.clone(), float(each.size), each.factor) for each in observer.terms(leaf)]
-            for leaf in trees.leaves(output)
-        ]
+        terms = [observer.copied_terms(leaf) for leaf in trees.leaves(output)]
         leaves = trees.leaves(trees.map_tensors(Tensor.clone, output))
         del output, batch, observer
         if flow.has_live_results():

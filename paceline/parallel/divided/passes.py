@@ -18,9 +18,9 @@ from paceline.model import trees
 from paceline.model.random_states import torch_preserved
 from paceline.model.trees import Placeholder
 from paceline.parallel.divided.division import Division, Rule, describe_terms, mean_shares, weighted_mean
-from paceline.parallel.divided.observer import PassObserver, Term
 from paceline.parallel.divided.path_guard import PathGuard
-from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, randomness, remote_outputs
+from paceline.parallel.pass_observer import PassObserver, Term
+from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, probe, randomness, remote_outputs
 from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
 from paceline.parallel.recompute import BlockState
@@ -45,7 +45,7 @@ def divide_rows(rows: int, shares: Sequence[float]) -> list[slice]:
 def _own_stream(seed: int, device: torch.device) -> Iterator[None]:
     """Draw other dropout masks than the other machines do, and leave the script's stream equal on all."""
     with torch_preserved(device):
-        randomness.seed_torch(seed, device)
+        randomness.seed_own_stream(seed, device)
         yield
 
 
@@ -144,11 +144,18 @@ class _Output:
 
 def _join(rule: Rule, parts: Sequence[Tensor]) -> Tensor:
     others = {tuple(size for dim, size in enumerate(part.shape) if dim != rule) for part in parts}
-    if len(others) > 1 or (rule == "same" and not all(torch.allclose(parts[0], each, 1e-3) for each in parts)):
+    if len(others) > 1 or (rule == "same" and not all(_is_same(parts[0], each) for each in parts)):
         raise _changed_output_error()
     if isinstance(rule, int):
         return torch.cat(tuple(parts), rule)
     return parts[0].clone() if rule == "same" else torch.stack(tuple(parts)).sum(0, dtype=parts[0].dtype)
+
+
+def _is_same(one: Tensor, other: Tensor) -> bool:
+    """Unlike machines round differently, which may change an element near zero by more than its own size."""
+    if not one.is_floating_point():
+        return torch.allclose(one, other, probe.OUTPUT_TOLERANCE)
+    return probe.is_close(one, other, probe.HALF_TOLERANCE if one.itemsize < 4 else probe.OUTPUT_TOLERANCE)
 
 
 def _changed_output_error() -> ModelError:

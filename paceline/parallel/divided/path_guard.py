@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from paceline.parallel.divided.observer import PassObserver
+from paceline.parallel.pass_observer import PassObserver
 from paceline.parallel.pipeline.micro_batches import Workload
 from paceline.parallel.recompute import BlockState
 

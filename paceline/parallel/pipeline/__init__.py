@@ -11,7 +11,7 @@ Read the modules in this order:
 4. `schedule.py` orders the tasks, `stages.py` runs them, and `messages.py` carries their results.
 5. `plain_loop.py` hides all that behind `model(batch)` and `loss.backward()`.
 6. `replicated.py`, `buffers.py`, `randomness.py` and `huggingface.py` keep shared gradients, buffers, random streams
-   and caches in step.
+   and caches in step. `common_draws.py` replaces generators that differ between the ranks.
 7. Between joined machines, `link_stages.py` takes over the schedule, `weight_gradients.py` fills its idle time, and
    `remote_outputs.py` keeps the logits where they are.
 """

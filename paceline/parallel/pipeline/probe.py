@@ -16,7 +16,9 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
+from paceline.model.float32 import full_precision, has_full_precision
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline import huggingface, randomness
 from paceline.parallel.pipeline.messages import Channel, encode
 from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, take_rows
@@ -37,6 +39,8 @@ from paceline.parallel.shards import to_local
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
 
+WEIGHT_FIX = "return a mean, and pass weight= a function that counts its tokens"
+
 EMPTY_TENSOR = re.compile(r"tensor \w \(0\)|size 0\b|\[0\]")
 """How PyTorch's errors mention a tensor without elements."""
 
@@ -47,7 +51,10 @@ SAMPLE_ROWS = 2
 """The size of a trial micro-batch in the plain loop."""
 
 OUTPUT_TOLERANCE, LOSS_TOLERANCE, HALF_TOLERANCE = 1e-3, 2e-5, 5e-2
-"""Relative differences that rounding can explain. The last applies to half precision and to accelerators' TF32."""
+"""Relative differences that rounding can explain. The last applies to half precision."""
+
+COUNT_TOLERANCE = 1e-2
+"""The share of a loss that may be weighted otherwise than in one process. Counts in bfloat16 are rounded by less."""
 
 
 class Probe:
@@ -99,13 +106,14 @@ class Probe:
             check_weights(self._placement.model, norms)
         if len(samples) > 1:
             self._consensus.check()
-            flags = whole.flow.is_repeatable, whole.flow.has_half_precision or self._channel.device.type != "cpu"
+            flags = whole.flow.is_repeatable, is_coarse(whole.flow, self._channel.device)
             repeatable, coarse = zip(*self._channel.mesh.all_gather("pipeline tolerance", flags), strict=True)
             tolerance = HALF_TOLERANCE if any(coarse) else LOSS_TOLERANCE if work.is_loss else OUTPUT_TOLERANCE
             tolerance = tolerance if all(repeatable) else math.inf
             if work.is_loss:
                 weights = [work.weigh(batched, rows) for rows in samples]
                 compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)
+                compare_counts(whole.terms, [part.terms for part in parts], weights)
             else:
                 for index, call in enumerate(plan.calls):
                     _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
@@ -118,8 +126,9 @@ class Probe:
         trial = _Trial(flow, self._channel, self._consensus, stop, keeps_outputs=not work.is_loss)
         if self._placement.keeps_spares and self._placement.spares.are_lasting:
             trial.borrow = self._placement.borrowed
+        model, device = self._placement.model, self._channel.device
         with (
-            without_side_effects(self._placement.model, self._channel.device) as trial.changed_buffers,
+            without_side_effects(model, device, is_compared=True) as trial.changed_buffers,
             self._interceptor.routed_to(trial),
             contextlib.suppress(StageFinished),
         ):
@@ -174,6 +183,7 @@ class _Trial:
         self.outputs: list[Any] = []
         self.changed_buffers: list[str] = []
         self.loss = math.nan
+        self.terms: list[Term] = []
         self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
         self.borrow: Callable[[Unit, torch.device], contextlib.AbstractContextManager[None]] | None = None
         self._owner, self._is_sendable = 0, False
@@ -181,14 +191,15 @@ class _Trial:
 
     def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool, can_send: Callable[[Any], bool]) -> None:
         versions = _versions(batch)
-        with self.flow:
+        observer = PassObserver()
+        with self.flow, observer if is_loss else contextlib.nullcontext():
             result = function(batch)
         self._is_sendable = not is_loss and _versions(batch) == versions and can_send(result)
         if is_loss:
             if not isinstance(result, Tensor) or result.numel() != 1:
                 found = f"shape {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
                 raise ModelError(f"loss_fn returned {found}", "return the mean loss as a tensor with one element")
-            self.loss = float(result)
+            self.loss, self.terms = float(result), observer.copied_terms(result)
         # The result may be an object of any class, such as a distribution.
         caches = huggingface.find_caches
         attributes = [getattr(leaf, "__dict__", None) for leaf in trees.leaves(result) if not caches(leaf)]
@@ -286,14 +297,17 @@ class _Consensus:
 
 
 @contextlib.contextmanager
-def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[list[str]]:
-    """Disable gradients, and restore buffers and random states. Afterwards, the list names the changed buffers."""
+def without_side_effects(model: nn.Module, device: torch.device, is_compared: bool = False) -> Iterator[list[str]]:
+    """Disable gradients, and restore buffers and random states. Afterwards, the list names the changed buffers.
+
+    A pass that `is_compared` with others runs without TF32. Any other is timed, so it uses the kernels of a real pass.
+    """
     saved = {name: (buffer, buffer.clone()) for name, buffer in model.named_buffers() if not buffer.is_sparse}
     attributes = {name: (each, set(vars(each))) for name, each in model.named_parameters()}
     changed: list[str] = []
     has_fast_path = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)  # The real pass has gradients, and will not take it.
-    with torch.no_grad(), randomness.preserved(device):
+    with torch.no_grad(), randomness.preserved(device), full_precision(device) if is_compared else _own_draws(device):
         try:
             yield changed
         finally:
@@ -312,6 +326,17 @@ def without_side_effects(model: nn.Module, device: torch.device) -> Iterator[lis
             if isinstance(vars(parameter)[key], Tensor):
                 what = f"forward() stores a tensor in {name}.{key}, which only one pipeline stage would have"
                 raise ModelError(what, "leave the parameter as it is, and compute with a changed copy of it")
+
+
+@contextlib.contextmanager
+def _own_draws(device: torch.device) -> Iterator[None]:
+    randomness.seed_own_stream(randomness.draw_seed(), device)
+    yield
+
+
+def is_coarse(flow: Dataflow, device: torch.device) -> bool:
+    """Return whether a trial pass has computed with fewer bits than those of float32."""
+    return flow.has_half_precision or not has_full_precision(device)
 
 
 def weight_norms(model: nn.Module) -> dict[str, float]:
@@ -354,9 +379,28 @@ def compare_losses(whole: float, losses: Sequence[float], weights: Sequence[floa
     if terms and abs(sum(terms) - whole) > tolerance * max(sum(map(abs, terms)), 0.1):
         raise ModelError(
             f"loss_fn returns {whole:.7g} for two micro-batches together, but their weighted mean is {sum(terms):.7g}",
-            "return a mean, and pass weight= a function that counts its tokens. If the loss compares examples, as a "
-            "contrastive loss does, use loss.backward()",
+            f"{WEIGHT_FIX}. If the loss compares examples, as a contrastive loss does, use loss.backward()",
         )
+
+
+def compare_counts(whole: Sequence[Term], parts: Sequence[Sequence[Term]], weights: Sequence[float]) -> None:
+    """Raise ModelError if the means in a loss have counted other things than the parts' weights have.
+
+    `compare_losses` misses that while all tokens have nearly the same loss, above all in half precision.
+    """
+    if not sum(weights) or any(len(terms) != len(whole) for terms in parts):
+        return
+    sizes = [abs(float(term.mean) * term.factor) for term in whole]
+    for term, size, *own in zip(whole, sizes, *parts, strict=True):
+        counts = [float(each.size) for each in own]
+        if not (size > 0 and term.size and math.isclose(sum(counts), term.size, rel_tol=COUNT_TOLERANCE)):
+            continue  # It does not count examples, as a penalty on weights does not.
+        shares = [weight / sum(weights) * each.factor / term.factor for weight, each in zip(weights, own, strict=True)]
+        error = sum(abs(share - count / sum(counts)) for share, count in zip(shares, counts, strict=True))
+        if error * size > COUNT_TOLERANCE * sum(sizes):
+            found, given = (" and ".join(f"{each:g}" for each in numbers) for numbers in (counts, weights))
+            what = f"loss_fn takes a mean over {found} elements in parts of the batch whose weights are {given}"
+            raise ModelError(f"{what}, so their weighted mean is not the batch's loss", WEIGHT_FIX)
 
 
 def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: float) -> None:

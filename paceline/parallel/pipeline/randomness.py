@@ -11,6 +11,12 @@ import xxhash
 from paceline.model.random_states import python_preserved, torch_preserved
 from paceline.model.tensor_bytes import as_bytes
 
+OWN_STREAM = 0x6F776E73
+"""The upper half of the seed of numbers that only one rank draws. The CPU's generator ignores that half."""
+
+_marks: list[int] = []
+"""It has an entry while the ranks' generators differ."""
+
 
 def draw_seed() -> int:
     return int(torch.randint(2**31, (), device="cpu"))
@@ -31,6 +37,41 @@ def seed_torch(seed: int, device: torch.device) -> None:
         torch.get_device_module(device).manual_seed(seed)
 
 
+def seed_own_stream(seed: int, device: torch.device) -> None:
+    """Seed code that only this rank runs, and that may therefore draw with its device's own kernels.
+
+    The mark is part of the generator's state, so an activation checkpoint restores it for its second pass.
+    """
+    seed_torch(OWN_STREAM << 32 | seed % 2**32 if _marks else seed, device)
+
+
+def is_own_stream() -> bool:
+    return torch.initial_seed() >> 32 == OWN_STREAM
+
+
+@contextlib.contextmanager
+def marking_own_streams() -> Iterator[None]:
+    """Tell `seed_own_stream` that the ranks' generators differ. Otherwise it leaves its seeds as they are."""
+    _marks.append(OWN_STREAM)
+    try:
+        yield
+    finally:
+        _marks.pop()
+
+
+@contextlib.contextmanager
+def kept_in_step(device: torch.device) -> Iterator[None]:
+    """Surround a pass that every rank computes whole, whose fused dropout advances unlike generators differently."""
+    if not _marks:
+        yield
+        return
+    state, before = torch.get_rng_state(), fingerprint(device)
+    yield
+    if fingerprint(device) != before:
+        torch.set_rng_state(state)
+        seed_torch(draw_seed(), device)
+
+
 @contextlib.contextmanager
 def preserved(device: torch.device) -> Iterator[None]:
     """Restore the random states of PyTorch, NumPy and `random` afterwards."""
@@ -42,6 +83,6 @@ def preserved(device: torch.device) -> Iterator[None]:
 def unit_stream(device: torch.device) -> Iterator[None]:
     """Give a unit call its own stream, so that later draws are the same whether this rank runs the unit or skips it."""
     seed = draw_seed()
-    seed_torch(seed, device)
+    seed_own_stream(seed, device)
     yield
     seed_torch(seed + 1, device)

@@ -26,6 +26,7 @@ from torch.utils._pytree import tree_leaves
 
 from paceline import log
 from paceline.errors import ModelError
+from paceline.model.float32 import full_precision
 from paceline.model.random_states import torch_preserved
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.tensor.plan import FALLBACK, Plan, block_name, region_name, subplan
@@ -290,7 +291,7 @@ def _is_hooks(name: str, value: object) -> bool:
 
 @contextmanager
 def _isolated(device: torch.device) -> Iterator[None]:
-    """Suspend the caller's autograd mode, autocast and recomputation, and keep its random state."""
+    """Suspend the caller's autograd mode, autocast, TF32 and recomputation, and keep its random state."""
     with (
         _disable_current_modes(),  # The pipeline's probe would turn the random weights into constants.
         torch.inference_mode(False),
@@ -298,6 +299,7 @@ def _isolated(device: torch.device) -> Iterator[None]:
         torch.autocast(device.type, enabled=False),
         torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda value: value),
         torch_preserved(device),
+        full_precision(device),
     ):
         yield
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import torch
 
 from paceline import job as jobs
 from paceline.artifacts import checkpoint_folder
@@ -17,6 +18,7 @@ from paceline.config import combinations
 from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, Suspended
 from paceline.job import Job
 from paceline.log import PREFIX
+from paceline.model.float32 import full_precision
 from paceline.runtime.check.differences import changed_setting, first_difference
 from paceline.runtime.check.recorder import Recorder
 from paceline.runtime.check.reference import GlobalBatchReference, LibraryReference, Reference
@@ -207,7 +209,9 @@ def _enter(role: Role, script: Script, scratch: str, worker: Worker) -> None:
     """Run in a launched process. A few steps of training must not replace the user's trained models."""
     guard = FileGuard(lambda path, _: not path.startswith(scratch), "during the check")
     with contextlib.closing(guard):
-        role(load(script), worker)
+        train = load(script)
+        with full_precision(torch.accelerator.current_accelerator() or torch.device("cpu")):
+            role(train, worker)
 
 
 def _compare_runs(expected: Trace, found: Trace, steps: list[int]) -> Finding | None:

@@ -56,6 +56,10 @@ class PassObserver(TorchFunctionMode):
         tensor, version, terms = self._known.get(id(value), (None, 0, []))
         return terms if tensor is not None and _version(tensor) == version else []
 
+    def copied_terms(self, value: Any) -> list[Term]:
+        """Return `terms` with plain numbers as sizes, and without a reference to any tensor of the pass."""
+        return [Term(each.mean.clone(), float(each.size), each.factor) for each in self.terms(value)]
+
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         self.calls[getattr(func, "__self__", func)] += 1  # A property's getter is a new object each time.
         operands = [self.terms(each) for each in args[:2]] if self._known else [[], []]
