@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import platform
+
 import torch
 
 from paceline.comm import transport
@@ -16,3 +18,9 @@ def device_id(device: torch.device) -> str:
 def device_name(device: torch.device) -> str:
     """Return the product's name, or else the kind of device."""
     return str(getattr(torch.get_device_module(device), "get_device_name", lambda _: device.type)(device))
+
+
+def describe_hardware(device: torch.device) -> str:
+    """Name everything that may change how this device rounds a result."""
+    cpu = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} x {torch.get_num_threads()}"
+    return f"{torch.__version__} {cpu if device.type == 'cpu' else device_name(device)}"

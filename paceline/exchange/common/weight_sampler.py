@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 import time
 from collections.abc import Sequence
 
@@ -10,7 +9,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from paceline.model.device_identity import device_name
+from paceline.model.device_identity import describe_hardware
 from paceline.model.replica.device_transfer import read_all
 from paceline.model.tensor_bytes import as_bytes
 from paceline.protocol import messages as m
@@ -90,5 +89,4 @@ def _digest(tensor: Tensor | None) -> int:
 def _describe_hardware(tensors: Sequence[Tensor | None]) -> str:
     """Name everything that may change how an optimizer's step is rounded."""
     gpu = next((each.device for each in tensors if each is not None and not each.is_cpu), None)
-    cpu = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} x {torch.get_num_threads()}"
-    return f"{torch.__version__} {cpu if gpu is None else device_name(gpu)}"
+    return describe_hardware(gpu or torch.device("cpu"))

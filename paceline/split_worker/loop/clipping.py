@@ -132,14 +132,15 @@ class SplitClipper(Clipper):
         return shards, torch.tensor(norm, dtype=dtype, device=self._split.mesh.device)
 
     def _common(self, norm: Tensor) -> Tensor:
-        """Return a norm that the script has measured. Raises ModelError if it differs between the ranks."""
+        """Return a norm that the script has measured. Raises ModelError if the ranks differ beyond rounding."""
         norms = self._split.mesh.all_gather("clip_grads_with_norm_()", float(norm))
-        if not (all(map(math.isnan, norms)) or all(math.isclose(each, norms[0], rel_tol=1e-6) for each in norms)):
+        rounding = max(1e-3, 2 * torch.finfo(norm.dtype).eps) if self._split.mesh.spans_hosts else 1e-6
+        if not (all(map(math.isnan, norms)) or all(math.isclose(each, norms[0], rel_tol=rounding) for each in norms)):
             raise ModelError(
                 f"clip_grads_with_norm_() got another total_norm on each rank: {', '.join(f'{n:g}' for n in norms)}",
                 "call clip_grad_norm_(), which measures the whole model; with max_norm=math.inf it only measures",
             )
-        return norm
+        return norm if float(norm) == norms[0] else torch.full_like(norm, norms[0])
 
 
 class ImmediateClipper(SplitClipper):

@@ -117,6 +117,7 @@ class SplitPreparation(Preparation):
         stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
         calls = in_flight.model_calls
+        cleanup.enter_context(calls.drawing_alike())
         cleanup.enter_context(forward_hooks.surround(self._models, calls.before, calls.after))
         if not job.patch_torch and job.max_workers > 1:
             notice(UNPATCHED)

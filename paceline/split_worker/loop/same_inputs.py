@@ -18,6 +18,9 @@ from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.pipeline.common_draws import drawing_alike
+from paceline.split_worker.loop import input_differences
+from paceline.split_worker.loop.input_differences import SEED_FIX, Inputs
 from paceline.train import rng_state
 
 FIRST_STEPS, EVERY_STEPS = 10, 100
@@ -27,8 +30,6 @@ DUPLICATE_STEPS = 3
 
 OFFER_BYTES = 128 << 10
 """Sending a batch of up to this size takes less time than asking whether another machine has the same."""
-
-SEED_FIX = "seed all generators with worker.seed, and select data by worker.data_rank, not worker.process_rank"
 
 
 def checksum(data: Any) -> int:
@@ -86,11 +87,27 @@ def _host_states() -> rng_state.States:
 
 
 def _with_tensors(batch: Any, shared: Sequence[Tensor]) -> Any:
-    notice(f"pipeline or tensor ranks loaded different batches, so the first rank's is sent to all. Faster: {SEED_FIX}")
     own = trees.dense_tensors(batch)
     if len(own) != len(shared):
         raise DataError(f"ranks that share a batch loaded {len(shared)} and {len(own)} tensors", SEED_FIX)
+    _explain_sending(own, shared)
     return copy.deepcopy(batch, {id(old): new.to(old.device) for old, new in zip(own, shared, strict=True)})
+
+
+_explained: list[str] = []
+
+
+def _explain_sending(own: Sequence[Tensor], shared: Sequence[Tensor]) -> None:
+    """Say once why batches are sent. The first rank cannot tell, because it has only its own."""
+    if _explained or checksum(own) == checksum(shared):
+        return
+    if input_differences.is_rounding(own, shared):
+        _explained.append("batches that their hardware has rounded differently")
+        fix = "do that arithmetic in the training loop instead of the dataset"
+    else:
+        _explained.append("different batches")
+        fix = SEED_FIX
+    notice(f"pipeline or tensor ranks loaded {_explained[0]}, so the first rank's is sent to all. Faster: {fix}")
 
 
 def _from_first_reader(mesh: RankMesh, value: Any) -> Any:
@@ -108,12 +125,26 @@ class ModelCalls:
         """The ids of the backward passes that reached a model's output."""
         self._mesh = mesh
         self._steps = self._duplicates = 0
+        self._is_shared = mesh.size > mesh.parallel.fsdp
+        self._copies: list[Tensor] = []
+        """The tensors that `inputs` is the hash of. They are read only if the ranks' hashes differ."""
+        self._unlike_draws = ""
+        self._has_warned = False
+
+    @contextlib.contextmanager
+    def drawing_alike(self) -> Iterator[None]:
+        """Make the ranks that share a batch draw the same random numbers on any devices. All ranks call this."""
+        with drawing_alike(self._mesh) if self._is_shared else contextlib.nullcontext("") as self._unlike_draws:
+            if self._unlike_draws:  # Earlier draws may have advanced their generators differently.
+                torch.set_rng_state(_from_first_reader(self._mesh, torch.get_rng_state()))
+            yield
 
     def before(self, _model: object, args: Any, kwargs: Any) -> None:
         self.rows = trees.count_examples((args, kwargs))
         is_compared = self._steps < FIRST_STEPS or self._steps % EVERY_STEPS == 0
         if is_compared and not self.inputs and torch.is_grad_enabled():
-            self.inputs = checksum((args, kwargs))
+            tensors = [each.detach().to("cpu", copy=self._is_shared) for each in trees.dense_tensors((args, kwargs))]
+            self.inputs, self._copies = checksum(tensors), tensors if self._is_shared else []
 
     def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
         for tensor in trees.dense_tensors(output):
@@ -124,22 +155,31 @@ class ModelCalls:
     def as_one_pass(self, batch: Any) -> Iterator[None]:
         """Record one call on `batch` for this block, in which each stage calls the model in its own way."""
         self.before(None, batch, {})
-        inputs, passes = self.inputs, set(self.passes)
+        inputs, copies, passes = self.inputs, self._copies, set(self.passes)
         yield
-        self.inputs, self.passes = inputs, passes | {object()}
+        self.inputs, self._copies, self.passes = inputs, copies, passes | {object()}
 
     def _on_gradient(self, _: Tensor) -> None:
         self.passes.add(torch._C._current_graph_task_id())
 
     def on_step(self, inputs: Sequence[int]) -> None:
         """Compare all ranks' hashes. Raises DataError if ranks that share a batch computed on different data."""
-        self.inputs, self._steps = 0, self._steps + 1
-        if (ranks := mismatch(self._mesh, inputs)) is not None:
-            what = f"ranks {ranks[0]} and {ranks[1]} of a worker share one batch, but gave the model different inputs"
-            raise DataError(what, SEED_FIX)
+        self.inputs, self._steps, self._copies, copies = 0, self._steps + 1, [], self._copies
+        if mismatch(self._mesh, inputs) is not None:
+            self._compare(copies)
         self._duplicates += bool(inputs[0]) and self._mesh.parallel.fsdp > 1 and len(set(inputs)) == 1
         if self._duplicates == self._steps == DUPLICATE_STEPS:
             notice(
                 "all fsdp ranks of a worker train on identical data. Pass the loader to prepare(), or select data by "
                 "worker.data_rank and worker.data_world"
             )
+
+    def _compare(self, tensors: Sequence[Tensor]) -> None:
+        mesh, firsts = self._mesh, first_readers(self._mesh)
+        ranks = mesh.all_gather("comparing the model's inputs", Inputs.summarize(tensors, mesh.device), Inputs)
+        for rank, own in enumerate(ranks):
+            first = firsts[mesh.index("fsdp", rank)]
+            warning = input_differences.compare(ranks[first], own, (first, rank), self._unlike_draws)
+            if warning and not self._has_warned:
+                self._has_warned = True
+                notice(warning)
