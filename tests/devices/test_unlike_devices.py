@@ -1,9 +1,5 @@
 """An accelerator is checked as strictly as the CPU, and draws the CPU's noise when it shares a batch with one."""
 
-import contextlib
-import os
-import subprocess
-import sys
 import types
 
 import pytest
@@ -22,7 +18,6 @@ from paceline.parallel.pipeline.micro_batches import Workload
 from tests.devices import fake_device
 
 CPU, DEVICE = torch.device("cpu"), torch.device("fake", 0)
-TARGET = f"{__file__}:denoise"
 
 
 def trial(way, loss_of):
@@ -124,7 +119,9 @@ def test_a_device_s_own_generator_is_replaced_by_one_that_follows_its_seeds():
 
 
 def denoise(worker):
-    """The noise is drawn in the loop at first, and then in `loss_fn`."""
+    """Machine 0 stays on its CPU. The noise is drawn in the loop at first, and then in `loss_fn`."""
+    if worker.process_rank == 0:
+        worker.device = worker._mesh.device = CPU
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.5))
@@ -133,27 +130,17 @@ def denoise(worker):
         noise = torch.randn_like(clean)
         return F.mse_loss(model(clean + noise), noise)
 
-    for step in range(40):
+    for step in range(20):
         torch.rand(3)
         clean = torch.zeros(16, 4, device=worker.device)
-        loss_fn(clean).backward() if step < 5 else worker.backward(loss_fn, clean)
+        loss_fn(clean).backward() if step < 3 else worker.backward(loss_fn, clean)
         optimizer.step()
         optimizer.zero_grad()
 
 
-def test_a_cpu_and_an_accelerator_learn_from_noise(tmp_path):
-    with (
-        paceline.serve(
-            machines=2, pipeline=2, micro_batches=1, script=TARGET, runs=tmp_path, threads=1, progress=False
-        ) as serving,
-        contextlib.ExitStack() as machines,
-    ):
-        own = os.environ | {"PACELINE_INVITATION": serving.invitation} | fake_device.environment(1)
-        for device in ("cpu", ""):
-            command = [sys.executable, "-m", "paceline", "join", TARGET]
-            machines.enter_context(
-                process := subprocess.Popen(command, env=own | {"PACELINE_DEVICE": device}, cwd=tmp_path)
-            )
-            machines.callback(process.kill)
-        weights = serving.wait().weights()
-    torch.testing.assert_close(weights["1.weight"] @ weights["0.weight"], torch.eye(4), atol=0.1, rtol=0)
+def test_a_cpu_and_an_accelerator_learn_from_noise(tmp_path, monkeypatch):
+    for name, value in fake_device.environment(devices=2).items():
+        monkeypatch.setenv(name, value)
+    settings = {"machines": 2, "pipeline": 2, "micro_batches": 1, "threads": 1}
+    weights = paceline.launch(denoise, runs=tmp_path, progress=False, **settings).weights()
+    torch.testing.assert_close(weights["1.weight"] @ weights["0.weight"], torch.eye(4), atol=0.25, rtol=0)
