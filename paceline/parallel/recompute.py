@@ -6,13 +6,10 @@ import contextlib
 import copy
 import dataclasses
 import inspect
-import math
-import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
@@ -23,9 +20,7 @@ from paceline.log import notice
 from paceline.model.sparse.embedding import Embedding
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.forward_wrapper import ForwardWrapper
-
-LARGE_BUFFER_ELEMENTS = 2**16
-"""The copy of a larger buffer, such as a causal mask, is kept until backward only if the block has changed it."""
+from paceline.parallel.model_state import ModelState
 
 
 def apply_recompute(model: nn.Module, every: int, names: str | Sequence[str] | None = ()) -> None:
@@ -89,8 +84,8 @@ class _Recompute(ForwardWrapper):
     def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         versions = _versions(tensors)
-        arguments, state = _copy_containers((args, kwargs), {}), BlockState(self.module)
-        state.isolate()
+        arguments, state = _copy_containers((args, kwargs), {}), ModelState(self.module)
+        state.copy_values(large_buffers=True).drop_graphs()
         originals = [(args, kwargs)]
 
         def run(*_: Tensor) -> Any:
@@ -107,72 +102,6 @@ class _Recompute(ForwardWrapper):
             )
         state.share_unchanged_buffers()
         return output
-
-
-class BlockState:
-    """A block's attributes and buffers, and the random states that PyTorch's checkpoint does not keep."""
-
-    def __init__(self, block: nn.Module) -> None:
-        self._block = block
-        self._attributes = {module: dict(vars(module)) for module in block.modules()}
-        self._buffers = {
-            (module, name): buffer
-            for module in self._attributes
-            for name, buffer in module._buffers.items()
-            if buffer is not None
-        }
-        values = (value for attributes in self._attributes.values() for value in attributes.values())
-        self._generators = [(each, each.get_state()) for each in values if type(each) is torch.Generator]
-        self._python, self._numpy = random.getstate(), np.random.get_state(legacy=False)
-
-    def isolate(self) -> None:
-        """Make this state independent of the block's next call."""
-        self._buffers = {key: buffer.clone() for key, buffer in self._buffers.items()}
-        # A tensor with a graph, such as the last call's auxiliary loss, would keep all earlier snapshots alive.
-        for attributes in self._attributes.values():
-            for name, value in attributes.items():
-                if type(value) is Tensor and value.grad_fn is not None:
-                    attributes[name] = value.detach().requires_grad_()
-
-    def share_unchanged_buffers(self) -> None:
-        for (module, name), copied in self._buffers.items():
-            now = module._buffers.get(name)
-            if now is not None and copied.numel() > LARGE_BUFFER_ELEMENTS and not now.is_sparse and now.equal(copied):
-                self._buffers[module, name] = now
-
-    @contextlib.contextmanager
-    def replayed(self) -> Iterator[None]:
-        """Put the block into this state for a while, on throwaway copies of the buffers."""
-        current = BlockState(self._block)
-        self._load(Tensor.clone)
-        try:
-            yield
-        finally:
-            current.restore()
-
-    def changed_floats(self) -> list[str]:
-        """Name the attributes to which the block has since assigned another float, such as a running statistic."""
-        return [
-            f"{path}.{key}".removeprefix(".")
-            for path, module in self._block.named_modules()
-            for key, value in vars(module).items()
-            if isinstance(value, float) and value != self._attributes.get(module, {}).get(key) and not math.isnan(value)
-        ]
-
-    def restore(self) -> None:
-        """Undo the block's later changes of attributes and random states. Writes into its buffers remain."""
-        self._load(lambda buffer: buffer)
-
-    def _load(self, take: Callable[[Tensor], Tensor]) -> None:
-        for module, attributes in self._attributes.items():
-            vars(module).clear()
-            vars(module).update(attributes)
-        for (module, name), buffer in self._buffers.items():
-            module._buffers[name] = take(buffer)
-        for generator, state in self._generators:
-            generator.set_state(state)
-        random.setstate(self._python)
-        np.random.set_state(self._numpy)
 
 
 class _WithoutCache(ForwardWrapper):

@@ -146,7 +146,7 @@ def check_errors(trial):
         lambda: setattr(weight, "data", torch.zeros(21, 6)),
         lambda: setattr(model.blocks[2].up_proj, "weight", nn.Parameter(torch.zeros(20, 6))),
         lambda: weight.data.t_(),
-        lambda: weight.data_ptr(),
+        lambda: int(weight.data_ptr()),
         lambda: prune.identity(model.blocks[2].up_proj, "weight"),
     ]
     if trial.mesh.parallel.fsdp > 1:

@@ -12,6 +12,7 @@ from paceline.errors import OptimizerError
 from paceline.model.describe import hyperparameters
 from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers import rebuild
+from paceline.model.random_states import RNG_LOCK, python_preserved, torch_preserved
 from paceline.model.spec import OptimizerSpec
 
 TRIAL_STEPS = 3
@@ -29,7 +30,8 @@ def rebuild_problem(optimizer: Optimizer) -> str | None:
         return "its train() and eval() switch the weights"
     try:
         spec = OptimizerSpec(f"{cls.__module__}:{cls.__qualname__}", hyperparameters(optimizer), False)
-        return _lost_attribute(optimizer, spec) or _trial(optimizer, spec)
+        with RNG_LOCK, python_preserved(), torch_preserved(torch.device("cpu")):
+            return _lost_attribute(optimizer, spec) or _trial(optimizer, spec)
     except OptimizerError as error:
         return error.what
     except Exception as error:  # the user's code can raise anything

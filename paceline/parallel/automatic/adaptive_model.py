@@ -80,6 +80,8 @@ class AdaptiveModel(Pipeline):
         self._divisions: dict[Hashable, tuple[Division, PathGuard] | None] = {}
         """By kind of call. None computes it whole on every machine."""
         self._failures: dict[Hashable, ModelError] = {}
+        self._drawn: set[str] = set()
+        """The random tensors that the model has built in a pass which every machine has computed whole."""
         self._open: weakref.WeakSet[Any] = weakref.WeakSet()
         """The passes whose backward pass may still need the other machines."""
         self._evaluation: tuple[Hashable, float] | None = None
@@ -335,7 +337,8 @@ class AdaptiveModel(Pipeline):
                 self._failures[kind] = error
                 del self._divisions[kind]
                 return False
-            if not (holds := (found[0].batched, found[0].rules) == (division.batched, division.rules)):
+            is_same = (found[0].batched, found[0].rules) == (division.batched, division.rules)
+            if not (holds := is_same and self._drawn.issuperset(found[0].drawn)):
                 self._divisions[kind] = found
             division.is_random |= found[0].is_random
             return holds
@@ -363,6 +366,9 @@ class AdaptiveModel(Pipeline):
                 self._divisions[kind] = None
         found = self._divisions[kind]
         if found is None or not set(micro_batches.batched_leaves(work.batch)).issuperset(found[0].batched):
+            return None
+        if not self._drawn.issuperset(found[0].drawn):
+            self._drawn.update(found[0].drawn)
             return None
         work.parts = passes.divide_rows(rows, way.shares or [1])
         self._micro_batches_run += mesh.size

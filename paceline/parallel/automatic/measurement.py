@@ -15,19 +15,19 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.comm.link_probe import probe_link
-from paceline.errors import PacelineError
+from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
 from paceline.parallel.divided.division import state_problem
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import probe
+from paceline.parallel.pipeline import probe, randomness
 from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
 from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.pipeline.placement import Placement, Unit
 from paceline.parallel.pipeline.stage_assignment import read_clock
 from paceline.parallel.pipeline.tracing import Interceptor, Invocation
-from paceline.parallel.recompute import BlockState
+from paceline.parallel.trials import Changes, trial_pass, undone
 
 BUDGET_S = 5.0
 """A machine starts no further trial pass that would end later than this."""
@@ -92,7 +92,8 @@ class Profiler:
     def measure(self, work: Workload) -> Profile:
         """Return the same profile on all ranks. Raises ModelError if every pass changes the weights."""
         links, rows = measure_links(self._mesh), count_rows(work.batch)
-        own = self._measure_here(work, rows)
+        with undone(self._placement.model, work.function):
+            own = self._measure_here(work, rows)
         ranks: list[Profile] = self._mesh.all_gather("the machines' speeds", own, Profile)
         # The fastest machine has timed the largest pass, in which fixed costs distort the layers' shares the least.
         fastest = min(ranks, key=lambda each: each.machines[0].pass_s(rows))
@@ -126,11 +127,21 @@ class Profiler:
                 passes.append(self._pass(work, size, first.batched, first.has_backward))
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
-                probe.check_weights(model, norms)
+                self._check_weights(work, first, norms)
             points.append((size, latest.total_s - min(growth_s, MAX_GROWTH * latest.total_s)))
         profile = self._profile(work, rows, first, latest)
         profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
         return profile
+
+    def _check_weights(self, work: Workload, first: _Pass, norms: dict[str, float]) -> None:
+        """Raise ModelError if every pass changes a weight further, and not only one that finds a flag unset."""
+        try:
+            probe.check_weights(self._placement.model, norms)
+        except ModelError:
+            for _ in range(2):
+                norms = probe.weight_norms(self._placement.model)
+                self._pass(work, first.rows, first.batched, False, carries_over=True)
+            probe.check_weights(self._placement.model, norms)
 
     def _first_pass(self, work: Workload, size: int, rows: int) -> _Pass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
@@ -139,7 +150,7 @@ class Profiler:
         ]
         for attempt in [*attempts, (rows, [], True)]:
             try:
-                return self._pass(work, *attempt, counts_bytes=True)
+                return self._pass(work, *attempt, counts_bytes=True, is_timed=False)
             except PacelineError:
                 raise
             except Exception:  # The last attempt is the script's own call, and shows its error.
@@ -147,20 +158,27 @@ class Profiler:
         return self._pass(work, rows, [], False, counts_bytes=True)
 
     def _pass(
-        self, work: Workload, rows: int, batched: list[int], has_backward: bool, counts_bytes: bool = False
+        self,
+        work: Workload,
+        rows: int,
+        batched: list[int],
+        has_backward: bool,
+        counts_bytes: bool = False,
+        is_timed: bool = True,
+        carries_over: bool = False,
     ) -> _Pass:
         model, device = self._placement.model, self._mesh.device
         trial = _Pass(self._placement, device, rows, batched, has_backward, counts_bytes)
         with (
-            (state := BlockState(model)).replayed(),
-            probe.without_side_effects(model, device) as trial.changed_buffers,
+            trial_pass(model, device, carries_over, is_timed) as trial.changes,
+            randomness.own_draws(device),
             _without_hooks(model),
             self._interceptor.routed_to(trial),
             torch.enable_grad(),
         ):
             batch = take_rows(work.batch, batched, slice(0, rows))
             trial.run(work, batch if batched else trees.map_tensors(Tensor.clone, batch))
-            trial.changed_floats = state.changed_floats()
+        trial.changes.built.clear()  # They may hold a graph.
         return trial
 
     def _profile(self, work: Workload, rows: int, sized: _Pass, timed: _Pass) -> Profile:
@@ -175,7 +193,7 @@ class Profiler:
         outer.held_bytes += sum(held.values())
         is_complete = set(sized.units).issuperset(placement.blocks)
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
-        if problem := state_problem(sized.changed_buffers, sized.changed_floats):
+        if problem := state_problem(sized.changes.buffers, sized.changes.floats):
             profile.obstacles = dict.fromkeys(("divided", "micro-batches"), problem)
         elif rows > 1 and not sized.batched:
             profile.obstacles = dict.fromkeys(("divided", "micro-batches"), "the model failed on a part of the batch")
@@ -225,8 +243,7 @@ class _Pass:
     ) -> None:
         self.rows, self.batched, self.has_backward = rows, batched, has_backward
         self.units: list[Unit] = []
-        self.changed_buffers: list[str] = []
-        self.changed_floats: list[str] = []
+        self.changes = Changes()
         self.total_s = self.kernel_s = 0.0
         self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
         self._layers: list[Layer] = []

@@ -14,12 +14,13 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.model import trees
+from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline import huggingface, probe, remote_outputs
 from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.pipeline.tracing import Dataflow
-from paceline.parallel.recompute import BlockState
+from paceline.parallel.trials import trial_pass, undone
 
 Rule = int | Literal["mean", "sum", "same"]
 """How an output of the whole batch follows from the parts'. A number is the dimension along which they are joined."""
@@ -36,11 +37,13 @@ class Division(Struct):
     Attributes:
         batched: The leaves of the input that have one row for each example.
         rules: One for each leaf of the output.
+        drawn: The tensors that the pass would add to the model, with other random values on each machine.
     """
 
     batched: list[int]
     rules: list[Rule]
     is_random: bool
+    drawn: list[str]
 
 
 class _Trial(NamedTuple):
@@ -59,7 +62,7 @@ def find_division(model: nn.Module, work: Workload, mesh: RankMesh, parts: Seque
     parts, found = parts or [slice(0, 1), slice(1, min(3, count_rows(work.batch)))], None
     for each in batched_choices(work.batch):
         try:
-            with _without_zero_weights(model):
+            with _without_zero_weights(model), undone(model, work.function):
                 found = _verify(model, work, each, parts, mesh.device)
             break
         except ModelError as error:
@@ -116,22 +119,19 @@ def _verify(
         losses, weights = [float(part.leaves[0]) for part in parts], [work.weigh(batched, rows) for rows in ranges]
         probe.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
         probe.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
-        return Division(batched, [], whole.flow.is_random)
+        return Division(batched, [], whole.flow.is_random, whole.flow.drawn)
     if any(len(part.leaves) != len(whole.leaves) for part in parts):
         raise ModelError("the number of the model's outputs depends on the number of examples")
     rules = [
         _find_rule(leaf, [part.leaves[i] for part in parts], [part.terms[i] for part in parts], *tolerances)
         for i, leaf in enumerate(whole.leaves)
     ]
-    return Division(batched, rules, whole.flow.is_random)
+    return Division(batched, rules, whole.flow.is_random, whole.flow.drawn)
 
 
 def _run(model: nn.Module, work: Workload, batched: list[int], rows: slice, device: torch.device) -> _Trial:
     flow = Dataflow({}, PART_DRAW if rows.start and not work.is_loss else WHOLE_DRAW)
-    with (
-        (state := BlockState(model)).replayed(),
-        probe.without_side_effects(model, device, is_compared=True) as changed_buffers,
-    ):
+    with trial_pass(model, device) as changes, full_precision(device):
         batch = take_rows(work.batch, batched, rows)
         flow.label_output([leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched])
         with flow, PassObserver() as observer:
@@ -143,11 +143,12 @@ def _run(model: nn.Module, work: Workload, batched: list[int], rows: slice, devi
         del output, batch, observer
         if flow.has_live_results():
             gc.collect()
-        is_collected, changed_floats = flow.has_live_results(), state.changed_floats()
-    if problem := state_problem(changed_buffers, changed_floats):
+        is_collected = flow.has_live_results()
+    if problem := state_problem(changes.buffers, changes.floats):
         raise ModelError(f"{problem}, so a divided batch would change the result")
     if is_collected and not work.is_loss:
         raise ModelError("a hook or an attribute keeps a tensor of the forward pass, which would lack the other rows")
+    flow.note_built(changes.built)
     return _Trial(leaves, terms, flow)
 
 

@@ -19,11 +19,11 @@ from paceline.model.random_states import torch_preserved
 from paceline.model.trees import Placeholder
 from paceline.parallel.divided.division import Division, Rule, describe_terms, mean_shares, weighted_mean
 from paceline.parallel.divided.path_guard import PathGuard
+from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, probe, randomness, remote_outputs
 from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
-from paceline.parallel.recompute import BlockState
 
 LOSSES = "losses"
 """The topic on which the losses of `worker.backward` travel beside the gradients."""
@@ -67,7 +67,7 @@ def run_forward(
     Raises:
         PathChanged: The division does not hold for this pass.
     """
-    rank, rules, before = channel.rank, division.rules, BlockState(model)
+    rank, rules, before = channel.rank, division.rules, ModelState(model).copy_values()
     batch = take_rows(work.batch, division.batched, work.parts[rank])
     with _own_stream(work.seed + rank, channel.device), PassObserver() as observer:
         output = work.function(batch)
@@ -185,7 +185,7 @@ def run_loss(
         for rows in [own.stop - own.start]
     ]
     weights = [[work.weigh(division.batched, rows) for rows in own] for own in ranges]
-    total, before = sum(map(sum, weights)), BlockState(model)
+    total, before = sum(map(sum, weights)), ModelState(model).copy_values()
     shares = [weight / (total or 1) for weight in weights[channel.rank]]
     batches = (take_rows(work.batch, division.batched, rows) for rows in ranges[channel.rank])
     with _own_stream(work.seed + channel.rank, channel.device):

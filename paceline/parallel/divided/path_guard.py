@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver
 from paceline.parallel.pipeline.micro_batches import Workload
-from paceline.parallel.recompute import BlockState
 
 MAX_PATHS = 8
 
@@ -39,7 +39,7 @@ class PathGuard:
             self._functions.update(observer.calls)
         return is_new and not is_first
 
-    def check(self, work: Workload, before: BlockState) -> None:
+    def check(self, work: Workload, before: ModelState) -> None:
         """Repeat the trial from the model's state `before` the pass. Raises PathChanged, with that state restored."""
         with before.replayed():
             holds = self._verify(work)

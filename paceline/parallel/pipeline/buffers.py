@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable, Iterator
 
-import torch
 from torch import Tensor
 
 from paceline.model.dirty_tracking import BufferWrites
@@ -13,6 +12,7 @@ from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.pipeline.messages import Channel
 from paceline.parallel.pipeline.placement import Placement
 from paceline.parallel.pipeline.probe import check_buffers
+from paceline.parallel.trials import is_updated
 
 SMALL_ELEMENTS = 2**16
 """Larger buffers, such as causal masks, are too slow to compare for each generated token."""
@@ -49,7 +49,7 @@ class BufferCopies:
         self._written.update(self._writes.take())
         # A layer that all stages hold may come after the last block, where it runs once.
         own = [name for name in before if name not in changed and len(self._placement.holders(name)) == 1]
-        updated = [name for name in own if _differs(self._writes.buffer(name), before[name])]
+        updated = [name for name in own if is_updated(self._writes.buffer(name), before[name])]
         check_buffers(self._placement, updated, micro_batches)
         self._changing.update(changed)
         self._update(changed)
@@ -82,10 +82,3 @@ class BufferCopies:
                     buffers[name].data.copy_(values)
                 else:  # The observers of quantization resize theirs.
                     buffers[name].data = values
-
-
-def _differs(now: Tensor | None, before: Tensor) -> bool:
-    """A buffer with a new shape or dtype is a cache, as in the probe."""
-    if now is None or (now.shape, now.dtype) != (before.shape, before.dtype):
-        return False
-    return not torch.allclose(now, before, rtol=0, atol=0, equal_nan=True)

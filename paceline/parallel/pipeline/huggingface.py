@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Set
 from typing import Any, NoReturn
 
 import torch
@@ -14,14 +15,49 @@ from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.pipeline.tracing import Invocation
 
+INNER_FLAGS = ("output_attentions", "output_router_logits")
+"""These ask for tensors from inside the blocks."""
+
+
+def configured_outputs(model: nn.Module) -> Hashable:
+    """Return which further outputs the model's configurations ask for. The script may change them at any time."""
+    configs = {id(config): config for each in model.modules() if (config := vars(each).get("config")) is not None}
+    flags = ("output_hidden_states", *INNER_FLAGS)
+    return tuple(repr(getattr(config, flag, None)) for config in configs.values() for flag in flags)
+
 
 def check_requested_outputs(module: nn.Module, kwargs: Mapping[str, Any]) -> None:
     """Raise ModelError for outputs from inside the blocks, of which each rank would collect only its own."""
-    for flag in ("output_attentions", "output_router_logits"):
+    for flag in INNER_FLAGS:
         default = getattr(getattr(module, "config", None), flag, False)
         if default if kwargs.get(flag) is None else kwargs[flag]:
             what = f"{flag}=True collects tensors from inside the blocks, which run on different pipeline stages"
             raise ModelError(what, f"set {flag}=False, or split the model with `fsdp`")
+
+
+def can_share_outputs() -> bool:
+    """Return whether this version of Transformers collects outputs where `collected_outputs` finds them."""
+    return _collector() is not None
+
+
+def collected_outputs() -> dict[str, list[Any]]:
+    """Return the lists that the running Transformers model's hooks are filling, such as "attentions"."""
+    lists = _collector().get() if can_share_outputs() else None
+    return {key: items for key, items in (lists or {}).items() if isinstance(items, list)}
+
+
+def _collector() -> Any:
+    return getattr(sys.modules.get("transformers.utils.output_capturing"), "_active_collector", None)
+
+
+def check_planned_outputs(planned: Set[str]) -> None:
+    """Raise ModelError if the model collects outputs that the trial passes have not seen, and that would not travel."""
+    if new := sorted(collected_outputs().keys() - planned):
+        raise ModelError(
+            f"forward() or loss_fn starts to ask for output_{new[0]} after its first call, and a pipeline has planned "
+            "without them",
+            "ask for them in every call, or switch them on with a bool argument of the model or in its config",
+        )
 
 
 def record_output(invocation: Invocation, output: Any) -> None:

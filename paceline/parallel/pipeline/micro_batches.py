@@ -81,7 +81,10 @@ def continue_backward(batch: Any, detached: Any) -> None:
 def signature(batch: Any) -> object:
     """Describe the properties of a batch that usually select a path through the model: keys, flags and types."""
     if isinstance(batch, Mapping):
-        return tuple((key, signature(item)) for key, item in batch.items())
+        # Transformers also takes the indices of the hidden states to return.
+        return tuple(
+            (key, repr(item) if key == "output_hidden_states" else signature(item)) for key, item in batch.items()
+        )
     if isinstance(batch, tuple | list):
         return (str, len(batch)) if all(isinstance(item, str) for item in batch) else tuple(map(signature, batch))
     if dataclasses.is_dataclass(batch) and not isinstance(batch, type):

@@ -207,13 +207,14 @@ class Pipeline:
         self, module: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         """Handle the script's call of the model or of a part of it."""
-        huggingface.check_requested_outputs(module, kwargs)
         work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach((args, kwargs)))
         has_cache = bool(huggingface.find_caches((args, kwargs)))
         if not torch.is_grad_enabled():
             self._mesh.check_in("a forward pass without gradients")
             plan = None if has_cache or kwargs.get("use_cache") else self._prepare_evaluation(work, module)
             if plan is None:
+                if not huggingface.can_share_outputs():
+                    huggingface.check_requested_outputs(module, kwargs)
                 with self._interceptor.routed_to(functools.partial(_relay, self._channel)):
                     output = forward(*args, **kwargs)
                 self.buffers.after_relayed_pass()
@@ -253,7 +254,7 @@ class Pipeline:
     def _kind(self, work: Workload, caller: object) -> Hashable:
         """Identify the calls that take the same path through the model."""
         modes = bytes([torch.is_grad_enabled(), *(module.training for module in self._placement.model.modules())])
-        return caller, micro_batches.signature(work.batch), modes
+        return caller, micro_batches.signature(work.batch), modes, huggingface.configured_outputs(self._placement.model)
 
     def _prepare(self, work: Workload, caller: object, is_divided: bool = True) -> Plan:
         """Return the plan for a pass that runs now."""
@@ -271,6 +272,8 @@ class Pipeline:
 
     def _plan(self, work: Workload, caller: object, is_divided: bool) -> Plan:
         """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
+        if isinstance(caller, nn.Module):
+            huggingface.check_requested_outputs(caller, work.batch[1])
         key = self._kind(work, caller)
         batched = set(micro_batches.batched_leaves(work.batch))
         usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
@@ -379,22 +382,26 @@ def caller_of(loss_fn: Callable[..., Any]) -> object:
 
 
 def _relay(channel: Channel, invocation: Invocation) -> Any:
-    """Run a unit without gradients on its owner, broadcast its output, and keep caches and random states in step."""
+    """Run a unit without gradients on its owner, broadcast its output, and keep all side channels in step."""
     owner, device = invocation.unit.rank, channel.device
     if owner is None:
         return invocation.compute()
     caches = huggingface.find_caches((invocation.args, invocation.kwargs))
-    message = None
+    message, collected = None, huggingface.collected_outputs()
     if owner == channel.rank:
-        before = randomness.fingerprint(device)
+        before, counts = randomness.fingerprint(device), {key: len(items) for key, items in collected.items()}
         output = invocation.compute()
         seed = None if randomness.fingerprint(device) == before else randomness.draw_seed()
-        message = output, seed, [huggingface.cache_lengths(cache) for cache in caches]
-    output, seed, lengths = channel.broadcast(message, owner)
+        added = {key: items[counts[key] :] for key, items in collected.items()}
+        message = output, seed, added, [huggingface.cache_lengths(cache) for cache in caches]
+    output, seed, added, lengths = channel.broadcast(message, owner)
     if seed is not None:
         randomness.seed_torch(seed, device)
     if owner != channel.rank:
-        huggingface.record_output(invocation, output)
+        for key, items in added.items():
+            collected[key] += items
+        if not added:
+            huggingface.record_output(invocation, output)
         for cache, layers in zip(caches, lengths, strict=True):
             huggingface.mirror_cache(cache, layers, micro_batches.count_rows(output), device)
     return output

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from typing import Any
@@ -107,6 +107,14 @@ class Placement:
     def owner(self, name: str) -> Unit | None:
         """Return the unit that the parameter or buffer called `name` belongs to, or None if it is replicated."""
         return self._named_owners.get(name)
+
+    def check_built(self, built: Mapping[str, Tensor]) -> None:
+        """Raise ModelError if a pass has added a trainable parameter to a unit, which the other ranks would lack."""
+        units = tuple(f"{unit.name}." for unit in self.units.values())
+        for name, tensor in built.items():
+            if isinstance(tensor, nn.Parameter) and tensor.requires_grad and name.startswith(units):
+                what = f"forward() creates the parameter {name}, which only one pipeline stage would have"
+                raise ModelError(what, "call the model once before creating the optimizer")
 
     @contextlib.contextmanager
     def borrowed(self, unit: Unit, device: torch.device) -> Iterator[None]:

@@ -19,7 +19,7 @@ from paceline.model import trees
 from paceline.model.float32 import full_precision, has_full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
-from paceline.parallel.pipeline import huggingface, randomness
+from paceline.parallel.pipeline import huggingface
 from paceline.parallel.pipeline.messages import Channel, encode
 from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, take_rows
 from paceline.parallel.pipeline.placement import Placement, Unit
@@ -36,6 +36,7 @@ from paceline.parallel.pipeline.tracing import (
     side_channel_error,
 )
 from paceline.parallel.shards import to_local
+from paceline.parallel.trials import Changes, trial_pass, undone
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
 
@@ -78,8 +79,8 @@ class Probe:
         errors = []
         for attempt in range(attempts if len(work.parts) > 1 else 1):
             try:
-                with self._consensus.shared_errors():
-                    return self._plan(work, candidates[attempt % len(candidates)])
+                with self._consensus.shared_errors(), undone(self._placement.model, work.function) as reset:
+                    return self._plan(work, candidates[attempt % len(candidates)], reset)
             except ModelError as error:
                 errors.append(error)
         if len(work.parts) > 1 and errors[0].what.startswith(TRIAL_FAILED):
@@ -87,23 +88,25 @@ class Probe:
             raise ModelError(errors[0].what, f"{errors[0].fix}. {rows}, {WHOLE_BATCHES}") from errors[0].__cause__
         raise errors[0]
 
-    def _plan(self, work: Workload, batched: list[int]) -> Plan:
+    def _plan(self, work: Workload, batched: list[int], reset: Callable[[], None]) -> Plan:
         samples = _choose_samples(work, batched)
         whole = self._run(work, batched, slice(samples[0].start, samples[-1].stop))
         plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
         if not plan.calls:
             return plan
         norms = weight_norms(self._placement.model)  # A first pass may clamp or round them, as the real one will.
-        traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changed_buffers))
+        traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changes.buffers))
         plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
         plan.changed_buffers = tuple({name: None for _, names in traces for name in names})
+        if len(samples) > 1:  # The micro-batches start from the same state as the whole batch.
+            reset()
         parts = []
         for rows in samples:
             parts.append(self._run(work, batched, rows, stop=None if work.is_loss else len(plan.calls)))
-            check_buffers(self._placement, parts[-1].changed_buffers, len(samples))
+            check_buffers(self._placement, parts[-1].changes.buffers, len(samples))
             if parts[-1].flow.units != whole.flow.units:
                 raise changed_path_error()
-            check_weights(self._placement.model, norms)
+        check_weights(self._placement.model, norms)
         if len(samples) > 1:
             self._consensus.check()
             flags = whole.flow.is_repeatable, is_coarse(whole.flow, self._channel.device)
@@ -128,18 +131,20 @@ class Probe:
             trial.borrow = self._placement.borrowed
         model, device = self._placement.model, self._channel.device
         with (
-            without_side_effects(model, device, is_compared=True) as trial.changed_buffers,
+            trial_pass(model, device, carries_over=True) as trial.changes,
+            full_precision(device),
             self._interceptor.routed_to(trial),
             contextlib.suppress(StageFinished),
         ):
             trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss, self._can_send)
+        self._placement.check_built(trial.changes.built)
         trial.check_outputs_released()
         return trial
 
     def _merge(self, flow: Dataflow, batched: list[int], must_share_draws: bool) -> Plan:
         """Combine the ranks' observations, because each sees only the inside of its own units."""
         self._consensus.check()
-        plan = Plan([Call(unit) for unit in flow.units], batched, is_random=False)
+        plan = Plan(flow.calls(), batched, is_random=False)
         reads: set[tuple[Source, int]] = set()
         own, kind = (flow.reads, flow.mutated, flow.is_random), tuple[set[tuple[Source, int]], set[int], bool]
         for seen, mutated, is_random in self._channel.mesh.all_gather("pipeline dataflow", own, kind):
@@ -181,7 +186,7 @@ class _Trial:
     ) -> None:
         self.flow = flow
         self.outputs: list[Any] = []
-        self.changed_buffers: list[str] = []
+        self.changes = Changes()
         self.loss = math.nan
         self.terms: list[Term] = []
         self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
@@ -208,6 +213,7 @@ class _Trial:
     def __call__(self, invocation: Invocation) -> Any:
         unit, flow, output = invocation.unit, self.flow, None
         flow.units.append(unit)
+        flow.collected.append(frozenset(huggingface.collected_outputs()))
         self._owner = self._owner if unit.rank is None else unit.rank
         if self._owner == self._channel.rank or self.borrow is not None:
             with self._with_weights(unit), flow.inside_unit(), huggingface.without_recording(unit.module):
@@ -242,7 +248,7 @@ class _Trial:
 
     def is_self_contained(self) -> bool:
         """Return whether the pass has left no trace but its result, which could be sent."""
-        if not self._is_sendable or self.changed_buffers or self.flow.last_value_read == len(self.flow.units):
+        if not self._is_sendable or self.changes.buffers or self.flow.last_value_read == len(self.flow.units):
             return False
         if self.flow.has_live_results():
             gc.collect()
@@ -294,44 +300,6 @@ class _Consensus:
         if any(reports) or len(set(positions)) > 1:
             self._is_shared = True
             raise (ModelError(*min(filter(None, reports))[1:]) if any(reports) else changed_path_error()) from error
-
-
-@contextlib.contextmanager
-def without_side_effects(model: nn.Module, device: torch.device, is_compared: bool = False) -> Iterator[list[str]]:
-    """Disable gradients, and restore buffers and random states. Afterwards, the list names the changed buffers.
-
-    A pass that `is_compared` with others runs without TF32. Any other is timed, so it uses the kernels of a real pass.
-    """
-    saved = {name: (buffer, buffer.clone()) for name, buffer in model.named_buffers() if not buffer.is_sparse}
-    attributes = {name: (each, set(vars(each))) for name, each in model.named_parameters()}
-    changed: list[str] = []
-    has_fast_path = torch.backends.mha.get_fastpath_enabled()
-    torch.backends.mha.set_fastpath_enabled(False)  # The real pass has gradients, and will not take it.
-    with torch.no_grad(), randomness.preserved(device), full_precision(device) if is_compared else _own_draws(device):
-        try:
-            yield changed
-        finally:
-            torch.backends.mha.set_fastpath_enabled(has_fast_path)
-            torch.clear_autocast_cache()  # Weights that were cast without gradients must not be reused.
-            for name, now in list(model.named_buffers()):
-                buffer, value = saved.get(name, (now, now))
-                is_cache = (now.shape, now.dtype) != (value.shape, value.dtype) or now is value
-                if not is_cache and not torch.allclose(now, value, rtol=0, atol=0, equal_nan=True):
-                    changed.append(name)
-                    path, _, attribute = name.rpartition(".")
-                    buffer.data.copy_(value)
-                    setattr(model.get_submodule(path), attribute, buffer)
-    for name, (parameter, known) in attributes.items():
-        for key in vars(parameter).keys() - known:
-            if isinstance(vars(parameter)[key], Tensor):
-                what = f"forward() stores a tensor in {name}.{key}, which only one pipeline stage would have"
-                raise ModelError(what, "leave the parameter as it is, and compute with a changed copy of it")
-
-
-@contextlib.contextmanager
-def _own_draws(device: torch.device) -> Iterator[None]:
-    randomness.seed_own_stream(randomness.draw_seed(), device)
-    yield
 
 
 def is_coarse(flow: Dataflow, device: torch.device) -> bool:

@@ -45,6 +45,13 @@ def seed_own_stream(seed: int, device: torch.device) -> None:
     seed_torch(OWN_STREAM << 32 | seed % 2**32 if _marks else seed, device)
 
 
+@contextlib.contextmanager
+def own_draws(device: torch.device) -> Iterator[None]:
+    """Let a timed trial pass draw with the device's own kernels, as a real pass does. The trial restores the seed."""
+    seed_own_stream(draw_seed(), device)
+    yield
+
+
 def is_own_stream() -> bool:
     return torch.initial_seed() >> 32 == OWN_STREAM
 

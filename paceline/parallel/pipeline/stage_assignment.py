@@ -19,13 +19,14 @@ from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.pipeline import randomness
 from paceline.parallel.pipeline.link_stages import Overlap
 from paceline.parallel.pipeline.memory import MemoryPlan, Room, describe_machines, overflow_bytes, saved_bytes
 from paceline.parallel.pipeline.messages import Channel
 from paceline.parallel.pipeline.micro_batches import Workload, take_rows
 from paceline.parallel.pipeline.placement import Placement, sum_by_rank
-from paceline.parallel.pipeline.probe import without_side_effects
 from paceline.parallel.pipeline.tracing import END, Interceptor, Invocation, Plan
+from paceline.parallel.trials import trial_pass, undone
 
 logger = logging.getLogger(__name__)
 
@@ -183,7 +184,8 @@ class Balancer:
     def choose_cuts(self, work: Workload, plan: Plan) -> tuple[int, ...]:
         """Measure, and return better cuts, or the current ones if moving blocks is not worthwhile."""
         placement = self._placement
-        costs, slowdowns = self._measure(work, plan)
+        with undone(placement.model, work.function):
+            costs, slowdowns = self._measure(work, plan)
         self.slowdowns = slowdowns
         fixed = [0.0] * placement.size
         for unit in placement.units.values():
@@ -208,7 +210,8 @@ class Balancer:
         passes: list[dict[str, float]] = []
         began_s = time.monotonic()
         while True:
-            passes += [self._time_pass(work, plan) for _ in range(REPEATS)]
+            for _ in range(REPEATS):
+                passes.append(self._time_pass(work, plan, is_warm_up=not passes))
             shortest = {name: min(each[name] for each in passes) for name in passes[0]}
             own = shortest, min(sum(each.values()) for each in passes), time.monotonic() - began_s
             times, totals, spent_s = zip(*self._channel.mesh.all_gather("pipeline times", own), strict=True)
@@ -236,7 +239,8 @@ class Balancer:
             outputs.append(sum(each.nbytes for each in trees.tensors(plan.calls[len(outputs)].prune(output, END))))
             return output
 
-        share = (work.parts[0].stop - work.parts[0].start) / self._run(work, plan, counted)
+        with undone(self._placement.model, work.function):
+            share = (work.parts[0].stop - work.parts[0].start) / self._run(work, plan, counted)[0]
         found = mesh.all_gather("pipeline activations", (kept, sum(outputs)))
         units = self._placement.units.values()
         memory.activations = {unit: share * max(each.get(unit.name, 0) for each, _ in found) for unit in units}
@@ -247,7 +251,7 @@ class Balancer:
         output_bytes = share * max(nbytes for _, nbytes in found)
         memory.loss_bytes[stages[-1].rank] = LOSS_COPIES * output_bytes * (1 if work.is_loss else count)
 
-    def _time_pass(self, work: Workload, plan: Plan) -> dict[str, float]:
+    def _time_pass(self, work: Workload, plan: Plan, is_warm_up: bool) -> dict[str, float]:
         device = self._channel.device
         times: dict[str, float] = defaultdict(float)
         end_s = 0.0
@@ -260,12 +264,13 @@ class Balancer:
             times[invocation.unit.name] += end_s - start_s
             return output
 
-        self._run(work, plan, timed)
-        times[LOSS] = read_clock(device) - end_s
+        times[LOSS] = self._run(work, plan, timed, is_timed=not is_warm_up)[1] - end_s
         return times
 
-    def _run(self, work: Workload, plan: Plan, handler: Callable[[Invocation], Any]) -> int:
-        """Run the whole model on this rank, and return the number of rows that it got."""
+    def _run(
+        self, work: Workload, plan: Plan, handler: Callable[[Invocation], Any], is_timed: bool = False
+    ) -> tuple[int, float]:
+        """Run the whole model on this rank. Return the number of rows that it got, and the time at which it ended."""
         placement, device = self._placement, self._channel.device
 
         def borrowing(invocation: Invocation) -> Any:
@@ -274,9 +279,13 @@ class Balancer:
 
         # Code after the blocks, such as a batch norm, may need more rows than a micro-batch has.
         rows = work.parts[0] if work.is_loss else slice(0, min(max(2, work.parts[0].stop), work.parts[-1].stop))
-        with without_side_effects(placement.model, device), self._interceptor.routed_to(borrowing):
+        with (
+            trial_pass(placement.model, device, carries_over=True, is_timed=is_timed),
+            randomness.own_draws(device),
+            self._interceptor.routed_to(borrowing),
+        ):
             work.function(take_rows(work.batch, plan.batched, rows))
-        return int(rows.stop - rows.start)
+            return int(rows.stop - rows.start), read_clock(device)
 
 
 def read_clock(device: torch.device) -> float:

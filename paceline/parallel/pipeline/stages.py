@@ -160,6 +160,7 @@ class Replay:
                 f"{what}, which a pipeline cannot divide", f"pass use_reentrant=False, or {CHECKPOINT_FIX}"
             )
         call, is_known = self._calls[index], index < len(self._known)
+        huggingface.check_planned_outputs(call.collected)
         with randomness.unit_stream(self._device):
             output = self._known[index] if is_known else invocation.compute()
         self._position += 1

@@ -13,6 +13,7 @@ from typing import Any, Literal, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -23,6 +24,7 @@ from paceline.parallel.blocks import has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.pipeline.placement import Unit
 from paceline.parallel.state_dicts import COPY_FIX
+from paceline.parallel.trials import written_tensors
 from paceline.parallel.whole.scope import using_shards
 
 Entry = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
@@ -33,6 +35,8 @@ END = 2**31
 WHOLE_BATCHES = "set parallel.micro_batches = 1, or split the model with `fsdp`"
 
 CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
+
+RECURRENT_LAYERS = frozenset({torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu})
 
 
 class StageFinished(Exception):
@@ -150,6 +154,8 @@ class Call:
     """The dimension that grows with the batch, for the leaves that have one."""
     is_mutated: bool = False
     """Whether later code changes the output in place."""
+    collected: frozenset[str] = frozenset()
+    """The kinds of outputs that a Transformers model collects meanwhile."""
 
     def prune(self, output: Any, reader: int) -> Any:
         """Replace the activations that no call from `reader` on needs by placeholders."""
@@ -234,25 +240,40 @@ class Dataflow(TorchDispatchMode):
 
     Attributes:
         units: The units called so far.
+        collected: `Call.collected` for each of them.
         reads: Pairs of a source and the index of a call that depends on it, or END.
         mutated: The calls whose output was changed in place.
         is_repeatable: False after a random draw that no constant can replace, such as a permutation.
         last_value_read: The number of calls before outer code last turned a unit's result into a Python number.
+        drawn: The names given to `note_built` whose tensors depend on a random draw.
     """
 
     def __init__(self, owned: Mapping[str, nn.Parameter], scalar_draw: float) -> None:
         super().__init__()
         self.units: list[Unit] = []
+        self.collected: list[frozenset[str]] = []
         self.reads: set[tuple[Source, int]] = set()
         self.mutated: set[int] = set()
         self.is_random = self.has_half_precision = False
         self.is_repeatable = True
         self.last_value_read = -1
+        self.drawn: list[str] = []
+        self._recurrent = _WithoutRecurrentDropout()
         self._owned = {id(parameter): name for name, parameter in owned.items()}
         self._scalar_draw = scalar_draw
         self._sources, self._producers = WeakIdKeyDictionary(), WeakIdKeyDictionary()
         self._call: int | None = None
         self._allowed: set[int] = set()
+
+    def __enter__(self) -> Dataflow:
+        self._recurrent.__enter__()
+        super().__enter__()
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)
+        self._recurrent.__exit__(*error)
+        self.is_random |= self._recurrent.has_dropout
 
     @contextlib.contextmanager
     def inside_unit(self) -> Iterator[None]:
@@ -263,12 +284,19 @@ class Dataflow(TorchDispatchMode):
         finally:
             self._call, self._allowed = None, set()
 
+    def calls(self) -> list[Call]:
+        return [Call(unit, collected=keys) for unit, keys in zip(self.units, self.collected, strict=True)]
+
     def label_output(self, output: Any) -> None:
         """Mark the latest call's output, whose tensors must have their own storages."""
         for index, leaf in enumerate(trees.leaves(output)):
             if isinstance(leaf, Tensor):
                 self._sources[_storage(leaf)] = {Source("output", len(self.units) - 1, index)}
                 self._producers[_storage(leaf)] = len(self.units) - 1
+
+    def note_built(self, built: Mapping[str, Tensor]) -> None:
+        """Take the tensors that the pass has added to the model."""
+        self.drawn = [name for name, each in built.items() if any(s.kind == "random" for s in self.sources([each]))]
 
     def internal_storages(self, output: Any) -> list[object]:
         """Return the storages in `output` that the latest call has computed."""
@@ -291,7 +319,7 @@ class Dataflow(TorchDispatchMode):
         return {source for tensor in tensors for source in self._sources.get(_storage(tensor), ())}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, schema = func.overloadpacket.__name__.rstrip("_"), func._schema.arguments
+        name = func.overloadpacket.__name__.rstrip("_")
         args, kwargs = list(args), kwargs or {}
         reads_only_shape = name.endswith("_like") or name.startswith("new_")
         inputs = [] if reads_only_shape else trees.tensors((args, kwargs))
@@ -316,8 +344,7 @@ class Dataflow(TorchDispatchMode):
             self.last_value_read = (
                 len(self.units) if sources and not isinstance(result, Tensor) else self.last_value_read
             )
-        given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
-        written = trees.tensors([given.get(each.name) for each in schema if each.is_write])
+        written = written_tensors(func, args, kwargs)
         self.mutated.update(self._producers[key] for key in map(_storage, written) if key in self._producers)
         aliased = {id(_storage(tensor)) for tensor in inputs}
         for tensor in written + [tensor for tensor in outputs if id(_storage(tensor)) not in aliased]:
@@ -331,6 +358,8 @@ class Dataflow(TorchDispatchMode):
 
     def _without_randomness(self, name: str, func: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[Any, bool]:
         """Return a repeatable result of an operation that may be random, and whether it was."""
+        if name == "_cudnn_init_dropout_state":  # It rejects a dropout of 0. Only TorchScript's RNNs get here.
+            return func(*args, **kwargs), True
         for index, argument in enumerate(func._schema.arguments):
             if argument.name in ("dropout_p", "dropout") or (name, argument.name) == ("native_dropout", "p"):
                 is_random = index < len(args) and args[index] > 0
@@ -345,6 +374,20 @@ class Dataflow(TorchDispatchMode):
         else:
             self.is_repeatable = False
         return result, True
+
+
+class _WithoutRecurrentDropout(TorchFunctionMode):
+    """Turns off an RNN's dropout before cuDNN seeds its own generator, which is too early for a dispatch mode."""
+
+    has_dropout = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in RECURRENT_LAYERS and not kwargs:
+            index = 5 if isinstance(args[3], bool) else 6  # A packed sequence has one more argument.
+            layers, dropout, is_training = args[index - 1 : index + 2]
+            self.has_dropout |= layers > 1 and dropout > 0 and is_training
+            args = (*args[:index], 0.0, *args[index + 1 :])
+        return func(*args, **(kwargs or {}))
 
 
 def side_channel_error(name: str) -> ModelError:

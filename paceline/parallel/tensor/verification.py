@@ -29,6 +29,7 @@ from paceline.errors import ModelError
 from paceline.model.float32 import full_precision
 from paceline.model.random_states import torch_preserved
 from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.parallel.model_state import ModelState
 from paceline.parallel.tensor.plan import FALLBACK, Plan, block_name, region_name, subplan
 from paceline.parallel.tensor.region import SplitRegion
 from paceline.parallel.tensor.splitting import split_layers
@@ -97,9 +98,9 @@ class _CheckedForward(ForwardWrapper):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if not self._is_settled and self._check(args, kwargs):
             self._is_settled = True
-            if self._check.fallbacks:
-                names = [f"{self._name}.{name}".strip(".") for name in self._check.fallbacks]
-                self._verifier.fall_back(names, self._check.reason)
+        if self._is_settled and self._check.fallbacks:  # A trial or a recomputation may have undone the head counts.
+            names = [f"{self._name}.{name}".strip(".") for name in self._check.fallbacks]
+            self._verifier.fall_back(names, self._check.reason)
         return self.__wrapped__(*args, **kwargs)
 
 
@@ -130,7 +131,7 @@ class _BlockCheck:
     def __call__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Run the comparison unless it has run, and return whether its result is known."""
         if not self._is_done:
-            with _isolated(self._device):
+            with _isolated(self._device), ModelState(self._skeleton, ()).replayed():
                 # Inputs with NaN, such as those of a step that overflows, cannot be compared.
                 if not self._on_any_rank(any(value.isnan().any() for value in _floats((args, kwargs)))):
                     self._choose_fallbacks((args, kwargs))

@@ -8,6 +8,7 @@ Elementwise writes and norms skip the gathering.
 from __future__ import annotations
 
 import functools
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import torch
@@ -114,7 +115,25 @@ class WholeTensor(Tensor):
         what = f"the script needs the memory of {self.source.name}, which is split over several ranks"
         raise ModelError(what, f"use clone(), copy_() or model.state_dict(), or do it inside {WHOLE_BLOCK}")
 
-    data_ptr = untyped_storage = storage = share_memory_ = __dlpack__ = apply_ = map_ = refuse_sharing
+    def data_ptr(self) -> Any:
+        """Return an address that can only be compared, as PEFT does to find tied weights."""
+        return _Address(self.source, int(self.geometry.storage_offset()) * self.dtype.itemsize)
+
+    untyped_storage = storage = share_memory_ = __dlpack__ = apply_ = map_ = refuse_sharing
+
+
+@dataclass(frozen=True)
+class _Address:
+    """Stands for `data_ptr()`. Native code would read past a real address, so using this as a number raises."""
+
+    source: SplitValues
+    offset_bytes: int
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        WholeTensor(self.source).refuse_sharing()
+
+    __index__ = __int__ = __add__ = __radd__ = __sub__ = __rsub__ = __mod__ = __and__ = _refuse
+    __lt__ = __le__ = __gt__ = __ge__ = _refuse
 
 
 def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:

@@ -1,0 +1,325 @@
+"""Take a snapshot of what a forward pass may change in a model, apart from its weights, and return to it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import inspect
+import math
+import operator
+import os
+import random
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
+from types import CellType, FunctionType, MethodType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from paceline.model.dirty_tracking import PLAIN_DATA
+
+SMALL_ELEMENTS = 2**16
+"""A larger tensor, such as a causal mask, is too slow to copy for each pass."""
+
+MAX_ITEMS = 1024
+"""A longer container, such as a vocabulary, is restored without looking into its items."""
+
+_ATOMS = frozenset({type(None), bool, int, float, str, bytes, torch.dtype, torch.device})
+_TABLES = frozenset({dict, OrderedDict, set})
+_NEVER_ENTERED = frozenset({"torch", "paceline", *sys.stdlib_module_names}) - {"__main__"}
+_SHARED_WITH_THREADS = frozenset({"_thread", "threading", "queue", "multiprocessing", "concurrent"})
+
+
+class ModelState:
+    """The attributes, hooks, submodules and buffers of a model's modules, and the states of random generators.
+
+    It follows attributes into containers, and into the objects of the script and of the model's own libraries. It
+    leaves out PyTorch's global generators, which `torch.utils.checkpoint` and `trials.py` keep.
+
+    Args:
+        functions: If it is not None, the state includes the variables that the script's functions refer to: these
+            functions, the hooks and each `forward`.
+
+    >>> model = nn.Linear(2, 2)
+    >>> model.history = [1]
+    >>> with ModelState(model).replayed():
+    ...     model.history.append(2)
+    ...     _ = model.register_forward_hook(print)
+    >>> model.history, len(model._forward_hooks)
+    ([1], 0)
+    """
+
+    def __init__(self, model: nn.Module, functions: Iterable[object] | None = None) -> None:
+        self._model, self._functions = model, None if functions is None else list(functions)
+        self._containers: list[tuple[Any, Any]] = []
+        """Each dict, list, set or deque with a shallow copy."""
+        self._empty: list[Any] = []
+        self._attributes: dict[int, dict[str, Any]] = {}
+        """The copies that hold an object's attributes, by its id."""
+        self._buffers: dict[tuple[nn.Module, str], Tensor] = {}
+        self._arrays: list[Any] = []
+        """The small tensors and NumPy arrays among the attributes."""
+        self._parameter_names: list[tuple[dict[str, Any], dict[str, bool]]] = []
+        """Each module's table, and which entries are None. It keeps no values, because FSDP swaps them."""
+        self._setters: list[Callable[[], object]] = []
+        self._copies: dict[int, tuple[Any, Any]] = {}
+        """By id, the tensors and arrays whose values belong to this state, each with a copy."""
+        self._search(list(model.modules()))
+        self._setters += [
+            functools.partial(random.setstate, random.getstate()),
+            functools.partial(np.random.set_state, np.random.get_state(legacy=False)),
+        ]
+
+    def tensors(self) -> list[Tensor]:
+        """Return the plain tensors and parameters that the state refers to."""
+        values = [*self._buffers.values()]
+        for table, _ in self._parameter_names:
+            values += dict.values(table)
+        for _, saved in self._containers:
+            values += _items(saved) if len(saved) <= MAX_ITEMS else ()
+        values += [item for value in values if isinstance(value, tuple) for item in value[:MAX_ITEMS]]
+        return list({id(each): each for each in values if is_plain(each)}.values())
+
+    def copy_values(self, large_buffers: bool = False) -> ModelState:
+        """Let the state outlast writes into small buffers, tensors and arrays. Return it."""
+        for value in self._writable():
+            if large_buffers or math.prod(value.shape) <= SMALL_ELEMENTS:
+                self._copies[id(value)] = value, _copy(value)
+        return self
+
+    def share_unchanged_buffers(self) -> None:
+        """Drop the copies of large buffers that still have their values."""
+        for key, (now, copied) in list(self._copies.items()):
+            if math.prod(copied.shape) > SMALL_ELEMENTS and not now.is_sparse and now.equal(copied):
+                del self._copies[key]
+
+    def drop_graphs(self) -> None:
+        """A tensor with a graph, such as the last call's auxiliary loss, would keep all earlier snapshots alive."""
+        for _, saved in self._containers:
+            if not isinstance(saved, set) and len(saved) <= MAX_ITEMS:
+                for key, value in list(saved.items() if isinstance(saved, dict) else enumerate(saved)):
+                    if type(value) is Tensor and value.grad_fn is not None:
+                        saved[key] = value.detach().requires_grad_()
+
+    @contextlib.contextmanager
+    def replayed(self) -> Iterator[None]:
+        """Put the model into this state for a while. Afterwards, it is as it was just before."""
+        current = ModelState(self._model, self._functions)
+        self.load_copy()
+        try:
+            yield
+        finally:
+            current.restore()
+
+    def load_copy(self) -> None:
+        """Put the model into this state, on throwaway copies of its buffers and of its small tensors and arrays."""
+        self._load({id(each): _copy(self._copies.get(id(each), (each, each))[1]) for each in self._writable()})
+
+    def restore(self) -> None:
+        """Undo all later changes. Writes into a tensor remain unless `copy_values` has copied it."""
+        for value, copied in self._copies.values():
+            if isinstance(value, Tensor):
+                overwrite(value, copied)
+            elif value.flags.writeable:
+                value[...] = copied
+        self._load({})
+
+    def changed_floats(self) -> list[str]:
+        """Name the attributes to which a module has since assigned another float, such as a running statistic."""
+        return [
+            f"{path}.{key}".removeprefix(".")
+            for path, module in self._model.named_modules()
+            if (before := self._attributes.get(id(module))) is not None
+            for key, value in vars(module).items()
+            if isinstance(value, float) and value != before.get(key) and not math.isnan(value)
+        ]
+
+    def _writable(self) -> Iterable[Any]:
+        return {id(each): each for each in (*self._buffers.values(), *self._arrays)}.values()
+
+    def _load(self, replacements: dict[int, Any]) -> None:
+        for container in filter(None, self._empty):
+            _fill(container, ())
+        for container, saved in self._containers:
+            if replacements and len(saved) <= MAX_ITEMS and not replacements.keys().isdisjoint(map(id, _items(saved))):
+                items = [replacements.get(id(each), each) for each in _items(saved)]
+                _fill(container, dict(zip(saved, items, strict=True)) if isinstance(saved, dict) else items)
+            elif not _has_items(container, saved):
+                _fill(container, saved)
+        for (module, name), buffer in self._buffers.items():  # The table of a TorchScript module is no dict.
+            module._buffers[name] = replacements.get(id(buffer), buffer)
+        for table, is_none in self._parameter_names:
+            for name in table.keys() - is_none.keys():
+                dict.__delitem__(table, name)
+            dict.update(table, {name: None for name in is_none if is_none[name]})
+        for setter in self._setters:
+            setter()
+
+    def _search(self, modules: list[nn.Module]) -> None:
+        packages = {_package(kind.__module__) for kind in set(map(type, modules))}
+        pending: list[Any] = [*modules, *(self._functions or ())]
+        seen: set[int] = set()
+        while pending:
+            value = pending.pop()
+            if type(value) in _ATOMS or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if isinstance(value, nn.Module):
+                if isinstance(table := value._parameters, dict):
+                    seen.add(id(table))
+                    self._parameter_names.append((table, {name: each is None for name, each in dict.items(table)}))
+                for key, buffer in value._buffers.items():
+                    if buffer is not None:
+                        self._buffers[value, key] = buffer
+                pending += self._keep_attributes(value)
+                pending += () if self._functions is None else [inspect.getattr_static(type(value), "forward")]
+            elif isinstance(value, (dict, list, set, deque)):
+                pending += self._keep(value)
+            elif isinstance(value, tuple):
+                pending += value[:MAX_ITEMS]
+            elif isinstance(value, FunctionType | MethodType | functools.partial):
+                pending += () if self._functions is None else self._keep_variables(value)
+            elif (setter := _generator_setter(value)) is not None:
+                self._setters.append(setter)
+            elif _is_entered(value, packages):
+                pending += self._keep_attributes(value)
+
+    def _keep(self, container: Any) -> Iterable[Any]:
+        """Copy a container, and return the items to search."""
+        if not container:
+            self._empty.append(container)
+            return ()
+        saved = _shallow_copy(container)
+        self._containers.append((container, saved))
+        return _items(saved) if len(saved) <= MAX_ITEMS else ()
+
+    def _keep_attributes(self, owner: object) -> Iterable[Any]:
+        saved = self._attributes[id(owner)] = dict(vars(owner))
+        self._containers.append((vars(owner), saved))
+        others = []
+        for value in saved.values():  # Most are empty hook tables, and a divided batch takes a snapshot for each pass.
+            if (kind := type(value)) in _TABLES and not value:
+                self._empty.append(value)
+            elif kind not in _ATOMS:
+                others.append(value)
+                if kind is np.ndarray or (kind is Tensor and not value.requires_grad and not value.is_nested):
+                    self._arrays += [value] if math.prod(value.shape) <= SMALL_ELEMENTS else []
+        return others
+
+    def _keep_variables(self, function: Any) -> list[Any]:
+        """Keep the enclosing and global variables that a function of the script names, and return their values."""
+        if isinstance(function, MethodType):
+            return [function.__self__, function.__func__]
+        if isinstance(function, functools.partial):
+            return [function.func, function.args, *function.keywords.values()]
+        if not _is_script(function.__globals__.get("__name__", "")):
+            return [getattr(function, "__wrapped__", None)]
+        scope = function.__globals__
+        named = {name: scope[name] for name in function.__code__.co_names if name in scope}
+        self._setters.append(functools.partial(scope.update, named))
+        values = [*named.values(), function.__defaults__]
+        for cell in function.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable has no value yet.
+                values.append(cell.cell_contents)
+                self._setters.append(functools.partial(CellType.__setattr__, cell, "cell_contents", values[-1]))
+        return values
+
+
+def overwrite(tensor: Tensor, values: Tensor) -> None:
+    """Give a tensor its earlier values, unnoticed by autograd."""
+    if tensor.layout is torch.strided and not tensor.is_meta and not tensor.equal(values):
+        if tensor.shape != values.shape:
+            PLAIN_DATA.__set__(tensor, values.clone())
+        else:
+            with torch.inference_mode():
+                PLAIN_DATA.__get__(tensor).copy_(values)
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether this is a tensor or parameter with one ordinary storage."""
+    return type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided and not value.is_nested
+
+
+def _copy(value: Any) -> Any:
+    if not isinstance(value, Tensor):
+        return value.copy()
+    vars(copied := value.clone()).update(vars(value) if is_plain(value) else {})
+    return copied
+
+
+def _items(container: Any) -> Iterable[Any]:
+    items: Iterable[Any] = container.values() if isinstance(container, dict) else container
+    return items
+
+
+def _shallow_copy(container: Any) -> Any:
+    if isinstance(container, dict):
+        return dict(_base(container).items(container))
+    return set(container) if isinstance(container, set) else list(container)
+
+
+def _base(container: Any) -> Any:
+    """Return the built-in class, because a subclass may forbid changes or, as `Counter` does, redefine them."""
+    if isinstance(container, dict):
+        return OrderedDict if isinstance(container, OrderedDict) else dict
+    return list if isinstance(container, list) else set if isinstance(container, set) else deque
+
+
+def _has_items(container: Any, saved: Any) -> bool:
+    if isinstance(container, set):
+        return bool(container == saved)
+    if len(container) != len(saved) or not all(map(operator.is_, container, saved)):
+        return False
+    return not isinstance(saved, dict) or all(map(operator.is_, container.values(), saved.values()))
+
+
+def _fill(container: Any, saved: Any) -> None:
+    """Replace the items in place, because hooks' handles and the script refer to the container itself."""
+    base = _base(container)
+    base.clear(container)
+    if isinstance(container, dict):
+        for key in saved:
+            base.__setitem__(container, key, saved[key])
+    else:
+        (base.update if base is set else base.extend)(container, saved)
+
+
+def _generator_setter(value: object) -> Callable[[], object] | None:
+    """Return the call that brings a random generator back to its current state, or None for other objects."""
+    if isinstance(value, torch.Generator):
+        return functools.partial(value.set_state, value.get_state())
+    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+        return functools.partial(value.setstate, value.getstate())
+    if isinstance(value, np.random.RandomState):
+        return functools.partial(value.set_state, value.get_state(legacy=False))
+    if isinstance(value, np.random.Generator):
+        return functools.partial(setattr, value.bit_generator, "state", value.bit_generator.state)
+    return None
+
+
+def _is_entered(value: object, packages: set[str]) -> bool:
+    """Other libraries' objects, such as a trainer or a logger, and those that threads share must keep their state."""
+    kind = type(value)
+    if issubclass(kind, Tensor | type) or not kind.__dictoffset__:
+        return False
+    if kind is not SimpleNamespace:
+        package = _package(kind.__module__)
+        is_known = package in packages or dataclasses.is_dataclass(kind) or _is_script(kind.__module__)
+        if package in _NEVER_ENTERED or not is_known:
+            return False
+    return _SHARED_WITH_THREADS.isdisjoint(_package(each.__module__) for each in set(map(type, vars(value).values())))
+
+
+def _package(module: object) -> str:
+    return str(module).partition(".")[0]
+
+
+@functools.cache
+def _is_script(module: str) -> bool:
+    """Return whether a Python module is the user's own, rather than installed."""
+    folders = (getattr(sys.modules.get(module), "__file__", None) or "").split(os.sep)
+    return _package(module) not in _NEVER_ENTERED and {"site-packages", "dist-packages"}.isdisjoint(folders)
