@@ -10,7 +10,7 @@ INSTALL_FOR_TESTS := $(INSTALL) --no-compile
 PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
-.PHONY: cluster ray spark integrations deploy matrix gpu monitoring keras fuzz lint bench docs clean
+.PHONY: cluster ray spark integrations deploy matrix gpu monitoring keras versions fuzz lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -28,6 +28,7 @@ test-slow: $(READY)
 
 ## make test-optional: the tests that install more software
 test-optional:
+	$(MAKE) versions
 	$(MAKE) cluster
 	$(MAKE) ray
 	$(MAKE) integrations
@@ -100,6 +101,10 @@ keras: $(READY)
 	KERAS_BACKEND=tensorflow $(PYTEST) -n 2 tests/keras
 	KERAS_BACKEND=jax $(PYTEST) tests/keras/test_callback.py tests/keras/test_own_device.py
 	KERAS_BACKEND=torch $(PYTEST) tests/keras/test_callback.py
+
+## make versions: the README's recipes, a resume and a fine-tuning under conda-forge's Python with the oldest PyTorch
+versions:
+	tests/versions/run.sh
 
 ## make fuzz: coverage-guided fuzzing of the federated server, for FUZZ_S=900 seconds within FUZZ_MB=2048 of memory
 fuzz: $(READY)

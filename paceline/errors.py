@@ -45,6 +45,10 @@ class ScriptError(PacelineError):
     """The script or its train function cannot be found, imported or called with one worker."""
 
 
+class VersionError(PacelineError, ImportError):
+    """The installed version of another library lacks something that paceline needs."""
+
+
 class ModelError(PacelineError):
     """The model differs between workers, or a parameter was replaced after `prepare`."""
 

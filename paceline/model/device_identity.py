@@ -1,7 +1,8 @@
-"""Name an accelerator, so that workers can tell whether they have the same one."""
+"""Name an accelerator, so that workers can tell whether they have the same one, and find what it supports."""
 
 from __future__ import annotations
 
+import functools
 import platform
 
 import torch
@@ -24,3 +25,13 @@ def describe_hardware(device: torch.device) -> str:
     """Name everything that may change how this device rounds a result."""
     cpu = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} x {torch.get_num_threads()}"
     return f"{torch.__version__} {cpu if device.type == 'cpu' else device_name(device)}"
+
+
+@functools.cache
+def widest_float(device: torch.device) -> torch.dtype:
+    """Return float64 if the device computes in it, and otherwise float32, as for Apple's MPS and some Intel GPUs."""
+    try:
+        torch.ones(1, dtype=torch.float64, device=device).add_(1)
+    except (TypeError, RuntimeError):
+        return torch.float32
+    return torch.float64

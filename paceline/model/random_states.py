@@ -4,14 +4,42 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 import numpy as np
 import torch
+import xxhash
+
+from paceline.log import notice
+from paceline.model.tensor_bytes import as_bytes
 
 RNG_LOCK = threading.RLock()
 """Held while the global random states are swapped, because other threads may be workers too."""
+
+RESEEDED = (
+    "a random state was saved on another kind of device, so its generator is seeded anew. Training continues with "
+    "other random numbers, such as dropout masks, than an uninterrupted run would draw"
+)
+
+
+def load_state(load: Callable[[torch.Tensor], object], state: torch.Tensor, device: torch.device) -> None:
+    """Pass a saved state to `load`, which sets a generator of `device`.
+
+    The CPU, CUDA and MPS refuse each other's states. Such a state becomes a seed, so generators that were equal stay
+    equal, and the others stay different.
+    """
+    try:
+        load(state)
+    except RuntimeError:
+        load(torch.Generator(device).manual_seed(xxhash.xxh32_intdigest(as_bytes(state))).get_state())
+        notice(RESEEDED)
+
+
+def load_generator(generator: torch.Generator, state: torch.Tensor) -> torch.Generator:
+    """Restore a script's own generator, which may be on another kind of device than it was, and return it."""
+    load_state(generator.set_state, state, generator.device)
+    return generator
 
 
 def seed_python(seed: int) -> None:

@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import torch
 
 from paceline.posix import resource
@@ -40,7 +41,10 @@ def free_bytes(device: torch.device, root: Path = Path("/")) -> float:
 def _host_bytes(root: Path) -> float:
     if (available_kb := _numbers(root / "proc/meminfo").get("MemAvailable")) is not None:
         return 1024.0 * available_kb
-    return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    try:
+        return float(psutil.virtual_memory().available)
+    except OSError:  # A sandbox hides /proc, which psutil reads on Linux.
+        return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
 def _within_rlimits(root: Path) -> Iterator[float]:

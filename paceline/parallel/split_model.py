@@ -258,7 +258,7 @@ def _with_dtypes(spec: ModelSpec, dtypes: Mapping[str, torch.dtype]) -> ModelSpe
 
 def _norm(tensor: Tensor, norm_type: float) -> Tensor:
     values = tensor.coalesce().values() if tensor.is_sparse else tensor
-    return torch.linalg.vector_norm(values, norm_type, dtype=torch.promote_types(values.dtype, torch.float32)).double()
+    return torch.linalg.vector_norm(values, norm_type, dtype=torch.promote_types(values.dtype, torch.float32))
 
 
 def _equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:

@@ -137,7 +137,7 @@ def _stop_gloo_from_preempting() -> None:
 
     Otherwise, when all cores are busy, a small message often takes a whole time slice.
     """
-    if sys.platform != "linux":
+    if not (hasattr(os, "sched_setscheduler") and hasattr(os, "SCHED_BATCH")):
         return
     for task in Path("/proc/self/task").glob("*"):
         with contextlib.suppress(OSError):

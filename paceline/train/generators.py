@@ -11,11 +11,13 @@ from typing import Any
 import numpy as np
 import torch
 
+from paceline.model.random_states import load_generator
+
 MAX_MEMBERS = 1000
 """A larger container is considered data, and is not searched."""
 
 GENERATORS: dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]] = {
-    torch.Generator: (torch.Generator.get_state, torch.Generator.set_state),
+    torch.Generator: (torch.Generator.get_state, load_generator),
     random.Random: (random.Random.getstate, random.Random.setstate),
     np.random.RandomState: (lambda state: state.get_state(legacy=False), np.random.RandomState.set_state),
     np.random.Generator: (lambda g: g.bit_generator.state, lambda g, state: setattr(g.bit_generator, "state", state)),

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paceline.model.random_states import RNG_LOCK, seed_python
+from paceline.model.random_states import RNG_LOCK, load_state, seed_python
 
 States = dict[str, Any]
 
@@ -40,7 +40,7 @@ def derived_seed(*numbers: int) -> int:
 
 
 def restore(found: Mapping[str, Any]) -> None:
-    """Restore the result of `states`, skipping devices that this host lacks."""
+    """Restore the result of `states`, skipping devices that this host lacks, and reseeding those of another kind."""
     if not found:
         return
     with RNG_LOCK:
@@ -51,7 +51,12 @@ def restore(found: Mapping[str, Any]) -> None:
             by_index = zip(range(devices.device_count()), found.get("devices", ()), strict=False)  # older checkpoints
             from_current = zip(_from_current(devices), found.get("devices_from_current", ()), strict=False)
             for index, state in (*by_index, *from_current):
-                devices.set_rng_state(state, index)
+                _restore_device(devices, index, state)
+
+
+def _restore_device(devices: Any, index: int, state: torch.Tensor) -> None:
+    device = torch.device(str(torch.accelerator.current_accelerator()), index)
+    load_state(lambda usable: devices.set_rng_state(usable, index), state, device)
 
 
 def _from_current(devices: Any) -> list[int]:

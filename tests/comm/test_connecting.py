@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import select
 import socket
 import ssl
 import subprocess
@@ -171,6 +173,43 @@ def test_a_proxy_s_password_is_never_shown(url: str) -> None:
                 proxy.connect(Endpoint("gpu.example", 7000), HANGS_S)
             assert "hunter2" not in f"{error.value} {proxy} {proxy!r}"
             assert "ECONNREFUSED" not in error.value.what  # That would mean that the server has ended.
+
+
+@pytest.mark.parametrize("cut", [5, 17, 26, 28, 29])
+def test_a_proxy_s_reply_may_arrive_in_pieces(cut: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    reply = b"HTTP/1.1 200 OK\r\nVia: mock\r\n\r\n"
+    pieces, requests, receive = [reply[:cut], reply[cut:] + b"tunnel"], [], socket.socket.recv
+
+    def recv(sock: socket.socket, size: int) -> bytes:
+        """Send the next piece only when the client has read all of the one before."""
+        if not requests:
+            requests.append(listener.accept()[0])
+        if pieces and not select.select([sock], [], [], 0.01)[0]:
+            requests[0].sendall(pieces.pop(0))
+        return receive(sock, size)
+
+    monkeypatch.setattr(socket.socket, "recv", recv)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        proxy = Proxy("HTTPS_PROXY", f"http://me:p%40ss@127.0.0.1:{listener.getsockname()[1]}")
+        with proxy.connect(Endpoint("fd00::5", 7000), HANGS_S) as sock, requests[0] as proxied:
+            assert sock.recv(100) == b"tunnel"
+            lines = receive(proxied, 1000).decode().split("\r\n")
+    assert lines[0] == "CONNECT [fd00::5]:7000 HTTP/1.1"
+    assert lines[-3:] == [f"Proxy-Authorization: Basic {base64.b64encode(b'me:p@ss').decode()}", "", ""]
+
+
+@pytest.mark.parametrize(
+    ("reply", "text"),
+    [
+        (b"HTTP/1.1 407 Login\r\n", "requires another user name"),
+        (b"HTTP/1.0 403\r\n", "refuses to connect"),
+        (b"HTTP/1.1 502 Bad Gateway\r\n", "cannot reach gpu.example"),
+        (b"HTTP/1.1 200 OK\r\nVia: mock\r\n", "timed out"),
+    ],
+)
+def test_a_proxy_s_refusal_is_explained(reply: bytes, text: str) -> None:
+    with other_service(reply) as place, pytest.raises(AddressError, match=text):
+        Proxy("HTTPS_PROXY", str(place)).connect(Endpoint("gpu.example", 7000), 0.5 if text == "timed out" else HANGS_S)
 
 
 # Advertised addresses -------------------------------------------------------------------------------------------------

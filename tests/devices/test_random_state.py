@@ -13,8 +13,12 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
+from paceline.log import notice
+from paceline.model.optimizers import snapshot
 from paceline.runtime.launch.threads import launch_threads
-from paceline.train import rng_state
+from paceline.train import generators, rng_state
+from paceline.train.resume import rank_states
+from paceline.train.resume.rank_states import RankLayout
 from tests.devices.fake_module import module
 from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model
 
@@ -63,6 +67,36 @@ def test_a_random_state_follows_the_worker_to_another_device() -> None:
         assert torch.rand(5, device="fake").tolist() == expected
     rng_state.restore(saved)
     assert torch.rand(5, device="fake").tolist() == expected
+
+
+def test_the_state_of_another_kind_of_device_becomes_a_seed(capfd: pytest.CaptureFixture[str]) -> None:
+    def draws(cuda_seed: int, key: str) -> list[float]:
+        of_cuda = torch.tensor([cuda_seed, 0]).view(torch.uint8)  # a seed and an offset
+        rng_state.restore(rng_state.states(False) | {key: [of_cuda]})
+        generators.set_state(own := torch.Generator("fake"), of_cuda)
+        return [torch.rand(1, device="fake").item(), torch.rand(1, generator=own).item()]
+
+    notice.cache_clear()
+    first, other = draws(1, "devices_from_current"), draws(2, "devices_from_current")
+    assert first == draws(1, "devices_from_current") == draws(1, "devices")
+    assert not set(first) & set(other)
+    assert capfd.readouterr().err.count("another kind of device") == 1
+
+
+def test_an_optimizer_s_generator_resumes_on_another_kind_of_device() -> None:
+    optimizer = OPTIMIZERS["sgd"](small_model().parameters())
+    of_cuda = snapshot._Encoder(optimizer, ()).encode(torch.tensor([1, 0]).view(torch.uint8))
+    one, other = (snapshot._Decoder(optimizer).decode(["generator", of_cuda]) for _ in range(2))
+    assert one.initial_seed() == other.initial_seed() != torch.Generator().initial_seed()
+
+
+def test_ranks_continue_their_device_s_random_numbers_under_another_split() -> None:
+    torch.rand(5, device="fake")
+    saved = {"parts": {"random": rng_state.states()}, "place": {"began": {}, "ahead": None}, "split": [1, 1, 1]}
+    expected = torch.rand(5, device="fake").tolist()
+    with module.device(1):
+        rng_state.restore(rank_states.select(saved, RankLayout(1, 1, 1, 2), torch.device("fake"))[0]["parts"]["random"])
+        assert torch.rand(5, device="fake").tolist() == expected
 
 
 @pytest.mark.parametrize("settings", [

@@ -1,5 +1,8 @@
 """A machine's free memory respects the limits of its container."""
 
+from types import SimpleNamespace
+
+import psutil
 import pytest
 import torch
 
@@ -36,3 +39,8 @@ def test_free_memory(tmp_path, files, expected):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert free_bytes(torch.device("cpu"), tmp_path) == expected
+
+
+def test_without_proc_the_used_memory_is_not_free(tmp_path, monkeypatch):
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=900, available=300))
+    assert free_bytes(torch.device("cpu"), tmp_path) == 300

@@ -161,7 +161,7 @@ def peer_name(sock: socket.socket) -> str:
     """Describe the peer for an error message."""
     try:
         if sock.family == socket.AF_UNIX:
-            if sys.platform != "linux":
+            if not hasattr(socket, "SO_PEERCRED"):
                 return "a process of this host"
             credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
             return f"process {struct.unpack('3i', credentials)[0]} of this host"

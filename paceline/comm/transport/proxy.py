@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import ipaddress
 import os
 import re
 import socket
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
@@ -20,6 +22,8 @@ VARIABLES = "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"
 SCHEMES = {"http": "HTTP", "socks4": "SOCKS4", "socks4a": "SOCKS4", "socks5": "SOCKS5", "socks5h": "SOCKS5"}
 
 SOCKS_FORBIDDEN = 2
+
+MAX_REPLY_BYTES = 1 << 16
 
 _URL = re.compile(
     r"(?:(?P<scheme>\w+)://)?(?:(?P<login>.*)@)?(?P<host>[\w.-]+|\[[\w:.]+\])(?::(?P<port>[0-9]{1,5}))?/?", re.DOTALL
@@ -56,8 +60,11 @@ class Proxy:
         user, _, password = map(unquote, (found["login"] or "").partition(":"))
         port = int(found["port"] or (80 if scheme == "http" else 1080))
         kind, resolves_names = ProxyType[SCHEMES[scheme]], scheme != "socks4"
-        client = Client(kind, found["host"].strip("[]"), port, user, password, resolves_names)
+        place = Endpoint(found["host"].strip("[]"), port)
         try:
+            if scheme == "http":
+                return _http_tunnel(place, f"{user}:{password}" if user else "", target, timeout_s)
+            client = Client(kind, place.host, port, user, password, resolves_names)
             sock: socket.socket = client.connect(target.host, target.port, timeout_s)
         except ProxyConnectionError as error:
             reason = getattr(error.__cause__, "strerror", None) or "timed out"
@@ -85,6 +92,49 @@ class Proxy:
             return ProxyFailed(f"{self} refuses to connect to {target}: {reply}", fix)
         fix = f"check that the server is running, and that the proxy can reach its port {target.port}"
         return AddressError(f"{self} cannot reach {target}: {reply}", fix)
+
+
+def _http_tunnel(proxy: Endpoint, login: str, target: Endpoint, timeout_s: float) -> socket.socket:
+    """Send CONNECT, and read exactly the reply. It raises the errors of python-socks.
+
+    That library reads only once, so the rest of a reply that arrives in pieces would stay in the tunnel.
+    """
+    from python_socks import ProxyConnectionError, ProxyError
+
+    lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
+    if login:
+        lines.append(f"Proxy-Authorization: Basic {base64.b64encode(login.encode('latin1')).decode()}")
+    try:
+        sock = socket.create_connection(proxy, timeout_s)
+    except OSError as error:
+        raise ProxyConnectionError from error
+    with contextlib.ExitStack() as on_error:
+        on_error.enter_context(sock)
+        sock.sendall("\r\n".join([*lines, "", ""]).encode())
+        reply = _reply_lines(sock, time.monotonic() + timeout_s)
+        status = re.match(rb"HTTP/\S+ +(\d{3})\b", next(reply, b""))
+        code = int(status[1]) if status else None
+        if code is None or not 200 <= code < 300:
+            raise ProxyError("the proxy has refused", error_code=code)
+        if b"" not in reply:
+            raise ProxyError("the reply is incomplete")
+        on_error.pop_all()
+    sock.settimeout(timeout_s)
+    return sock
+
+
+def _reply_lines(sock: socket.socket, deadline_s: float) -> Iterator[bytes]:
+    """Yield lines without their ends, and read no byte beyond the last one that was asked for."""
+    line = bytearray()
+    for _ in range(MAX_REPLY_BYTES):
+        sock.settimeout(max(deadline_s - time.monotonic(), 1e-3))
+        if not (byte := sock.recv(1)):
+            return
+        if byte == b"\n":
+            yield bytes(line).removesuffix(b"\r")
+            line.clear()
+        else:
+            line += byte
 
 
 def proxy_for(target: Endpoint, variables: Mapping[str, str] = os.environ) -> Proxy | None:

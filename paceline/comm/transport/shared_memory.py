@@ -6,16 +6,19 @@ often small in containers.
 
 from __future__ import annotations
 
+import functools
 import mmap
 import os
 import re
-import sys
 from pathlib import Path
 
 from paceline.errors import AddressError
-from paceline.posix import fcntl
+from paceline.posix import fcntl, memfd_create
 
 ALIGN_BYTES = 64
+F_ADD_SEALS, F_GET_SEALS = 1033, 1034
+"""Linux's values, which the `fcntl` module of some Pythons lacks."""
+
 SEALS = 0x0002 | 0x0004
 """F_SEAL_SHRINK and F_SEAL_GROW, which fix the file's size."""
 
@@ -36,21 +39,23 @@ class Segment:
     @classmethod
     def create(cls, nbytes: int, reserve: bool = True) -> Segment:
         """Create zeroed memory, committed now (`reserve`) or on first write. Raises AddressError if unavailable."""
-        if sys.platform != "linux":
+        if not is_available():
             raise AddressError("no shared memory between processes on this system", 'use link = "unix" or "tcp"')
         free = free_bytes()
         if nbytes + KEPT_FREE_BYTES > free:
             what = f"{nbytes / 1e6:.0f} MB of shared memory are needed, and {free / 1e6:.0f} MB of memory are free"
             raise AddressError(what, 'use fewer workers, more memory, or via = "servers" with link = "unix"')
-        fd = os.memfd_create("paceline", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = -1
         try:
+            fd = memfd_create("paceline")
             os.ftruncate(fd, max(nbytes, 1))
-            if reserve:
+            if reserve and hasattr(os, "posix_fallocate"):
                 os.posix_fallocate(fd, 0, max(nbytes, 1))
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
-            return cls(nbytes, f"/proc/{os.getpid()}/fd/{fd}", fd)
+            fcntl.fcntl(fd, F_ADD_SEALS, SEALS)
+            return cls(nbytes, _path_of(fd), fd)
         except OSError as error:
-            os.close(fd)
+            if fd >= 0:
+                os.close(fd)
             raise AddressError(
                 f"cannot share {nbytes / 1e6:.0f} MB of memory: {error.strerror}", 'use link = "unix" or "tcp"'
             ) from None
@@ -65,7 +70,7 @@ class Segment:
         except OSError as error:
             raise AddressError(f"cannot map shared memory at {path}: {error.strerror}", 'use link = "unix"') from None
         try:
-            sealed = sys.platform == "linux" and fcntl.fcntl(fd, fcntl.F_GET_SEALS) & SEALS == SEALS
+            sealed = fcntl.fcntl(fd, F_GET_SEALS) & SEALS == SEALS
         except OSError:
             sealed = False
         if not sealed or os.fstat(fd).st_size != max(nbytes, 1):
@@ -84,6 +89,22 @@ class Segment:
             self._fd = -1
 
     __del__ = close
+
+
+@functools.cache
+def is_available() -> bool:
+    """Return whether the kernel offers sealed anonymous files through /proc. Otherwise processes use sockets."""
+    try:
+        with open(memfd_create("paceline"), "rb") as file:
+            fcntl.fcntl(file, F_ADD_SEALS, SEALS)
+            os.close(os.open(_path_of(file.fileno()), os.O_RDWR))
+    except OSError:
+        return False
+    return True
+
+
+def _path_of(fd: int) -> str:
+    return f"/proc/{os.getpid()}/fd/{fd}"
 
 
 def free_bytes() -> int:

@@ -16,6 +16,7 @@ from torch import Tensor
 from paceline.exchange.common.gradient_changes import SentGradients
 from paceline.exchange.common.optimizer_control import clip_
 from paceline.exchange.groups.base import Group, GroupBroken
+from paceline.model.device_identity import widest_float
 from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import dtype_of, on_gradient
@@ -236,7 +237,7 @@ class GradientReducer:
     @torch.no_grad()
     def measure(self, is_norm: bool) -> Tensor:
         """Return each bucket's L2 norm, or else its sum, which costs less. Neither is finite unless the bucket is."""
-        wide = torch.float32 if self._replica.device.type == "mps" else torch.float64  # MPS has no float64
+        wide = widest_float(self._replica.device)
         found = [torch.linalg.vector_norm(part, dtype=wide) if is_norm else part.sum() for part in self._parts()]
         return torch.stack(found).to(wide) if found else torch.zeros(0, dtype=wide, device=self._replica.device)
 

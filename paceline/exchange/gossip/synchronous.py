@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence, Set
 from functools import lru_cache
 
@@ -11,6 +10,7 @@ from torch import Tensor
 
 from paceline.comm import transport
 from paceline.comm.collectives.gossip_graphs import Graph, Mixing
+from paceline.comm.transport import shared_memory
 from paceline.errors import AddressError, FrameError
 from paceline.exchange.gossip.neighbour_copies import NeighbourCopies
 from paceline.exchange.groups.base import GroupBroken
@@ -54,7 +54,7 @@ class SynchronousGossip:
         self._received: dict[tuple[int, int], tuple[GossipWeights, memoryview | None]] = {}
         ranks = [member.rank for member in members]
         self._mixing: Callable[[int], Mixing] = lru_cache(64)(lambda step: graph.mixing(step, ranks))
-        host = members[position].host if sys.platform == "linux" and not copies.is_compressed else ""
+        host = members[position].host if shared_memory.is_available() and not copies.is_compressed else ""
         neighbours = graph.neighbours(ranks, position)
         self._same_host = {other for other in neighbours if host and members[other].host == host}
         self._peers = PeerLinks(endpoint, generation, position, members, neighbours, TIMEOUT_S)

@@ -19,7 +19,6 @@ from pathlib import Path
 
 import msgspec
 
-import paceline
 from paceline.artifacts import folder_lock
 from paceline.errors import AuthError, Interrupted, JobError, PacelineError, ServerLost
 from paceline.federated.deployment import approved_code, joining, keys, site_file, study_process, wire
@@ -174,14 +173,12 @@ class _Child:
     def __init__(self, assignment: Assignment) -> None:
         self._pipe, theirs = multiprocessing.Pipe()
         self._report = Report("started")
-        home = str(Path(paceline.__file__).parent.parent)
-        path = {"PYTHONPATH": os.pathsep.join(filter(None, [home, os.environ.get("PYTHONPATH")]))}
         with theirs:
             self._pipe.send_bytes(msgspec.json.encode(assignment))  # The key stays off the command line.
             self._process = subprocess.Popen(
                 interpreter.command(study_process.__name__, str(theirs.fileno())),
                 stdin=subprocess.DEVNULL,
-                env=os.environ | path | interpreter.hash_seed_variables(),
+                env=os.environ | interpreter.path_variables() | interpreter.hash_seed_variables(),
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )

@@ -19,7 +19,10 @@ from paceline.errors import OptimizerError
 from paceline.federated.privacy import noise
 from paceline.federated.privacy.accounting import Release
 from paceline.federated.privacy.batches import Batches, SecretSampler
+from paceline.libraries import OPACUS
 from paceline.train.data.loader_views import LoaderView, SamplerProxy
+
+OPACUS.check()
 
 _active: ContextVar[DpSgd | None] = ContextVar("dp_sgd", default=None)
 

@@ -2,16 +2,21 @@
 
 from importlib.util import find_spec
 
+from paceline import libraries
+
 if not (find_spec("accelerate") and find_spec("transformers")):
     raise ModuleNotFoundError(
         "transformers and accelerate are needed: pip install '.[huggingface]' in paceline's clone"
     )
 
-from paceline.integrations.huggingface.accelerator import Accelerator
-from paceline.integrations.huggingface.devices import keep_arguments_on_device
-from paceline.integrations.huggingface.trainer import distributed
-from paceline.train.lockstep import on_assignment
+with libraries.checked(libraries.ACCELERATE, libraries.TRANSFORMERS):
+    from paceline.integrations.huggingface.accelerator import Accelerator
+    from paceline.integrations.huggingface.devices import keep_arguments_on_device
+    from paceline.integrations.huggingface.trainer import distributed
+    from paceline.train.lockstep import on_assignment
 
+libraries.PEFT.check_if_imported()
+libraries.TRL.check_if_imported()
 on_assignment(keep_arguments_on_device)
 
 __all__ = ["Accelerator", "distributed"]

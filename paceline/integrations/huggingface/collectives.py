@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from paceline.errors import ScriptError
 from paceline.integrations.huggingface import process_state
+from paceline.libraries import TORCHMETRICS
 from paceline.log import notice
 from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce
 
@@ -192,6 +193,7 @@ class WorkerAccelerator(accelerate.Accelerator):
     @contextlib.contextmanager
     def _metrics_counted_once(self) -> Iterator[None]:
         """Apply `_counts_once` to torchmetrics, which has no hook that covers all metrics."""
+        TORCHMETRICS.check()
         kind = sys.modules["torchmetrics"].Metric
         original = kind._sync_dist
 

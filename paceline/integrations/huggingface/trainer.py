@@ -21,6 +21,7 @@ from paceline.integrations.huggingface.trainer_files import TrainerFiles
 from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount
 from paceline.integrations.huggingface.trl_metrics import DeferredMetrics
 from paceline.integrations.workers import lockstep_for
+from paceline.libraries import TRL
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
@@ -59,6 +60,7 @@ def distributed(trainer_class: type[T], worker: BaseWorker | None = None, *, div
     if not (isinstance(trainer_class, type) and issubclass(trainer_class, transformers.Trainer)):
         fix = "pass the class, as in distributed(Trainer, worker)(model=model, args=args)"
         raise ScriptError(f"distributed() needs a Trainer class, but got {trainer_class!r}", fix)
+    TRL.check_if_imported()  # The script may have imported it after this package.
     lockstep = lockstep_for("Trainer", worker)
     attributes = {"_lockstep": lockstep, "worker": lockstep.worker, "_divide_evaluation": divide_evaluation}
     return cast(type[T], type(trainer_class.__name__, (DistributedTrainer, trainer_class), attributes))

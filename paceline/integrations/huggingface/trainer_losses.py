@@ -58,7 +58,7 @@ class LossHistory:
     def recent_mean(self) -> float:
         """Return the mean loss of all workers over the steps since the last call."""
         by_worker, self._unlogged = self._lockstep.gather("logging", self._unlogged), []
-        totals = torch.tensor(list(by_worker.values()), dtype=torch.float64).sum(0).tolist()
+        totals = torch.tensor(list(by_worker.values()), dtype=torch.float64, device="cpu").sum(0).tolist()
         means = [loss / weight for loss, weight in totals if weight]
         self._means += means
         return sum(means) / len(means) if means else math.nan

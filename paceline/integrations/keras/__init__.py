@@ -1,5 +1,7 @@
 """Distributed and federated training for Keras 3 on TensorFlow, JAX or PyTorch. See docs/guides/keras.md."""
 
+from paceline import libraries
+
 try:
     import keras  # noqa: F401
 except ModuleNotFoundError as error:
@@ -7,11 +9,12 @@ except ModuleNotFoundError as error:
         f"{error}: pip install '.[keras]' in paceline's clone, and set KERAS_BACKEND to an installed backend"
     ) from error
 
-from paceline.integrations.keras.callback import PacelineCallback
-from paceline.integrations.keras.devices import use_own_device
-from paceline.integrations.keras.mirror import load_weights
-from paceline.integrations.keras.sharding import shard
-from paceline.train.lockstep import on_assignment
+with libraries.checked(libraries.KERAS):
+    from paceline.integrations.keras.callback import PacelineCallback
+    from paceline.integrations.keras.devices import use_own_device
+    from paceline.integrations.keras.mirror import load_weights
+    from paceline.integrations.keras.sharding import shard
+    from paceline.train.lockstep import on_assignment
 
 on_assignment(use_own_device)
 

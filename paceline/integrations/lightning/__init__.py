@@ -2,9 +2,12 @@
 
 from importlib.util import find_spec
 
+from paceline import libraries
+
 if not find_spec("lightning"):
     raise ModuleNotFoundError("Lightning is needed: pip install '.[lightning]' in paceline's clone")
 
-from paceline.integrations.lightning.strategy import LockstepCallback, PacelineStrategy
+with libraries.checked(libraries.LIGHTNING):
+    from paceline.integrations.lightning.strategy import LockstepCallback, PacelineStrategy
 
 __all__ = ["LockstepCallback", "PacelineStrategy"]

@@ -22,6 +22,9 @@ from paceline.integrations.spark import columns, schema, supervised
 from paceline.integrations.spark.driver import launch
 from paceline.integrations.spark.partition import to_tensor
 from paceline.integrations.spark.persistence import ModelReader, Named, Writer
+from paceline.libraries import PYSPARK
+
+PYSPARK.check()
 
 
 class _Stage(

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from paceline.errors import OptimizerError
 from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers.paged import is_page_registry, is_paged, page_state
+from paceline.model.random_states import load_generator
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, from_bytes
 
@@ -174,7 +175,7 @@ class _Decoder:
                 return dtype_of(name)
             case ["generator", state]:
                 generator = current if isinstance(current, torch.Generator) else torch.Generator(self._device)
-                return generator.set_state(self.decode(state))
+                return load_generator(generator, self.decode(state))
             case ["random", state]:
                 source = current if isinstance(current, random.Random) else random.Random()
                 source.setstate(self.decode(state))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,7 @@ def header_reserve(tensors: Mapping[str, Tensor]) -> dict[str, str]:
 
 def start_writeback(path: Path) -> None:
     """Let the kernel write a file to disk during training, so that syncing it later takes no time."""
-    if sys.platform == "linux":
+    if hasattr(os, "posix_fadvise"):
         with contextlib.suppress(OSError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 

@@ -256,4 +256,4 @@ def _reduce_shards(func: Any, tensor: WholeTensor, args: Any, kwargs: dict[str, 
     own = func(local, *args).item() if local is not None and local.numel() and layout.is_primary else None
     parts = [each for each in layout.mesh.all_gather(f"reading {source.name}", own) if each is not None]
     total: Tensor = func(torch.tensor(parts, dtype=torch.float64, device="cpu"), *args)
-    return total.to(tensor.device, tensor.dtype)
+    return total.to(tensor.dtype).to(tensor.device)

@@ -12,16 +12,15 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import IO, Literal
 
-import paceline
 from paceline.comm.transport import connect
 from paceline.costs.hardware import Link
 from paceline.errors import AddressError, TimedOut
 from paceline.plan.measure.echo_server import END, HEAD, IDLE_TIMEOUT_S, MAX_BYTES, PING, SINK, recv_exact
 from paceline.plan.measure.link_curve import PAYLOADS_BYTES, curve
 from paceline.plan.measure.timing import Sample, repeat, spread, summarise
+from paceline.runtime.process.interpreter import path_variables
 
 START_S = 15.0
 CONNECT_S = 5.0
@@ -163,8 +162,7 @@ def _local_echo_server(address: str) -> Iterator[socket.socket]:
 
 def child_environment() -> dict[str, str]:
     """Return an environment in which a subprocess imports this same paceline."""
-    paths = [str(Path(paceline.__file__).absolute().parents[1]), os.environ.get("PYTHONPATH")]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    return os.environ | path_variables()
 
 
 def _line(pipe: IO[bytes]) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Mapping
 
 from paceline.runtime.cluster import launcher_environment
@@ -12,7 +11,7 @@ from paceline.runtime.cluster import launcher_environment
 
 def job_cpus(variables: Mapping[str, str]) -> set[int]:
     """Return the CPUs of all ranks on this host, or an empty set unless this rank is bound to only some of them."""
-    if sys.platform == "linux":
+    if hasattr(os, "sched_getaffinity"):
         with contextlib.suppress(OSError, ValueError):
             cpus: set[int] = set()
             if launcher_environment.is_mpi_rank(variables):

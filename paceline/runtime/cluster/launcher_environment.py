@@ -7,7 +7,6 @@ import os
 import re
 import socket
 import struct
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -172,7 +171,7 @@ def _mpi_job_id(variables: Mapping[str, str], is_one_host: bool) -> str:
     """Return an id that all ranks of this job share, or "". MPICH's Hydra sets none, but its proxy, which starts all
     ranks of a host, can be identified through the PMI socket."""
     ids = [variables.get(name) for name in JOB_IDS]
-    if sys.platform == "linux" and is_one_host and variables.get("PMI_FD", "").isdecimal():
+    if hasattr(socket, "SO_PEERCRED") and is_one_host and variables.get("PMI_FD", "").isdecimal():
         file = int(variables["PMI_FD"])
         with contextlib.suppress(OSError), socket.fromfd(file, socket.AF_UNIX, socket.SOCK_STREAM) as pmi:
             proxy, _, _ = struct.unpack("3i", pmi.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))

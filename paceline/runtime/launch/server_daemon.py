@@ -145,7 +145,7 @@ def _socket_name(owner: int) -> str:
 
 
 def _is_same_user(sock: socket.socket) -> bool:
-    if sys.platform != "linux":
+    if not hasattr(socket, "SO_PEERCRED"):
         return False
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return bool(struct.unpack("3i", credentials)[1] == os.getuid())
@@ -196,7 +196,7 @@ def wait_for_exit(pid: int) -> None:
 def main(control: socket.socket) -> int:
     """Serve the requested run, and return the exit code."""
     task = msgspec.msgpack.decode(control_socket.receive(control)[0], type=Task)
-    if sys.platform == "linux" and task.cpus:
+    if hasattr(os, "sched_setaffinity") and task.cpus:
         with contextlib.suppress(OSError):
             os.sched_setaffinity(0, task.cpus)
     within_s = SAVE_S if any(jobs.job(**task.job).saves) else SHUTDOWN_S

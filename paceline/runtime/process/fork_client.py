@@ -151,14 +151,13 @@ def _start() -> ForkServer:
 
 def _inherited() -> Any:
     """Return the state that children inherit and that libraries may read at import time."""
-    if sys.platform != "linux":
-        raise OSError("the fork server needs Linux")
     kinds = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
     mask = os.umask(0)
     os.umask(mask)
     changes = {"PYTEST_CURRENT_TEST"}  # differs for each test
     variables = frozenset((key, value) for key, value in os.environ.items() if key not in changes)
-    return variables, mask, tuple(os.sched_getaffinity(0)), tuple(resource.getrlimit(kind) for kind in kinds)
+    cpus = tuple(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else ()
+    return variables, mask, cpus, tuple(resource.getrlimit(kind) for kind in kinds)
 
 
 def _forget() -> None:

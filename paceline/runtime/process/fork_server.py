@@ -10,10 +10,12 @@ import os
 import signal
 import socket
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from paceline.posix import memfd_create
 from paceline.runtime.process import control_socket, entry_point, setup
 
 DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dri", "/dev/accel")
@@ -25,7 +27,7 @@ def main(requests: socket.socket) -> int:
         raise OSError("the fork server needs Linux")
     setup.die_with_parent()
     gc.disable()  # Collection would take a quarter of the import time, and find little.
-    collect_output(os.memfd_create("output"))
+    collect_output(output_file())
     warm_up()
     while True:
         name, arguments, files = serve(requests)
@@ -38,7 +40,7 @@ def main(requests: socket.socket) -> int:
             return entry_point.main(socket.socket(fileno=control))
         setup.die_with_parent()
         requests = socket.socket(fileno=files[0])
-        collect_output(os.memfd_create("output"))
+        collect_output(output_file())
         import_all(*arguments)
 
 
@@ -123,6 +125,15 @@ def can_fork() -> bool:
     """Forking is safe only with a single thread and no open accelerator."""
     files = [os.readlink(entry) for entry in Path("/proc/self/fd").iterdir() if entry.is_symlink()]
     return len(os.listdir("/proc/self/task")) == 1 and not any(f.startswith(DEVICES) for f in files)
+
+
+def output_file() -> int:
+    """Return the descriptor of a file without a name, in memory if the kernel allows."""
+    try:
+        return memfd_create("output")
+    except OSError:
+        with tempfile.TemporaryFile() as file:
+            return os.dup(file.fileno())
 
 
 def collect_output(file: int) -> None:

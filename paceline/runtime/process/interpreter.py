@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import site
 import subprocess
 import sys
 from pathlib import Path
@@ -30,10 +31,24 @@ def hash_seed_variables() -> dict[str, str]:
     return {"PYTHONHASHSEED": seed if seed.isdigit() else "0"}
 
 
+def path_variables() -> dict[str, str]:
+    """Return the variables with which a child imports this paceline, and the libraries that PYTHONPATH selects.
+
+    paceline's folder may be site-packages, so it precedes the user's folders only if they hold another paceline.
+    """
+    home, given = Path(paceline.__file__).absolute().parents[1], os.environ.get("PYTHONPATH", "")
+    folders = given.split(os.pathsep) if given else []
+    sites = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    searched = [*folders, *([] if sys.flags.no_site else [*sites, *site.getsitepackages()])]
+    first = next((each for each in searched if os.path.isfile(Path(each, "paceline", "__init__.py"))), None)
+    if first == str(home):
+        return {}
+    is_hidden = first is not None and first in folders and Path(first).resolve() != home.resolve()
+    return {"PYTHONPATH": os.pathsep.join([str(home), *folders] if is_hidden else [*folders, str(home)])}
+
+
 def environment(threads: int) -> dict[bytes, bytes]:
-    home = str(Path(paceline.__file__).parent.parent)
-    path = os.pathsep.join(filter(None, [home, os.environ.get("PYTHONPATH", "")]))
-    ours = {LAUNCHED: "1", "PYTHONUNBUFFERED": "1", "PYTHONPATH": path} | dict.fromkeys(THREADS, str(threads))
+    ours = {LAUNCHED: "1", "PYTHONUNBUFFERED": "1"} | path_variables() | dict.fromkeys(THREADS, str(threads))
     ours |= {"PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:backslashreplace"}
     ours |= hash_seed_variables()
     if "JE_ARROW_MALLOC_CONF" not in os.environ:

@@ -183,8 +183,8 @@ class MachineGroup(GroupLifetime):
         Unwinding the script would run its `finally` blocks, which might save the untrained model over the trained one.
         """
         self._is_idle = True
-        if self.mesh.device.type != "cpu":
-            torch.accelerator.empty_cache()
+        if hasattr(module := torch.get_device_module(self.mesh.device), "empty_cache"):
+            module.empty_cache()  # `torch.accelerator.empty_cache` fails on MPS before PyTorch 2.13.
         self._idle_until(lambda: False, f"machine {own}")  # After a failure, another thread exits.
 
     def _idle_until(self, is_needed: Callable[[], bool], name: str) -> None:

@@ -6,7 +6,6 @@ import contextlib
 import multiprocessing
 import os
 import signal
-import sys
 import threading
 from multiprocessing import resource_tracker
 from multiprocessing.context import BaseContext, SpawnContext, SpawnProcess
@@ -18,7 +17,9 @@ defers_sigterm = threading.Event()
 def protected(context: BaseContext | None) -> BaseContext | None:
     """Return a replacement for a loader's `multiprocessing_context`. Forked processes need none: a hook covers them."""
     method = context.get_start_method() if context else multiprocessing.get_start_method(allow_none=True)
-    return _SpawnContext() if defers_sigterm.is_set() and method == "spawn" and sys.platform == "linux" else context
+    return (
+        _SpawnContext() if defers_sigterm.is_set() and method == "spawn" and hasattr(signal, "sigwaitinfo") else context
+    )
 
 
 class _SpawnProcess(SpawnProcess):
@@ -43,9 +44,9 @@ class _SpawnContext(SpawnContext):
 def forward_sigterm() -> None:
     """Pass this process's SIGTERMs on to its parent. A SIGTERM from the parent still ends it.
 
-    The signal is blocked instead of handled, because DataLoader replaces handlers. Only Linux reports the sender.
+    The signal is blocked instead of handled, because DataLoader replaces handlers. macOS does not report the sender.
     """
-    if sys.platform == "linux":
+    if hasattr(signal, "sigwaitinfo"):
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         parent = getattr(multiprocessing.parent_process(), "pid", 0)
 

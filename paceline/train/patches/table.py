@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from paceline.exchange.common.gradient_changes import forget_watched
+from paceline.libraries import TORCH
 from paceline.model import dirty_tracking
 from paceline.train.patches import (
     backward_passes,
@@ -99,7 +100,11 @@ _workers: Counter[bool] = Counter()
 
 @contextmanager
 def applied(enabled: bool = True) -> Iterator[None]:
-    """Keep PyTorch patched, if `enabled`, during one worker's life."""
+    """Keep PyTorch patched, if `enabled`, during one worker's life. Raises VersionError if a target is missing."""
+    TORCH.check()
+    for path in PATCHES if enabled else ():
+        owner, _, name = path.rpartition(".")
+        TORCH.require({owner: name})
     try:
         _count(enabled, +1)
         yield

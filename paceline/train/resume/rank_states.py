@@ -56,7 +56,9 @@ def select(state: State, layout: RankLayout, device: torch.device | None) -> tup
             _check_kept(state["parts"], of_rank(rank)["parts"], shares_batch, saved)
     index = layout.rank // layout.tensor % layout.fsdp
     chosen = of_rank(index * saved.tensor if index < saved.fsdp else 0)
-    chosen["parts"]["random"].pop("devices", None)  # the ranks are on other devices now
+    # Older checkpoints list random states by device index, and the ranks are on other devices now. The states in
+    # "devices_from_current" follow a rank to any device.
+    chosen["parts"]["random"].pop("devices", None)
     chosen["place"]["began"].pop("devices", None)
     (chosen["place"]["ahead"] or {}).pop("devices", None)
     return chosen, index < saved.fsdp

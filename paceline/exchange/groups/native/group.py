@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from paceline.comm.collectives import Tree, by_location, direct, halving, hierarchical, ring, widths
+from paceline.comm.transport import shared_memory
 from paceline.exchange.groups.native.peer_links import Member, PeerEndpoint, PeerLinks
 from paceline.exchange.groups.native.shared_memory_allreduce import SharedMemoryAllReduce
 from paceline.exchange.groups.native.socket_allreduce import SocketAllReduce
@@ -41,12 +41,12 @@ class NativeGroup:
     ) -> None:
         self.rank, self.size, self.device = rank, len(members), torch.device("cpu")
         hosts = [member.host or f"that of {index}" for index, member in enumerate(members)]
-        is_one_host = sys.platform == "linux" and self.size > 1 and len(set(hosts)) == 1
+        is_one_host = shared_memory.is_available() and self.size > 1 and len(set(hosts)) == 1
         places = zip(racks, hosts, strict=True) if racks else zip(hosts)
         tree = by_location(dict(enumerate(places)))
         partners = (range(self.size) if rank == 0 else [0]) if is_one_host else _partners(tree, rank)
         self._peers = PeerLinks(endpoint, generation, rank, members, set(partners) - {rank}, timeout_s)
-        near = {i for i, host in enumerate(hosts) if host == hosts[rank] and i != rank and sys.platform == "linux"}
+        near = {i for i, host in enumerate(hosts) if host == hosts[rank] and i != rank and shared_memory.is_available()}
         self._reducer = (
             SharedMemoryAllReduce(self._peers, self.size)
             if is_one_host

@@ -12,7 +12,6 @@ import hashlib
 import hmac
 import os
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
@@ -202,12 +201,18 @@ class PeerConnection:
 
 def _limit_silence(sock: socket.socket) -> None:
     """Let the kernel notice a lost route, and keep an idle link's entry in NAT tables. Peers send no heartbeats."""
-    if sys.platform == "linux" and sock.family != socket.AF_UNIX:
+    options = {
+        "TCP_KEEPIDLE": SILENCE_S // 2,
+        "TCP_KEEPALIVE": SILENCE_S // 2,  # macOS's name for it
+        "TCP_KEEPINTVL": SILENCE_S // 10,
+        "TCP_USER_TIMEOUT": 1000 * SILENCE_S,
+    }
+    if sock.family != socket.AF_UNIX:
         with contextlib.suppress(OSError):  # The first read reports a connection that was reset.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENCE_S // 2)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENCE_S // 10)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * SILENCE_S)
+            for name, value in options.items():
+                if hasattr(socket, name):
+                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 class PeerLinks:
