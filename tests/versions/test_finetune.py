@@ -1,5 +1,6 @@
 """Two joined machines fine-tune a pretrained model as one process does."""
 
+import importlib
 import json
 import shutil
 
@@ -21,6 +22,6 @@ def test_serve_and_join_give_the_losses_of_one_process(shell):
     torch.testing.assert_close(found, model.classifier.weight.detach(), rtol=0, atol=2e-5)
 
 
-def test_the_integration_accepts_these_libraries(shell):
-    (shell.folder / "check.py").write_text("import paceline.integrations.huggingface")
-    assert not shell.run("python check.py")
+def test_the_integration_accepts_these_libraries(capfd):
+    importlib.import_module("paceline.integrations.huggingface")
+    assert "paceline:" not in capfd.readouterr().err

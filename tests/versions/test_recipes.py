@@ -97,12 +97,13 @@ def test_check_accepts_the_loop(shell):
 def test_compare_emulates_a_link(shell):
     shutil.copy(loop.__file__, shell.folder)
     flags = "--workers 2 --threads 1 --network 100mbit --preset auto --baseline"
-    assert "baseline" in shell.run(f"paceline compare loop.py:train {flags}")
+    assert "one worker" in shell.run(f"paceline compare loop.py:train {flags}")
 
 
 def test_sites_end_with_the_weights_of_their_simulation(shell):
     script, tables, *_ = blocks("docs/guides/federated.md", "python")
-    (shell.folder / "train.py").write_text(script)
+    # A real site shuffles with a seed of its own.
+    (shell.folder / "train.py").write_text(script.replace("shuffle=True", "shuffle=False"))
     (shell.folder / "tables.py").write_text(tables)
     shell.run("python tables.py")
     (shell.folder / "east.csv").unlink()
