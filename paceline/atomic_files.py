@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from pathlib import Path
 
 from paceline.errors import JobError, SaveError
 
-MAX_PRIVATE_BYTES = 4096
+MAX_PRIVATE_BYTES = 16384
 
 ARCHIVE = "frozen.safetensors"
 """The file with a run's initial frozen parameters and buffers."""
@@ -66,7 +67,8 @@ def read_private(path: Path, what: str) -> str:
     """Read a small secret, which errors call `what`. Raises JobError if it is missing, empty or not private."""
     try:
         with path.open("rb") as file:
-            mode, text = os.fstat(file.fileno()).st_mode, file.read(MAX_PRIVATE_BYTES).decode().strip()
+            mode, data = os.fstat(file.fileno()).st_mode, file.read(MAX_PRIVATE_BYTES)
+        text = data.decode(json.detect_encoding(data)).strip()  # Editors and PowerShell add a mark, or write UTF-16.
     except (OSError, UnicodeError) as error:
         raise JobError(f"cannot read {what} in {str(path)!r}: {error}", f"give the file that holds {what}") from None
     if not text:

@@ -139,6 +139,10 @@ class StopRequested(Interrupted):
     exit_code = 130
 
 
+class SiteStopped(Interrupted):
+    """SIGTERM has ended a site of a federation. That is its normal end, because its state is always on disk."""
+
+
 class LeftOffline(Interrupted):
     """A signal has ended a joined worker while it was trying to reconnect to its run."""
 

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.text import Text
 
 from paceline.cli.commands import app
-from paceline.errors import JobError, PacelineError, SettingWarning, StopRequested, Suspended
+from paceline.errors import JobError, PacelineError, SettingWarning, SiteStopped, StopRequested, Suspended
 from paceline.user_input import canonical
 
 OWN_FLAGS = {
@@ -67,7 +67,7 @@ def run(argv: Sequence[str]) -> int:
 
             Console().print(settings_help.shown())
         return result if isinstance(result, int) else 0
-    except (Suspended, StopRequested) as saved:
+    except (Suspended, StopRequested, SiteStopped) as saved:
         Console(stderr=True).print(Text(f"paceline: {saved}"), soft_wrap=True)
         return saved.exit_code
     except PacelineError as error:

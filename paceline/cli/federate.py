@@ -152,6 +152,8 @@ def serve(
     table, unused = _read(file), ("data", "argv", *field_types(Options))
     settings = {key: value for key, value in table.items() if key not in unused} | flags
     settings |= _merged(settings, resume, args=args, schedule=schedule)
+    if settings.get("args") and not (args or enrolment or resume or settings.keys() & {"schedule", "enrolment"}):
+        settings.setdefault("check", None)  # A file's args may be meant for its simulation only.
     own = {"listen": listen, "address": address, "lease_s": lease_s, "max_model_bytes": max_model_bytes}
     own |= {"sites": ",".join(sites or ()), "resume": resume, "timeout_s": timeout_s}
     own |= {"enrolment": enrolment, "script": script}

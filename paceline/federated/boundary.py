@@ -1,7 +1,7 @@
 """The site boundary: which tasks a client accepts, and what it may send. `Site.handle` passes everything through it.
 
 In the check, a client sends its declaration, the hashes of its script and frozen layers, and the shapes of its model.
-It then sends the statistics that its script asks for, its updates with their weight and its privacy ledger, the
+It then sends the statistics that its script asks for, its updates with their weight, `Traits` and privacy ledger, the
 metrics that its script declares, and the class of an error. One client also sends the untrained model, if the server
 has none. Secure aggregation adds public keys and shares of mask secrets.
 """
@@ -32,7 +32,7 @@ ANSWERS: dict[type[m.Message], tuple[type[m.Message], ...]] = {
     m.RequestShares: (m.Shares,),
     m.Unmask: (m.Revealed,),
 }
-"""The messages that may answer each of the server's, besides `Failure`."""
+"""The messages that may answer each of the server's, besides `Failure` and `WantsCheck`."""
 
 LOCAL_WORK = ("local_epochs", "local_steps", "algorithm", "codec", "local_layers")
 """The settings that change what a site computes. With `strict`, they need a rule to differ from their defaults."""
@@ -68,7 +68,7 @@ class Limits:
         share_statistics: Whether the site contributes to `worker.statistics`, which has no noise. By default it does,
             unless `max_epsilon` is set.
         allow: What the server may choose, by setting or script argument, as {"rounds": "1..100", "args.lr": "0..0.1",
-            "algorithm": ["fedavg", "fedprox:*"]}. The server's script arguments are refused unless they are listed.
+            "algorithm": ["fedavg", "fedprox:*"]}. A script argument of the server is used only if it is listed.
         strict: Also refuse `local_epochs`, `local_steps`, `algorithm`, `codec` and `local_layers` unless they are
             listed or have their defaults.
 
@@ -105,6 +105,12 @@ class Limits:
             if not str(name).startswith("args.") and name not in (known := list(Settings().for_clients())):
                 raise JobError(f"allow has {name!r}", f"{nearest(str(name), known)} A script argument is args.{name}")
             allowed.parse(name, rule)
+
+
+def ignored_args(task: m.Task, limits: Limits, own_args: Collection[str]) -> tuple[str, ...]:
+    """Return the server's arguments to leave out instead of refusing them: all, with neither a rule nor a check."""
+    is_lenient = task.can_opt_in and not (limits.allow or limits.strict)
+    return tuple(name for name in task.args if name not in own_args) if is_lenient else ()
 
 
 def admit(task: m.Task, settings: Settings, limits: Limits, own_args: Collection[str] = ()) -> None:

@@ -30,6 +30,8 @@ LedgerRows = list[tuple[Annotated[float, Meta(ge=0, le=1e300)], Annotated[float,
 Ledgers = dict[Name, tuple[LedgerRows, LedgerRows]]
 """The example-level and client-level ledgers of each folder that a site has had, by a random id of that folder."""
 
+Adapter = Annotated[str, Meta(max_length=1 << 20)]
+
 ALIGNMENT_BYTES = 16
 MAX_DETAIL = 500
 MAX_ELEMENTS = 2**48
@@ -71,6 +73,22 @@ class Notice(Struct, frozen=True):
     is_refusal: bool = False
 
 
+class Traits(Struct, frozen=True, forbid_unknown_fields=True):
+    """What an update says about its site's script and limits. None of it depends on the site's rows.
+
+    Attributes:
+        has_budget: Whether training spends a privacy budget of the site's own.
+        keeps_state: Whether the script has called `worker.keep`.
+        digests: In a study without a check, the hashes of the "script", "function", "adapter" and "frozen" layers.
+        ignored_args: The names of the server's arguments that the site has left out, because it has no rule for them.
+    """
+
+    has_budget: bool = False
+    keeps_state: bool = False
+    digests: dict[Name, Name] = {}
+    ignored_args: tuple[str, ...] = ()
+
+
 class Message(Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     """Base of every message. Each subclass names its wire `tag`."""
 
@@ -95,6 +113,7 @@ class Task(Message, frozen=True):
         ledgers: The server's copy of this client's ledgers. It can only add to the client's own.
         local_from: If the run only evaluates an earlier run's model, that run and this client's `accepted` in it.
         notices: What the server has not used of this client's earlier answers.
+        can_opt_in: Whether the study has no check, and gets one if the client answers `WantsCheck`.
     """
 
     settings: dict[str, Any]
@@ -113,6 +132,7 @@ class Task(Message, frozen=True):
     ledgers: Ledgers = {}
     local_from: tuple[str, int] | None = None
     notices: tuple[Notice, ...] = ()
+    can_opt_in: bool = False
 
 
 class Check(Task, frozen=True, tag="check"):
@@ -165,6 +185,12 @@ class Finish(Task, frozen=True, tag="finish"):
     best_round: int = 0
 
 
+class WantsCheck(Message, frozen=True, tag="wants_check"):
+    """The script has stopped at `declare` or at a statistic, in a task with `can_opt_in`."""
+
+    round: int
+
+
 class Description(Message, frozen=True, tag="description"):
     """What must be the same at all sites. None of it depends on the batch of the dry run.
 
@@ -186,7 +212,7 @@ class Description(Message, frozen=True, tag="description"):
     query: Query | None = None
     tensors: dict[str, Name] = {}
     frozen: dict[str, Name] = {}
-    adapter: Annotated[str, Meta(max_length=1 << 20)] = ""
+    adapter: Adapter = ""
     own_args: tuple[str, ...] = ()
     has_budget: bool = False
     has_other_rows: bool = False
@@ -209,12 +235,14 @@ class Initial(Message, frozen=True, tag="initial"):
         buffers: The names of the buffers among them.
         aliases: Maps each further name of a tied tensor to its name in `weights`.
         frozen: The hash of the frozen parameters.
+        adapter: The configuration of a PEFT adapter, as JSON.
     """
 
     weights: Tensors
     buffers: tuple[str, ...] = ()
     aliases: dict[str, str] = {}
     frozen: str = ""
+    adapter: Adapter = ""
 
 
 class Update(Message, frozen=True, tag="update"):
@@ -237,6 +265,7 @@ class Update(Message, frozen=True, tag="update"):
     metrics: Metrics = {}
     epsilon: float = inf
     ledgers: Ledgers = {}
+    traits: Traits = Traits()
 
 
 class Evaluation(Message, frozen=True, tag="evaluation"):
@@ -290,6 +319,7 @@ class MaskedUpdate(Message, frozen=True, tag="masked_update"):
     words: Tensor
     epsilon: float = inf
     ledgers: Ledgers = {}
+    traits: Traits = Traits()
 
 
 class Unmask(Message, frozen=True, tag="unmask"):
@@ -308,7 +338,8 @@ class Revealed(Message, frozen=True, tag="revealed"):
 
 SecureRequest = RequestKeys | RequestShares | Unmask
 ToSite = Check | Summarize | Initialize | Train | Evaluate | Finish | SecureRequest
-ToServer = Description | Sums | Initial | Update | Evaluation | Failure | Keys | Shares | MaskedUpdate | Revealed
+SecureAnswer = Keys | Shares | MaskedUpdate | Revealed
+ToServer = WantsCheck | Description | Sums | Initial | Update | Evaluation | Failure | SecureAnswer
 
 
 def pack(message: Message) -> tuple[bytes, list[memoryview]]:

@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import hashlib
 import math
-from collections import defaultdict
-from collections.abc import Iterable, Sized
+import threading
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sized
+from dataclasses import dataclass
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from paceline.errors import DataError
+
+Method = Literal["by_label", "sequential"]
+
+MAX_RECENT_ROWS = 2_000_000
+NAME_THE_METHOD = 'pass method="sequential" to partitions.dirichlet'
+REDRAWN = (
+    'this run has dirichlet = "sequential", so the lists from partitions.dirichlet are redrawn. If its data is a copy '
+    f"that was made from them, such as x[rows], {NAME_THE_METHOD}"
+)
 
 
 def iid(examples: int | Sized, clients: int, *, seed: int = 0) -> list[list[int]]:
@@ -37,12 +50,18 @@ def iid(examples: int | Sized, clients: int, *, seed: int = 0) -> list[list[int]
 
 
 def dirichlet(
-    labels: Iterable[Any], clients: int, alpha: float = 0.5, *, min_size: int = 1, seed: int = 0
+    labels: Iterable[Any],
+    clients: int,
+    alpha: float = 0.5,
+    *,
+    min_size: int = 1,
+    seed: int = 0,
+    method: Method | None = None,
 ) -> list[list[int]]:
     """Divide each class among the clients in shares drawn from Dirichlet(alpha), which skews labels and sizes.
 
-    A class's shares depend on its label and `seed`, but not on the rows. With one seed, a training set and its test
-    set therefore give each client the same mix of classes.
+    By default, a class's shares depend on its label and `seed`, but not on the rows. With one seed, a training set and
+    its test set therefore give each client the same mix of classes.
 
     Args:
         labels: The class of each row.
@@ -50,24 +69,45 @@ def dirichlet(
         alpha: The concentration. At 0.1 a client has few classes, and at 100 the split is almost IID.
         min_size: The fewest rows of a client. A smaller client takes rows from the largest, so no draw is repeated.
         seed: The seed of the split.
+        method: "by_label" is described above. "sequential" draws all shares and rows from one generator, so they also
+            depend on the order and number of the rows. The default is the federation's setting `dirichlet`.
 
     Returns:
         Each client's row indices, in random order.
 
     Raises:
-        DataError: `alpha` is not positive, a label is missing, or there are too few rows for `min_size`.
+        DataError: `alpha` or `method` is invalid, a label is missing, or there are too few rows for `min_size`.
     """
     classes = _group(labels, "labels")
     _check_counts(examples=sum(map(len, classes.values())), clients=clients, min_size=min_size, seed=seed)
     if not (isinstance(alpha, Real) and 0 < alpha < math.inf):
         raise DataError(f"alpha = {alpha!r}", "give a finite number above 0")
+    if method not in (None, "by_label", "sequential"):
+        raise DataError(f"method = {method!r}", 'give "by_label" or "sequential"')
+    keyed = [(_key(label, rows), np.array(rows)) for label, rows in classes.items()]
+    draw = functools.partial(_draw, keyed, clients, alpha, min_size, seed)
+    if method or _Default.users:
+        return draw(method or "sequential")
+    recent.append(Split(draw, tuple(partitions := draw("by_label"))))
+    while len(recent) > 2 and sum(sum(map(len, each.lists)) for each in list(recent)) > MAX_RECENT_ROWS:
+        recent.popleft()
+    return partitions
+
+
+def _draw(
+    classes: list[tuple[int, np.ndarray]], clients: int, alpha: float, min_size: int, seed: int, method: Method
+) -> list[list[int]]:
     generator = np.random.default_rng(seed)
     partitions: list[list[int]] = [[] for _ in range(clients)]
-    for key, rows in sorted((_key(label, rows), rows) for label, rows in classes.items()):
-        shares = np.random.default_rng([seed, key]).dirichlet(np.full(clients, alpha))
-        # Evenly spaced points give each client its share to within one row.
-        points = (generator.permutation(len(rows)) + generator.random()) / len(rows)
-        for row, owner in zip(rows, shares.cumsum()[:-1].searchsorted(points, "right"), strict=True):
+    for key, members in classes if method == "sequential" else sorted(classes, key=lambda each: (each[0], each[1][0])):
+        if method == "sequential":
+            owners = generator.choice(clients, len(members), p=generator.dirichlet(np.full(clients, alpha)))
+        else:
+            shares = np.random.default_rng([seed, key]).dirichlet(np.full(clients, alpha))
+            # Evenly spaced points give each client its share to within one row.
+            points = (generator.permutation(len(members)) + generator.random()) / len(members)
+            owners = shares.cumsum()[:-1].searchsorted(points, "right")
+        for row, owner in zip(members.tolist(), owners, strict=True):
             partitions[owner].append(row)
     sizes = np.array([len(rows) for rows in partitions])
     for client, rows in enumerate(partitions):
@@ -95,6 +135,54 @@ def by_id(ids: Iterable[Any]) -> dict[Any, list[int]]:
     {'oslo': [0, 2], 'lima': [1]}
     """
     return _group(ids, "ids")
+
+
+@dataclass
+class Split:
+    """The lists that a call of `dirichlet` without a `method` has returned, and the function that has drawn them."""
+
+    draw: Callable[[Method], list[list[int]]]
+    lists: tuple[list[int], ...]
+
+    @functools.cached_property
+    def sequential(self) -> list[list[int]]:
+        return self.draw("sequential")
+
+
+recent: deque[Split] = deque(maxlen=64)
+"""A program draws its partitions before it names the run to resume, which may have been started with other ones."""
+
+
+class _Default:
+    """The process's state inside `by_default`. Sites in threads share it, as they share the script's lists."""
+
+    lock = threading.Lock()
+    users = 0
+    replaced: tuple[tuple[list[int], list[int]], ...] = ()
+
+
+@contextlib.contextmanager
+def by_default(method: Method) -> Iterator[None]:
+    """Apply a federation's `dirichlet` setting during the block: to new calls, and in place to the `recent` lists."""
+    if method == "by_label":
+        yield
+        return
+    with _Default.lock:
+        if not _Default.users:
+            pairs = [pair for each in recent for pair in zip(each.lists, each.sequential, strict=True)]
+            _Default.replaced = tuple((rows, rows[:]) for rows, _ in pairs)
+            for rows, sequential in pairs:
+                rows[:] = sequential
+        _Default.users += 1
+    try:
+        yield
+    finally:
+        with _Default.lock:
+            _Default.users -= 1
+            if not _Default.users:
+                for rows, original in _Default.replaced:
+                    rows[:] = original
+                _Default.replaced = ()
 
 
 def _group(values: Iterable[Any], name: str) -> dict[Any, list[int]]:

@@ -41,6 +41,12 @@ BEST = "best.safetensors"
 ADAPTERS = {WEIGHTS: "adapter", BEST: "best-adapter"}
 SIMULATION = "simulation.json"
 
+EARLIER_BEHAVIOUR: dict[str, dict[str, Any]] = {
+    "max_attempts": {"same_script": False, "on_void": "skip", "dirichlet": "sequential"},
+    "on_void": {"on_void": "pause"},
+}
+"""The settings that reproduce each earlier release, oldest first, by a key that its `federation.toml` lacks."""
+
 
 class RunFolder(Journal):
     """An open, locked run folder. Use `create` or `reopen` in a `with` statement.
@@ -75,9 +81,7 @@ class RunFolder(Journal):
         path = Path(path).expanduser().absolute()
         if not (path / SETTINGS).is_file():
             raise JobError(f"{path} has no {SETTINGS}", "give the run folder of a federation")
-        before = Settings.load(path / SETTINGS)
-        if "same_script" not in read_toml(path / SETTINGS, "federation file"):  # Its sites could choose their scripts.
-            before = before.replace(same_script=False)
+        before = stored_settings(path)
         settings = before.replace(**changes)
         _check_resumable(before, settings)
         pause_s = time.time() - (path / EVENTS).stat().st_mtime if (path / EVENTS).exists() else 0.0
@@ -145,6 +149,13 @@ class RunFolder(Journal):
                 adapter.write(self.path / ADAPTERS[file], state.adapter, tensors)
             except SaveError as error:
                 notice(f"the server has written no PEFT adapter: {error}")
+
+
+def stored_settings(folder: Path) -> Settings:
+    """Return the settings with which a run resumes as its release meant it. Raises JobError."""
+    table = read_toml(folder / SETTINGS, "federation file")
+    earlier = next((changes for key, changes in EARLIER_BEHAVIOUR.items() if key not in table), {})
+    return Settings.load(folder / SETTINGS, **{key: value for key, value in earlier.items() if key not in table})
 
 
 def _make_folder(settings: Settings) -> Path:

@@ -47,10 +47,10 @@ class Settings:
     """The number of simulated clients, or of sites that must connect before round 1."""
     rounds: int = 10
     """The number of rounds to apply. With 0, the sites only compute statistics and evaluate the initial model."""
-    check: bool = True
-    """Before round 1, compare the sites' declarations and models, and dry-run one batch at each."""
-    same_script: bool = True
-    """Require the same script at all sites."""
+    check: bool | None = None
+    """Compare and dry-run the sites before round 1. By default, if the script calls `declare` or pools statistics."""
+    same_script: bool | None = None
+    """Require the same script at all sites. By default a checked study does, and any other warns of a difference."""
     clients_per_round: int = 0
     """The cohort size, or its expectation with Poisson sampling. 0 selects all connected clients."""
     sampling: Literal["fixed", "poisson"] = "fixed"
@@ -59,8 +59,10 @@ class Settings:
     """The fewest valid updates with which a round changes the model."""
     deadline_s: float = 0.0
     """The time after which a client counts as a dropout of its round. With 0, only `serve`'s `timeout_s` applies."""
+    on_void: Literal["auto", "pause", "skip"] = "auto"
+    """For a round that cannot be applied: retry and then pause, or skip it at once. "auto" retries, and then skips."""
     max_attempts: int = 20
-    """The most attempts at one round before the run pauses. A site's repeated error pauses it sooner."""
+    """The most attempts at one round. With any other value, as in a checked study, `on_void = "auto"` pauses."""
     rejoin_s: float = 20.0
     """How long the next round waits for a site that has disconnected, if all sites take part in every round."""
     local_epochs: int = 0
@@ -111,6 +113,8 @@ class Settings:
     """A safetensors file or run folder to start from, with that run's statistics. By default a client supplies them."""
     seed: int = 0
     """The seed of client sampling and local training. Privacy noise and masks never depend on it."""
+    dirichlet: Literal["by_label", "sequential"] = "by_label"
+    """The method of the script's calls of `partitions.dirichlet` that name none."""
     name: str = ""
     """The name of the run folder; by default the time and the algorithm."""
     runs: str = "runs"

@@ -5,6 +5,7 @@ only ever listened on loopback, because they are a part of the stored format.
 """
 
 import contextlib
+import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -25,6 +26,16 @@ STUDY = {"sites": STUDY_SITES, "local_layers": ["2.*"], "minimize": "loss", "sch
 SIMULATION = {"rounds": 6, "min_clients": 3, "dropout": 0.25}
 """Some rounds of this simulation need a second attempt, before and after its pause in round 4."""
 NOISE_MULTIPLIER = 5.0
+NOISE = {"clip_norm": 1.0, "noise_multiplier": NOISE_MULTIPLIER}
+PLAIN = {
+    "sampled": {"clients_per_round": 3},
+    "void": {"min_clients": 3, "dropout": 0.35},
+    "poisson": {"sampling": "poisson", "clients_per_round": 2, "min_clients": 2},
+    "uniform": {"algorithm": "scaffold"},
+    "private-void": {"min_clients": 3, "dropout": 0.35, **NOISE},
+    "private-whole": {"clients_per_round": 4, **NOISE},
+    "private-fixed": {"clients_per_round": 1, **NOISE},
+}
 
 
 def train(worker):
@@ -83,10 +94,46 @@ def study(function, sites, /, folder, **settings):
 
 
 def simulate(**settings):
-    return federated.simulate(train, federated.partitions.dirichlet(LABELS, 4, min_size=2), progress=False, **settings)
+    return federated.simulate(train, split(), progress=False, **settings)
+
+
+def train_plainly(worker):
+    """Use nothing that the first release lacks. `worker.data` is rows, their indices, or None to draw them here."""
+    rows = split()[worker.index] if worker.data is None else worker.data
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
+    loader = DataLoader(ROWS[rows] if isinstance(rows, list) else rows, 5, shuffle=True)
+    model, optimizer, loader = worker.prepare(model, worker.keep("optimizer", optimizer), loader)
+    for batch in loader:
+        (model(batch[:, :4]) - batch[:, 4:]).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def split(**method):
+    return federated.partitions.dirichlet(LABELS, 4, min_size=2, **method)
+
+
+def store_plain_simulations():
+    """Store each after 3 of 8 rounds, with the weights and ε of the whole run."""
+    epsilons = {}
+    for name, settings in PLAIN.items():
+        settings = settings | {"progress": False, "evaluate_every": 0}
+        whole = federated.simulate(train_plainly, split(), rounds=8, runs="whole", **settings)
+        save_file(whole.weights(), f"runs/{name}.safetensors")
+        epsilons[name] = whole.epsilon
+        federated.simulate(train_plainly, split(), rounds=3, name=name, **settings)
+    Path("runs/expected.json").write_text(json.dumps({"partitions": split(), "epsilon": epsilons}))
 
 
 def store(out):
+    Path("runs").mkdir()
+    store_studies() if hasattr(federated, "enrol") else store_plain_simulations()
+    out.mkdir(exist_ok=True)
+    record.pack(out / "federation.tar.xz")
+
+
+def store_studies():
     Path("recording").touch()
     for folder in Path("runs"), Path("whole"):
         federated.enrol(folder / "consortium", sites=STUDY_SITES + PRIVATE_SITES)
@@ -99,8 +146,6 @@ def store(out):
     Path("crash").touch()
     with contextlib.suppress(TrainError):
         simulate(name="paused", **SIMULATION)
-    out.mkdir(exist_ok=True)
-    record.pack(out / "federation.tar.xz")
 
 
 if __name__ == "__main__":

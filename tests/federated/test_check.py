@@ -42,7 +42,7 @@ def train(worker):
 def deployed(sites, **settings):
     """Run a server that treats `sites` as real, with every message in its wire form."""
     events, finish = Events(), {}
-    settings = Settings(**{"clients": len(sites), "rounds": 2, "evaluate_every": 0} | settings)
+    settings = Settings(**{"clients": len(sites), "rounds": 2, "evaluate_every": 0, "check": True} | settings)
     run = Driver(list(sites), None, server=Server(settings, events, deployed=True))
     while run.tasks:
         name, task = next(iter(run.tasks.items()))

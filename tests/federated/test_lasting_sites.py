@@ -116,7 +116,7 @@ def test_three_studies_share_one_enrolment_and_one_ledger(hosts: Hosts) -> None:
     assert rates == {(1, 0.1), (2, 0.1), (1, 0.2), (2, 0.2), (1, 0.4), (2, 0.3)}
     for name in sites:
         assert output(hosts, name).count("starting the study") == 3
-        hosts.expect_exit(name, 143, after=signal.SIGTERM)
+        assert "paceline: the site was stopped" in hosts.expect_exit(name, 143, after=signal.SIGTERM)
 
 
 def test_each_mistake_at_one_of_four_sites_is_named_before_any_epsilon_is_spent(hosts: Hosts) -> None:

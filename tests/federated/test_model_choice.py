@@ -125,7 +125,7 @@ def test_metrics_after_training_are_not_presented_as_the_global_models(local_lay
         model.own.data += 1
         worker.report(own=model.own)
 
-    run = simulate(script, rounds=1, local_layers=local_layers)
+    run = simulate(script, rounds=1, local_layers=local_layers, check=True)
     assert run.metrics == {"before": 1, "own_after_local_training": 2}
     assert "changed own during an evaluation" in caplog.text
 
@@ -167,7 +167,7 @@ def test_each_study_has_a_folder_and_only_training_replaces_the_sites_model():
 
 def test_a_sites_log_has_the_study_the_server_the_script_and_all_that_was_sent():
     Path("train.py").write_text("pass\n")
-    study(Site(walk, "a", folder="site", server="example:7000", script_file="train.py"), "heart", rounds=1)
+    study(Site(walk, "a", folder="site", server="example:7000", script_file="train.py"), "heart", rounds=1, check=True)
     (start,) = raw_events.stream(Path("site/events.jsonl"), "study")
     assert (start["server"], start["script"][:12], start["settings"]["rounds"]) == ("example:7000", "9f56e761d79b", 1)
     sent = list(raw_events.stream(Path("site/events.jsonl"), "sent"))

@@ -24,7 +24,7 @@ from tests.federated.test_check import deployed
 from tests.federated.test_site import one_epoch
 
 pytestmark = pytest.mark.usefixtures("fresh")
-simulate = functools.partial(federated.simulate, progress=False, evaluate_every=0, name="run")
+simulate = functools.partial(federated.simulate, progress=False, evaluate_every=0, name="run", check=True)
 
 
 def add_one(worker):
@@ -102,7 +102,7 @@ def test_a_sampled_round_is_drawn_again_without_the_failed_client():
 
 
 def test_void_rounds_spend_the_budget_of_two_attempts_at_most():
-    with pytest.raises(TrainError, match="round 2 cannot be applied"):
+    with pytest.raises(TrainError, match="round 3 cannot be applied"):
         simulate(private, [None, None, broken("after", 2)], rounds=30, min_clients=3)
     assert FederatedRun("runs/run").example_epsilon == pytest.approx(epsilon(5.0, 1, 3))
 
@@ -231,6 +231,32 @@ def test_rounds_in_which_every_client_is_late_do_not_complete_a_run(rounds, text
     with pytest.raises(TrainError, match=text):
         simulate(add_one, clients=40, rounds=rounds, deadline_s=0.5, **settings)
     assert len(FederatedRun("runs/run").rounds) <= 6
+
+
+@pytest.mark.parametrize("check", [None, True])
+def test_void_rounds_never_cost_a_site_more_than_the_requested_rounds(check):
+    run = simulate(private, clients=3, min_clients=3, dropout=0.2, rounds=6, check=check)
+    assert run.summary()["outcomes"]["too_few"]
+    assert [each["round"] for each in run.rounds] == [1, 2, 3, 4, 5, 6]
+    assert run.example_epsilon <= epsilon(5.0, 1, 6) + 1e-9
+
+
+def test_attempts_from_before_a_budget_was_known_count_too():
+    run = Driver("a", rounds=2, deadline_s=10)
+    run.now = 11
+    run.call("tick")
+    run.update("a", 1.0, epsilon=2.0)
+    assert (run.events("finish", "round"), run.events("finish", "reason")) == ([1], ["privacy budget spent"])
+
+
+def test_a_run_announces_its_epsilon_and_repeats_only_attempts_that_cost_nothing(capsys):
+    settings = {"clip_norm": 1, "noise_multiplier": 2, "min_clients": 3, "dropout": 0.2, "progress": True}
+    run = simulate(add_one, clients=3, rounds=6, **settings)
+    assert len(run.rounds) > 6
+    assert run.epsilon == pytest.approx(planned := epsilon(2.0, 1, 6))
+    lines = capsys.readouterr().err
+    assert lines.index(f"at most client-level ε {planned:.4g}") < lines.index("round 1/6")
+    assert lines.count("at most") == 1
 
 
 def test_a_poisson_cohort_that_is_too_small_trains_nobody():

@@ -74,7 +74,7 @@ def logged(events, clients=2, rounds=3):
 
 def test_a_paused_run_names_its_cause_and_completes_after_a_resume(capsys):
     with pytest.raises(PacelineError, match="north"):
-        simulate(climb, {"east": {}, "north": {"fails": 3}}, rounds=5, min_clients=2)
+        simulate(climb, {"east": {}, "north": {"fails": 3}}, rounds=5, min_clients=2, on_void="pause")
     run, lines = FederatedRun("runs/run"), capsys.readouterr().err
     assert "model unchanged" in lines
     assert "paused after 2 of 5 rounds" in lines

@@ -121,12 +121,28 @@ def test_a_moved_model_needs_its_own_statistics_beside_it(way):
         if way == "copy":
             shutil.copy(first.folder / "model.safetensors", moved)
         else:
-            assert f"needs {statistics_file}" in first.export(moved)
+            assert "needs statistics.json" in first.export(moved)
     shutil.copy(simulate(report_mean, [[7.0]], rounds=1).folder / "statistics.json", moved.parent)
     with pytest.raises(TrainError, match="statistics 'features', which are not beside it"):
         simulate(report_mean, [[10.0], [30.0]], initial_weights=moved, name="test")
     shutil.copy(statistics_file, moved.parent)
     assert simulate(report_mean, [[10.0], [30.0]], resume="runs/test").metrics == {"mean": 2}
+
+
+def test_each_exported_model_takes_its_own_statistics_along():
+    def mean_with(file):
+        return simulate(report_mean, [[50.0]], initial_weights=file).metrics["mean"]
+
+    first, second = (simulate(report_mean, [[value]], rounds=1) for value in (1.0, 7.0))
+    first.export("out/a.safetensors")
+    second.export("out/b.safetensors")
+    assert (mean_with("out/a.safetensors"), mean_with("out/b.safetensors")) == (1, 7)
+    second.export("out/a.safetensors")
+    assert federated.statistics.read("out")["features"].mean == 7
+
+    Path("statistics.json").write_text("the user's own")
+    first.export("c.safetensors")
+    assert (mean_with("c.safetensors"), Path("statistics.json").read_text()) == (1, "the user's own")
 
 
 @pytest.mark.parametrize(

@@ -443,6 +443,7 @@ class Round(Outcome):
 
     status: str = "applied"
     attempt: int | None = None
+    skipped: bool = False
     offline: list[str] | None = None
     updates: int = 0
     seconds: float = 0.0
@@ -452,7 +453,7 @@ class Round(Outcome):
     @property
     def closed(self) -> int:
         """The number of rounds that will not be attempted again."""
-        return self.round - (self.status != "applied" and self.attempt is not None)
+        return self.round - (self.status != "applied" and self.attempt is not None and not self.skipped)
 
 
 class Evaluation(Outcome):
@@ -463,12 +464,13 @@ class Evaluation(Outcome):
 
 class Finish(Outcome):
     failure: str | None = None
+    skipped: int = 0
 
     def status(self, has_all_rounds: bool) -> str:
         """Return how the run ended. Earlier releases gave the reason "completed" even if no round was applied."""
         if self.failure and self.reason != "paused":
             return "failed"
-        return "incomplete" if self.reason == "completed" and not has_all_rounds else self.reason
+        return "incomplete" if self.reason == "completed" and not (has_all_rounds or self.skipped) else self.reason
 
 
 def applied_rounds(attempts: Iterable[Round], closed: int) -> int:

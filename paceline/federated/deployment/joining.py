@@ -15,7 +15,7 @@ from typing import Any
 
 from paceline.artifacts import folder_lock
 from paceline.config.values import convert
-from paceline.errors import Interrupted, JobError, PacelineError, ServerLost, TrainError
+from paceline.errors import JobError, PacelineError, ServerLost, SiteStopped, TrainError
 from paceline.federated import messages as m
 from paceline.federated.boundary import LimitError, Limits
 from paceline.federated.deployment import keys, local_rank
@@ -164,7 +164,7 @@ class SiteDriver:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
         self._is_terminated = True
-        raise Interrupted(f"site {self._key.name} was stopped by SIGTERM", "run the same command to rejoin")
+        raise SiteStopped(f"site {self._key.name} was stopped by SIGTERM", "run the same command to rejoin")
 
     def _connect(self) -> Connection:
         until_s, pause_s = time.monotonic() + self._reconnect_s, MIN_PAUSE_S

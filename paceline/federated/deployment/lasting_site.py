@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.artifacts import folder_lock
-from paceline.errors import AuthError, Interrupted, JobError, PacelineError, ServerLost
+from paceline.errors import AuthError, JobError, PacelineError, ServerLost, SiteStopped
 from paceline.federated.deployment import approved_code, joining, keys, site_file, study_process, wire
 from paceline.federated.deployment.connection import OtherEnrolment, current_study
 from paceline.federated.deployment.study_process import Assignment, Report
@@ -65,7 +65,7 @@ def run_site(file: str | os.PathLike[str], *, stop: threading.Event | None = Non
         approved_code.verify(script)
 
     def terminate() -> None:
-        raise Interrupted("the site was stopped by SIGTERM", "run the same command to continue")
+        raise SiteStopped("the site was stopped by SIGTERM", "run the same command to continue")
 
     use_exit_codes()
     with on_sigterm(terminate):

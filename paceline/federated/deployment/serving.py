@@ -137,7 +137,8 @@ def serve(
         max_model_bytes: The largest initial model that a site may send; by default 16 GB.
         progress: Print rounds, metrics and ε to stderr.
         **settings: Fields of `Settings`, such as `rounds` and `algorithm`. `args` and `schedule` go to the sites
-            that allow them. `script` selects one of the scripts that a lasting site has listed.
+            that allow them. `script` selects one of the scripts that a lasting site has listed. With `enrolment`,
+            `args` or `schedule`, `check` is true unless you give it.
 
     Returns:
         The server's handle. Call its `wait`, because the server ends with this process.
@@ -150,7 +151,11 @@ def serve(
     names = keys.parse_names(sites)
     if settings.get("argv"):
         raise JobError("the server got `argv`", "each site chooses its script's command line; `args` can be sent")
-    _check_args(convert("args", dict[str, Any], settings.get("args", {})))
+    if not resume and (enrolment or settings.get("args") or settings.get("schedule")):
+        settings.setdefault("check", True)
+    if "args" in settings:
+        is_optional = settings.get("check", True) is None
+        settings["args"] = _sendable(convert("args", dict[str, Any], settings["args"]), is_optional)
     changes = _checked_limits(lease_s=lease_s, timeout_s=timeout_s, max_model_bytes=max_model_bytes)
     run = Path(resume).expanduser().absolute() if resume else None
     record = _shared_enrolment(run, enrolment, names)
@@ -186,7 +191,21 @@ def serve(
         return Federation(driver, folder.path, credentials.address, resources.pop_all())
 
 
-def _check_args(value: Any, name: str = "args") -> None:
+def _sendable(args: dict[str, Any], is_optional: bool) -> dict[str, Any]:
+    """Return the arguments that can be sent. Raises JobError for any other, unless the study can do without it."""
+    sendable = {}
+    for name, value in args.items():
+        try:
+            _check_args(value, f"args.{name}")
+            sendable[name] = value
+        except JobError as error:
+            if not is_optional:
+                raise
+            logger.warning("%s, so sites run without it; %s", error.what, error.fix)
+    return sendable
+
+
+def _check_args(value: Any, name: str) -> None:
     """Raise JobError for a value that would change on its way to a site, or be lost in a resume."""
     if isinstance(value, dict) and all(type(key) is str for key in value):
         for key, each in value.items():

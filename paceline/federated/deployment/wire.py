@@ -16,7 +16,7 @@ from paceline.comm.transport import Link
 from paceline.errors import FrameError
 from paceline.federated import messages
 
-VERSION = 2
+VERSION = 3
 """Raise this when a frame or message changes its meaning. `Join` and `Refused` must stay readable by every version."""
 
 MAX_FRAME_META_BYTES = 4096

@@ -8,7 +8,7 @@ from paceline.federated.settings import Settings
 from paceline.log import notice
 
 
-def round_release(settings: Settings, population: int) -> Release:
+def round_release(settings: Settings, population: int, keeps_state: bool = False) -> Release:
     """Describe one round to the accountant, with credit for sampling only if the cohort stays secret."""
     # Whether a round reaches its threshold depends on the cohort, and shows in the weights.
     has_threshold = settings.min_clients > 1 or settings.secure_aggregation
@@ -17,14 +17,13 @@ def round_release(settings: Settings, population: int) -> Release:
             notice("ε has no credit for sampling with min_clients, secure_aggregation or secret_sampling = false")
         elif settings.sampling == "poisson":
             return Release(settings.noise_multiplier, settings.sampling_rate)
-        elif settings.local_layers or (settings.codec != "none" and codecs.parse(settings.codec).feedback):
+        elif keeps_state or settings.local_layers or _has_error_feedback(settings.codec):
             # The state of the other clients would record whom the protected client has displaced in earlier rounds.
-            notice('ε has no credit for "fixed" sampling with local_layers or error feedback: use sampling = "poisson"')
+            notice('ε has no credit for "fixed" sampling with keep(), local_layers or error feedback: use "poisson"')
         else:
             return Release(settings.noise_multiplier, settings.clients_per_round / population, population)
     return Release(settings.noise_multiplier)
 
 
-def assumes_no_state(settings: Settings) -> bool:
-    """Return whether the run's ε may hold only for stateless clients. Sites can be added beyond `clients`."""
-    return bool(settings.noise_multiplier and round_release(settings, settings.clients + 1).population)
+def _has_error_feedback(codec: str) -> bool:
+    return codec != "none" and codecs.parse(codec).feedback

@@ -104,7 +104,7 @@ class History:
                 self._take(ev.Finish)
                 self._note_privacy(event)
                 self.end, self.best = event, event.fields.get("best")
-                self.closed = max(self.closed, event.round)
+                self.closed = event.round if event.reason == "paused" else max(self.closed, event.round)
 
     def _resume(self, event: ev.Resume) -> None:
         self.end, self._unclosed, self.closed = None, [], event.round

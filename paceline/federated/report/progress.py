@@ -36,6 +36,8 @@ class Progress:
                 self._show_round()
         elif kind == "evaluation":
             self._show_evaluation(event)
+        elif kind == "budget":
+            _print(f"planned: at most {text.privacy(event)}")
         elif kind == "check":
             _print(f"check: {text.check(event)}")
         elif kind == "statistics":

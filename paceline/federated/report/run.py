@@ -46,7 +46,8 @@ class FederatedRun:
     def rounds(self) -> list[dict[str, Any]]:
         """Each attempt's `round`, `status`, `sampled`, `updates`, `dropouts`, `rejected`, `metrics`, time and bytes.
 
-        An attempt whose status is not "applied" has left the model unchanged, and shares its number with the next one.
+        An attempt whose status is not "applied" has left the model unchanged. Unless it is `skipped`, it shares its
+        number with the next one.
         """
         return self._history.rounds
 
@@ -122,7 +123,7 @@ class FederatedRun:
         return weights | {alias: weights[name] for alias, name in state.aliases.items()}
 
     def export(self, path: str | os.PathLike[str], best: bool = False) -> str:
-        """Write `weights(best)`.
+        """Write `weights(best)`, and beside them `statistics.json` if the model needs it.
 
         Args:
             path: A safetensors file. For a PEFT model it may be a folder, which `PeftModel.from_pretrained` loads.
@@ -144,7 +145,8 @@ class FederatedRun:
             is_partial = state.frozen or self.settings.local_layers
             note = ", without frozen and local layers: load it with strict=False" if is_partial else ""
         if state.statistics:
-            note += f". The model also needs {self.folder / statistics_file.FILE}"
+            file = statistics_file.export(path, state.run, state.declaration, state.statistics)
+            note += f". The model also needs {file}, whose values are exact and not covered by ε"
         if best and state.best:
             return text.printable(f"the best global model, {text.best(vars(state.best))}{note}")
         return f"the global model after round {state.round}{note}"

@@ -47,7 +47,7 @@ class CheckRound(Round):
 
     def differences(self, trained: declaration.Declaration) -> list[Difference]:
         """Return a row for each failure and each disagreement, also with the declaration of the initial weights."""
-        rows = differences.compare(self.descriptions, self.context.settings.same_script, trained)
+        rows = differences.compare(self.descriptions, self.context.settings.same_script is not False, trained)
         failures, passed = (self.failed, "no error") if self.descriptions else (self.failed or self.missing, "")
         return [Difference(DRY_RUN, site, cause, passed) for site, cause in sorted(failures.items())] + rows
 

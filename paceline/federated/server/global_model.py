@@ -38,6 +38,7 @@ def initialize(state: State, model: Initial, values: Tensors | None) -> None:
         if name not in buffers and not is_finite(value):
             raise FrameError(f"{name[:80]!r} is not finite")
     state.weights, state.buffers, state.aliases, state.frozen = weights, model.buffers, model.aliases, model.frozen
+    state.adapter = state.adapter or model.adapter
 
 
 def _with_values(model: Initial, values: Tensors) -> Tensors:

@@ -39,6 +39,10 @@ class Mechanism:
         needed = self.settings.threshold(min(self.settings.clients_per_round or len(enrolled), len(enrolled)))
         return BUDGET_SPENT if len(enrolled - self.exhausted) < needed else ""
 
+    def planned_epsilon(self) -> float:
+        """Return the most client-level ε that the run can have spent at its end, or 0 without such a guarantee."""
+        return 0.0
+
     def generator(self, number: int) -> np.random.Generator:
         """Return the random source for the cohort of round `number`. Each attempt has another."""
         return np.random.default_rng(
@@ -61,6 +65,8 @@ class Mechanism:
         An update that is late, invalid or part of a void round has left its site too, so it counts.
         """
         privacy, is_covered = self.state.privacy, 0 <= update.epsilon < math.inf
+        if update.traits.has_budget:
+            privacy["has_budgets"] = True
         if update.ledgers:
             self.state.ledgers[client] = update.ledgers
         if isinstance(update, Update) and not update.weight:

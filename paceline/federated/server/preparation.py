@@ -19,6 +19,11 @@ from paceline.log import notice
 MAX_SIMULATED_CHECKS, SAMPLED_CHECKS = 16, 4
 """Simulated clients take turns, so of many only a few are checked. The others are compared in each of their tasks."""
 
+UNLIKE = {
+    "script": "run different scripts. Set same_script = false if you mean that, or true to refuse it",
+    "adapter": "have adapters with different settings, which are averaged all the same. --check shows the difference",
+}
+
 MAX_STATISTICS = 100
 MAX_INTERRUPTIONS = 5
 """How often the steps begin again because a site has disconnected. Its script may crash its process every time."""
@@ -45,6 +50,8 @@ class Preparation:
         self._initial_weights, self._inherited, self._is_simulated = initial_weights, inherited, is_simulated
         self._is_check_due = self.is_interrupted = False
         self.has_budgets = bool(self._settings.example_budget)
+        self._first_seen: dict[str, tuple[str, str]] = {}
+        self._warned: set[str] = set()
         self._suspects: list[str] = []
         self._asked: m.Description | None = None
         self._pooled: set[str] = set()
@@ -61,7 +68,29 @@ class Preparation:
 
     def check(self, suspects: list[str] | None = None) -> None:
         """Schedule a check of all clients, or of those without which the current round cannot be applied."""
-        self._is_check_due, self._suspects = self._settings.check, suspects or []
+        self._is_check_due, self._suspects = self._context.is_checked, suspects or []
+
+    def compare(self, client: str, traits: m.Traits) -> None:
+        """Without a check, warn of what it would have found, as far as the sites' updates show that."""
+        state, digests = self._state, traits.digests
+        if not self._context.can_opt_in:
+            return
+        if not (state.frozen or state.version) and self._is_only_site:
+            state.frozen = digests.get("frozen", "")
+        if traits.ignored_args and client not in self._warned:
+            self._warned.add(client)
+            notice(printable(f"site {client} trains without the args {listed(traits.ignored_args)}, as it allows none"))
+        for part in ("adapter",) if self._settings.same_script is False else ("adapter", "script", "function"):
+            if digest := digests.get(part):
+                first, expected = self._first_seen.setdefault(part, (client, digest))
+                text = UNLIKE.get(part, UNLIKE["script"])
+                if digest != expected and client != first and text not in self._warned:
+                    self._warned.add(text)
+                    notice(f"the sites {' and '.join(sorted([first, client]))} {text}")
+
+    @property
+    def _is_only_site(self) -> bool:
+        return not self._is_simulated and len(self._state.clients) == 1
 
     def next_round(self, clients: list[str], now: float) -> Round:
         context, number = self._context, self._state.round + bool(self._settings.rounds)
@@ -85,6 +114,10 @@ class Preparation:
         if state.weights:
             if self._model is not None:  # The check has used the seeds of training, and `Initialize` has not.
                 state.frozen = combined_hash({k: v for k, v in self._model.frozen.items() if k not in state.weights})
+            elif self._context.can_opt_in:
+                self._context.journal.export_statistics(state)
+                if self._is_only_site:  # Its frozen layers may be random, so its first update supplies their hash.
+                    state.frozen = ""
             self._initial_weights = None
         elif closed.failed or not self._begins_again(closed):
             return because_of("the run has no initial model", "the log at that site has the details", closed.missing)
@@ -133,7 +166,7 @@ class Preparation:
         needed = settings.threshold(min(settings.clients_per_round or len(connected), len(connected)))
         if self._suspects or not agreeing or agreeing[0].query or len(connected - {row.site for row in rows}) < needed:
             return False
-        if self._state.round:
+        if self._state.version:
             return True
         is_private = settings.noise_multiplier or settings.max_epsilon or any(each.has_budget for each in agreeing)
         is_strict = is_private or agreeing[0].declaration != declaration.Declaration()
@@ -178,7 +211,7 @@ class Preparation:
             closed.failed |= closed.missing
             return False
         self.is_interrupted = not self._state.weights
-        self._is_check_due, self._asked = self._settings.check, None
+        self._is_check_due, self._asked = self._context.is_checked, None
         if self.is_interrupted:  # The site may come back with other data.
             self._state.statistics, self._pooled = dict(self._inherited.statistics), set()
         return True
@@ -187,7 +220,7 @@ class Preparation:
         state, first = self._state, agreeing[0]
         state.declaration, state.adapter = first.declaration, first.adapter
         state.agreed = declaration.agreement(first.declaration, first.adapter)
-        for name in ("script", "function") if self._settings.same_script else ():
+        for name in ("script", "function") if self._settings.same_script is not False else ():
             if known := next(filter(None, (getattr(each, name) for each in agreeing)), ""):
                 state.agreed[name] = known
         if not state.weights:

@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 
 from paceline.errors import JobError
+from paceline.federated.messages import MaskedUpdate, Update
 from paceline.federated.privacy import noise
-from paceline.federated.privacy.accounting import Ledger
+from paceline.federated.privacy.accounting import Ledger, Release
 from paceline.federated.privacy.cohorts import round_release
 from paceline.federated.server.aggregation import Total
 from paceline.federated.server.mechanism import BUDGET_SPENT, Mechanism
@@ -41,18 +42,46 @@ class PrivateMechanism(Mechanism):
 
     @property
     def _ledger(self) -> Ledger:
-        return Ledger(self.state.privacy.get("ledger", ()))
+        """Clients may have kept state before the server learnt of it, so that voids earlier credit as well."""
+        rows = self.state.privacy.get("ledger", ())
+        if self._keeps_state or self.settings.local_layers:
+            rows = [(*Release(row[0]), row[3]) if row[2] else row for row in rows]
+        return Ledger(rows)
+
+    @property
+    def _keeps_state(self) -> bool:
+        return bool(self.state.privacy.get("keeps_state"))
+
+    @property
+    def _next_release(self) -> Release:
+        return round_release(self.settings, self._population, self._keeps_state)
+
+    def _exceeds_budget(self, release: Release) -> bool:
+        settings = self.settings
+        return (
+            settings.max_epsilon > 0 and self._ledger.plus({release: 1}).epsilon(settings.delta) > settings.max_epsilon
+        )
 
     def stop_reason(self) -> str:
-        settings = self.settings
-        after = self._ledger.plus({round_release(settings, self._population): 1})
-        if settings.max_epsilon and after.epsilon(settings.delta) > settings.max_epsilon:
-            return BUDGET_SPENT
-        return super().stop_reason()
+        return BUDGET_SPENT if self._exceeds_budget(self._next_release) else super().stop_reason()
+
+    def planned_epsilon(self) -> float:
+        settings, left = self.settings, self.settings.rounds - self.state.round
+        if left <= 0:
+            return 0.0
+        spent, planned = (
+            each.epsilon(settings.delta) for each in (self._ledger, self._ledger.plus({self._next_release: left}))
+        )
+        return min(planned, max(settings.max_epsilon, spent)) if settings.max_epsilon else planned
+
+    def note_update(self, client: str, update: Update | MaskedUpdate) -> None:
+        super().note_update(client, update)
+        if update.traits.keeps_state:
+            self.state.privacy["keeps_state"] = True
 
     def sample(self, candidates: Sequence[str], number: int) -> list[str]:
         settings, state = self.settings, self.state
-        self._release = round_release(settings, self._population)
+        self._release = self._next_release
         # The divisor is the expected cohort, because the actual one would reveal whether a client took part.
         self._divisor = settings.sampling_rate * max(settings.clients, len(state.clients) - len(state.revoked))
         draws = (noise.uniform if settings.secret_sampling else self.generator(number).random)(self._population)
@@ -68,6 +97,10 @@ class PrivateMechanism(Mechanism):
 
     def average(self, total: Total, layout: UpdateLayout) -> np.ndarray | None:
         settings, count = self.settings, layout.buffers_start
+        if self._release.population and self._keeps_state:  # An update of this round has revealed that.
+            self._release = Release(settings.noise_multiplier)
+            if self._exceeds_budget(self._release):
+                return None
         # With credit for sampling, even an empty round gets noise: unchanged weights would reveal the cohort.
         if self._release.rate == 1 and len(total.clients) < settings.min_clients:
             return None

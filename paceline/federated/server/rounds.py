@@ -29,6 +29,7 @@ from paceline.federated.messages import (
     Tensors,
     Train,
     Update,
+    WantsCheck,
 )
 from paceline.federated.model_tensors import shapes_of
 from paceline.federated.server import global_model
@@ -65,6 +66,17 @@ class Context:
         self._sent_settings = self.settings.for_clients()
         self._notices: dict[str, tuple[Notice, ...]] = {}
 
+    @property
+    def is_checked(self) -> bool:
+        """Whether the settings or a script have asked for the check, which calls the train function further times."""
+        if self.settings.check is not None:
+            return self.settings.check
+        return bool(self.state.has_opted_in or self.settings.same_script or not self.settings.rounds)
+
+    @property
+    def can_opt_in(self) -> bool:
+        return self.settings.check is None and not self.is_checked
+
     def tell(self, client: str, text: str, is_refusal: bool = False) -> None:
         """Add a notice to the client's next task."""
         self._notices[client] = (*self._notices.get(client, ()), Notice(text, is_refusal))[-MAX_NOTICES:]
@@ -90,6 +102,7 @@ class Context:
             ledgers=state.ledgers.get(client, {}),
             local_from=self.local_from(client),
             notices=self._notices.pop(client, ()),
+            can_opt_in=self.can_opt_in,
             **fields,
         )
 
@@ -117,11 +130,17 @@ class Round:
         """The reason for each dropout and rejection."""
         self.failed: dict[str, str] = {}
         """Those among them that are the client's own error or an invalid answer, and so may well happen again."""
-        self.has_trained = False
-        """Whether a client was asked to train, which costs its budget even if the update never arrives."""
+        self.wants_check = False
+        """Whether a client's script has asked for the check, which voids this round."""
+        self._training: set[str] = set()
         self.offline = sorted(context.state.clients.keys() - context.state.revoked - context.connected)
         self.fields: dict[str, Any] = {}
         """Further fields of the round's event."""
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether an update may have left a client, which costs its budget even if the update never arrives."""
+        return bool(self._training)
 
     def start(self, now: float) -> None:
         """Send the first requests."""
@@ -149,14 +168,21 @@ class Round:
         if client in self.context.connected:
             self.counts["bytes_down"] += payload_bytes(message)
             self.context.outbox.append((client, message))
-            self.has_trained |= isinstance(message, Train)
+            if isinstance(message, Train):
+                self._training.add(client)
         else:
             self.drop(client, "disconnected")
 
     def handle(self, client: str, message: Message, now: float) -> None:
         if client not in self.pending or getattr(message, "round", 0) != self.pending[client].round:
             return
-        if isinstance(message, Failure):
+        if isinstance(message, WantsCheck) and self.context.can_opt_in:
+            del self.pending[client]
+            self.wants_check, self.missing[client] = True, "wants the check"
+            self._training.discard(client)
+            self.on_dropout(client)
+        elif isinstance(message, Failure):
+            self._training.discard(client)
             if message.error == BudgetError.__name__:
                 self.context.mechanism.exhausted.add(client)
             self.failed[client] = f"{message.error}: {message.detail}" if message.detail else message.error
@@ -224,7 +250,9 @@ class InitialRound(Round):
         self.advance(now)
 
     def advance(self, now: float) -> None:
-        while not (self.context.state.weights or self.pending) and (client := next(self._untried, None)) is not None:
+        while not (self.context.state.weights or self.pending or self.wants_check):
+            if (client := next(self._untried, None)) is None:
+                return
             self.ask(client, self.context.task(Initialize, client, 0, shapes_only=self._values is not None), now)
 
     def receive(self, client: str, message: Initial, now: float) -> None:

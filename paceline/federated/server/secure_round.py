@@ -49,6 +49,8 @@ class SecureSum:
 
     def advance(self, now: float) -> None:
         """Begin the next phase, if there is one. A phase in which all clients drop out at once is the last."""
+        if self._round.wants_check:  # The round will be repeated, and two sums must not differ by one site.
+            return
         if len(remaining := self._remaining()) >= self._sum.threshold and (phase := next(self._phases, None)):
             self.phase, self._round.answers = phase[0], (phase[1],)
             if isinstance(self._round, TrainingRound):

@@ -15,8 +15,8 @@ from paceline.federated.server import best, global_model, sampling
 from paceline.federated.server.aggregation import average_metrics
 from paceline.federated.server.buffered_round import BufferedRound
 from paceline.federated.server.differences import listed, printable
-from paceline.federated.server.mechanism import Mechanism
-from paceline.federated.server.pauses import Pause, VoidRounds, because_of
+from paceline.federated.server.mechanism import BUDGET_SPENT, Mechanism
+from paceline.federated.server.pauses import SITE_FIX, Pause, Verdict, VoidRounds, because_of
 from paceline.federated.server.preparation import Preparation
 from paceline.federated.server.private_mechanism import PrivateMechanism
 from paceline.federated.server.rounds import Context, EvaluationRound, Outgoing, Round, TrainingRound
@@ -75,7 +75,7 @@ class Server:
         self._preparation = Preparation(self._context, initial_weights, inherited or Inherited(), not deployed)
         if not (self.state.weights and self._end_reason()):
             self._preparation.check()
-        self._void = VoidRounds(settings)
+        self._void = VoidRounds(self._context)
         self._expected_by_s: dict[str, float] = {}
         self._rejoin_by_s = math.inf
         self._round: Round | None = None
@@ -85,6 +85,7 @@ class Server:
         is_needed = settings.best_metric or self._end_reason()
         self._evaluated = (0 if settings.rounds else -1) if is_needed else self.state.round
         self._roster_saved = True
+        self._planned_epsilon = 0.0
 
     @property
     def is_paused(self) -> bool:
@@ -114,6 +115,7 @@ class Server:
         """Count the privacy cost of an update, even if no round will use it. `handle` calls this too."""
         if isinstance(message, Update | MaskedUpdate) and client in self.state.clients:
             self.mechanism.note_update(client, message)
+            self._preparation.compare(client, message.traits)
 
     @property
     def deadline(self) -> float:
@@ -210,7 +212,9 @@ class Server:
             if not self._round.poll(now):
                 break
             closed, self._round = self._round, None
-            if isinstance(closed, TrainingRound):
+            if closed.wants_check:
+                self._opt_in(closed)
+            elif isinstance(closed, TrainingRound):
                 self.pause = self._close_training(closed, now)
             elif isinstance(closed, EvaluationRound):
                 self.pause = self._close_evaluation(closed, now)
@@ -229,10 +233,24 @@ class Server:
             self._started, self._start_by_s = True, math.inf
         return self._started
 
+    @property
+    def _has_budgets(self) -> bool:
+        """Whether sites spend privacy budgets of their own when they train."""
+        privacy = self.state.privacy
+        return bool(self._preparation.has_budgets or privacy.get("has_budgets") or privacy.get("example_epsilon"))
+
+    @property
+    def _has_stalled(self) -> bool:
+        """Whether several of the last rounds were skipped, and not just for a lack of data."""
+        return 0 < self.state.missed_since < self.state.round
+
     def _end_reason(self) -> str:
-        if self.state.round >= self.settings.rounds:
-            return "completed"
-        return "stopped early" if best.is_out_of_patience(self.state, self.settings) else self.mechanism.stop_reason()
+        state = self.state
+        if state.round >= self.settings.rounds:
+            return "incomplete" if self._has_stalled or (state.round and not state.version) else "completed"
+        if self._has_budgets and state.round + state.repeats >= self.settings.rounds:
+            return BUDGET_SPENT  # Those attempts were made before any update had revealed a budget.
+        return "stopped early" if best.is_out_of_patience(state, self.settings) else self.mechanism.stop_reason()
 
     def _candidates(self) -> list[str]:
         busy = self._upcoming.busy if self._upcoming else {}
@@ -261,6 +279,9 @@ class Server:
         return self._training_round(state.round + 1, now) if len(self.connected) >= settings.threshold(0) else None
 
     def _training_round(self, number: int, now: float) -> TrainingRound:
+        if (planned := self.mechanism.planned_epsilon()) > self._planned_epsilon * (1 + 1e-9):
+            self._planned_epsilon = planned  # It rises only if clients turn out to keep state.
+            self.journal.write("budget", epsilon=planned, delta=self.settings.delta)
         if self.state.roster_changed:
             self.settings.method.on_revoke(self.state.algorithm)
             self.state.roster_changed = False
@@ -269,7 +290,14 @@ class Server:
             return upcoming or BufferedRound(self._context, number, now)
         kind = SecureRound if self.settings.secure_aggregation else TrainingRound
         cohort = self.mechanism.sample(self._candidates(), number)
-        return kind(self._context, number, cohort if len(cohort) >= self.settings.threshold(0) else [], now)
+        is_asked = len(cohort) >= self.settings.threshold(0) or self.settings.on_void == "skip"
+        return kind(self._context, number, cohort if is_asked else [], now)
+
+    def _opt_in(self, closed: Round) -> None:
+        """Discard the round in which a script has asked for the check, as a restart would."""
+        self.state.has_opted_in, self._upcoming = True, None
+        self.state.repeats += closed.has_trained
+        self._preparation.check()
 
     def _close_preparation(self, closed: Round, now: float) -> Pause | None:
         pause = self._preparation.close(closed, now)
@@ -289,28 +317,53 @@ class Server:
             state.accepted.update({client: closed.task_round(client) for client in total.clients})
         else:
             status = "overflow"
-        state.round, state.attempt = (closed.number, 0) if status == "applied" else (state.round, attempt + 1)
+        reason, verdict = closed.fields.get("reason") or VOID.get(status), Verdict()
+        if total.updates and not reason:
+            self._void.reset()
+        elif not self.mechanism.stop_reason() or self.settings.on_void == "skip":
+            verdict = self._void.add(closed, reason, self._has_budgets)
+        self._count(closed, status, verdict.is_skipped)
         self._save()
         fields = {"status": status, "attempt": attempt, "updates": total.updates, "weight": total.weight}
-        reason = closed.fields.get("reason") or VOID.get(status)
-        self._record("round", closed, now, fields | ({"reason": reason} if reason else {}) | self.mechanism.report())
+        fields |= {"reason": reason, "skipped": verdict.is_skipped} if reason else {}
+        self._record("round", closed, now, fields | self.mechanism.report())
         if isinstance(closed, BufferedRound):
             self._upcoming = BufferedRound(self._context, state.round + 1, now, closed)
         if total.updates and not reason:
-            self._void.reset()
             return None
-        if not self._end_reason():
-            return self._after_void_round(closed, reason)
-        if not state.accepted and (causes := self._void.causes | closed.missing):  # Noise alone is no result.
-            return because_of("no round has used an update", "that site's log has the details", causes)
-        return None
-
-    def _after_void_round(self, closed: TrainingRound, reason: str | None) -> Pause | None:
-        """Without a `reason`, client-level privacy has applied pure noise."""
-        has_budgets = self._preparation.has_budgets or self.state.privacy.get("example_epsilon")
-        pause = self._void.add(closed, reason, bool(has_budgets), self.connected)
-        if pause is None and self._void.suspects and not self.settings.method.asynchronous:
+        if self._end_reason():
+            return self._pause_at_end(closed)
+        if verdict.pause is None and self._void.suspects and not self.settings.method.asynchronous:
             self._preparation.check(self._void.suspects)
+        return verdict.pause
+
+    def _count(self, closed: TrainingRound, status: str, is_skipped: bool) -> None:
+        """Move on to the next round, or to the next attempt at this one."""
+        state = self.state
+        if status != "applied" and not is_skipped:
+            state.attempt, state.repeats = state.attempt + 1, state.repeats + closed.has_trained
+            return
+        if is_skipped and self.settings.best_metric and self._evaluated == state.round and state.version:
+            self._evaluated = closed.number  # An unchanged model must not use up `patience`.
+        state.round, state.attempt = closed.number, 0
+        if status == "applied":
+            state.missed_since = 0
+        elif closed.missing or status == "overflow":
+            state.missed_since = state.missed_since or closed.number
+
+    def _pause_at_end(self, closed: TrainingRound) -> Pause | None:
+        """Return a pause if failures have kept all rounds, or the last ones, from using an update."""
+        state, causes = self.state, self._void.causes | closed.missing
+        is_private = self._has_budgets or self.settings.noise_multiplier
+        can_go_back = state.missed_since and self.settings.on_void != "skip" and not is_private
+        if not state.accepted and causes:  # Noise alone is no result.
+            pause = because_of("no round has used an update", "that site's log has the details", causes)
+        elif can_go_back and self._has_stalled and self._void.failed:
+            pause = because_of(f"round {state.missed_since} and all later ones could not be applied", SITE_FIX, causes)
+        else:
+            return None
+        if can_go_back:  # The model is still that of the round before, so a resume continues there.
+            state.round, state.missed_since = state.missed_since - 1, 0
         return pause
 
     def _close_evaluation(self, closed: EvaluationRound, now: float) -> Pause | None:
@@ -345,13 +398,13 @@ class Server:
         state = self.state
         self.done, self._round, self._upcoming = True, None, None
         self._start_by_s = self._rejoin_by_s = math.inf
-        if self.is_paused and not state.round:  # The repair may change the model, the declaration or the data.
-            state.weights, state.statistics, state.agreed, state.frozen = {}, {}, {}, ""
+        if self.is_paused and not state.version:  # The repair may change the model, the declaration or the data.
+            state.weights, state.statistics, state.agreed, state.frozen, state.adapter = {}, {}, {}, "", ""
         if state.privacy or self.is_paused:  # A late update may have raised ε since the last checkpoint.
             self._save()
         if state.weights:
             self.journal.export(state)
-        fields = self.mechanism.report()
+        fields = self.mechanism.report() | {"skipped": state.round - state.version}
         if found := best.current(state, self.settings):
             fields["best"] = {"round": found.round, "metric": found.metric, "value": found.value}
         self.journal.write("finish", round=state.round, reason=reason, failure=self.failure, fix=self.fix, **fields)

@@ -20,9 +20,9 @@ from paceline.federated import checkpoint
 from paceline.federated.boundary import Limits
 from paceline.federated.messages import Finish
 from paceline.federated.report import FederatedRun, Progress
-from paceline.federated.run_folder import CHECKPOINT, SETTINGS, SIMULATION, RunFolder
+from paceline.federated.run_folder import CHECKPOINT, SIMULATION, RunFolder, stored_settings
 from paceline.federated.settings import SYNONYMS, Settings
-from paceline.federated.simulation import pool, ray_pool
+from paceline.federated.simulation import pool, ray_pool, stored_partitions
 from paceline.federated.simulation.clients import Clients
 from paceline.federated.simulation.driver import Driver
 from paceline.federated.simulation.options import PLACEMENT, Options
@@ -131,6 +131,7 @@ def simulate(
             temporary.write_text(json.dumps(record), "utf-8")
         if progress:
             folder.listeners.append(Progress(resolved))
+        stored_partitions.guard(folder, names)
         try:
             _drive(folder, clients)
         except (KeyboardInterrupt, PacelineError):
@@ -167,7 +168,7 @@ def _split_keywords(keywords: dict[str, Any]) -> tuple[dict[str, Any], dict[str,
 def _read_saved(folder: Path) -> tuple[Settings, dict[str, Any]]:
     if not (folder / SIMULATION).is_file():
         raise JobError(f"{folder} has no {SIMULATION}", "resume the run folder of a federated simulation")
-    return Settings.load(folder / SETTINGS), read_json(folder / SIMULATION, "simulation record")
+    return stored_settings(folder), read_json(folder / SIMULATION, "simulation record")
 
 
 def _check_resumable(saved: dict[str, Any], now: dict[str, Any]) -> None:

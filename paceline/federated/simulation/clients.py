@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from paceline.errors import PacelineError
+from paceline.federated import partitions
 from paceline.federated.boundary import Limits
 from paceline.federated.settings import Settings
 from paceline.federated.simulation.options import Options
@@ -88,7 +89,9 @@ class Clients:
         """Load the script and set the process up for it. Afterwards, restore the caller's global state."""
         argv, path, main = sys.argv, sys.path[:], sys.modules["__main__"]
         threads, random_states = torch.get_num_threads(), rng_state.states()
+        stack = contextlib.ExitStack()
         try:
+            stack.enter_context(partitions.by_default(self.settings.dirichlet))
             torch.set_num_threads(self.options.threads)
             if isinstance(self.train, loading.Script):
                 sys.path[:] = self.train.search_path(path)
@@ -101,6 +104,7 @@ class Clients:
                 self._function = self.train
             yield
         finally:
+            stack.close()
             sys.argv, sys.path[:], sys.modules["__main__"] = argv, path, main
             torch.set_num_threads(threads)
             rng_state.restore(random_states)

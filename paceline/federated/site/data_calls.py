@@ -16,6 +16,10 @@ from paceline.federated.statistics.result import from_pooled
 from paceline.log import notice
 
 
+class CheckWanted(BaseException):
+    """Ends the train function at its first call that needs the check. `except Exception` does not catch it."""
+
+
 class DataCalls:
     """The calls of one task. The script stops at a statistic that the server has not pooled yet.
 
@@ -37,6 +41,7 @@ class DataCalls:
     def declare(self, declared: declaration.Declaration) -> None:
         if not self._may_declare:
             raise ScriptError("declare() came too late", "call it once, before statistics() and prepare()")
+        self._require_check()
         self.declaration, self._may_declare = declared, False
 
     def verify(self, adapter: str | None = None) -> None:
@@ -51,6 +56,7 @@ class DataCalls:
 
     def statistics(self, query: m.Query, batches: Iterator[np.ndarray]) -> Statistics:
         task = self._task
+        self._require_check()
         self.verify()
         if query.name in self._names:
             raise DataError(f"the statistics {query.name!r} were asked for twice", "give each call its own name")
@@ -63,11 +69,15 @@ class DataCalls:
                 self._encode(query, batches)
             return from_pooled(pooled)
         if not (isinstance(task, m.Check) or (isinstance(task, m.Summarize) and task.query == sums.concealed(query))):
-            fix = "leave `check` on, and make the same calls before prepare() at every site and in every round"
+            fix = "do not turn `check` off, and make the same calls before prepare() at every site and in every round"
             raise MismatchError("the script asks for statistics that the federation has not pooled", fix)
         self.words = self._encode(query, batches)  # The check finds bad values, and sends none.
         self.query = query
         raise Stopped
+
+    def _require_check(self) -> None:
+        if self._task.can_opt_in and not isinstance(self._task, m.Finish):
+            raise CheckWanted
 
     def _encode(self, query: m.Query, batches: Iterator[np.ndarray]) -> np.ndarray:
         words = sums.encode(query, batches, self._min_count)

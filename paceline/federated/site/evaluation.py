@@ -17,9 +17,8 @@ from paceline.train.base_worker import to_number
 MAX_ALWAYS_COMPARED = 10**6
 SUFFIX, NEW_LAYERS = "_after_local_training", "_with_new_local_layers"
 TRAINED = (
-    "the script has changed {} during an evaluation, so its later metrics are not the global model's, and their names "
-    f"get the suffix {SUFFIX}. Skip the training while worker.evaluating, pass the optimizer to prepare(), or "
-    "report before the step"
+    "the script has changed {} in an evaluation, so its later metrics, listed with the suffix "
+    f"{SUFFIX}, are not the global model's. Unless you mean that, skip the training while worker.evaluating"
 )
 TRAINING_MODE = (
     "the script has changed the buffer {} during an evaluation, so it has run the model in training mode. "
@@ -66,6 +65,10 @@ class Reports:
         self._compare([prefix])
         if self._takes_arrays():
             self.arrays.add_predictions(scores, labels, (prefix + self.suffix).lstrip("_"))
+
+    def with_given_names(self) -> m.Metrics:
+        """Return the metrics, and each one after local training under the script's name too, if that is free."""
+        return {name.removesuffix(self.suffix): value for name, value in self.metrics.items()} | self.metrics
 
     def _takes_arrays(self) -> bool:
         if not self._is_evaluation:

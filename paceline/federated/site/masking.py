@@ -50,7 +50,7 @@ class Masking:
         if update.metrics:
             notice("with secure aggregation, worker.report sends metrics only during evaluation")
         masked = self._client(task.round).mask(words, task.shares)
-        return m.MaskedUpdate(task.round, torch.from_numpy(masked), update.epsilon, update.ledgers)
+        return m.MaskedUpdate(task.round, torch.from_numpy(masked), update.epsilon, update.ledgers, update.traits)
 
     def mask_words(self, task: m.Summarize, words: np.ndarray) -> np.ndarray:
         return self._client(task.round).mask(words, task.shares)

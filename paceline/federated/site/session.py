@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import sys
 import weakref
 from collections.abc import Sequence
@@ -20,9 +21,7 @@ from paceline.errors import DataError, ModelError, Stopped
 from paceline.federated import adapter
 from paceline.federated import messages as m
 from paceline.federated.algorithms import LocalRound
-from paceline.federated.boundary import LimitError
 from paceline.federated.model_tensors import ModelTensors, copies, load, shapes_of
-from paceline.federated.privacy.cohorts import assumes_no_state
 from paceline.federated.settings import Settings
 from paceline.federated.site import garbage, seeds
 from paceline.federated.site.data_calls import DataCalls
@@ -136,9 +135,6 @@ class Session:
             raise ModelError(what, "pass one that has, or a dict")
         if name in self._kept:
             raise ModelError(f"keep({name!r}) was called before", "give each object a unique name")
-        if self.loop.is_training and assumes_no_state(self.settings):
-            what = 'the script calls keep(), but the ε of "fixed" sampling assumes that clients keep no state'
-            raise LimitError(what, 'set sampling = "poisson" at the server')
         self._kept[name] = thing
         if (saved := self.state.get("kept", {}).get(name)) is not None:
             values = state_dicts.from_bytes(bytes(as_bytes(saved)), device)
@@ -174,6 +170,11 @@ class Session:
         weight = float(weight > 0) if settings.uniform else weight
         update = m.Update(task.round, weight, delta, copies(tensors.buffers), extras, self.reports.metrics)
         return update, {"local": copies(tensors.local), "kept": kept, "algorithm": self._local.state}
+
+    def digests(self) -> dict[str, str]:
+        """Return the hashes of the frozen layers and of the adapter's settings, if a trained model has them."""
+        found = {"frozen": self._frozen, "adapter": self.adapter and hashlib.sha256(self.adapter.encode()).hexdigest()}
+        return {name: digest for name, digest in found.items() if digest}
 
     def description(self) -> dict[str, Any]:
         """Return the model's fields of a `Description`. Raises ModelError if there is no model."""

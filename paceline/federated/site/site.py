@@ -17,12 +17,13 @@ from torch import nn
 from paceline.artifacts.events.event_log import EventLog
 from paceline.atomic_files import link
 from paceline.errors import Interrupted, SaveError, ScriptError
-from paceline.federated import adapter, boundary, compression, repetition
+from paceline.federated import adapter, boundary, compression, partitions, repetition
 from paceline.federated import messages as m
 from paceline.federated.declaration import Declaration
 from paceline.federated.model_tensors import ModelTensors
 from paceline.federated.settings import Settings
 from paceline.federated.site import garbage, privacy_budget, script_hash, seeds, study_folder
+from paceline.federated.site.data_calls import CheckWanted
 from paceline.federated.site.masking import Masking
 from paceline.federated.site.privacy_budget import Charge
 from paceline.federated.site.session import Session
@@ -35,6 +36,9 @@ from paceline.log import notice
 logger = logging.getLogger(__name__)
 
 LOGGED = ("weight", "metrics", "error", "detail", "declaration", "query")
+IGNORED = (
+    "this site has no rule for the server's args {}, so its script does not get them. --allow args.NAME=RULE adds one"
+)
 NO_BATCHES = (
     "the train function ended with {} after a loop without batches. The loader is empty while the global model is "
     "evaluated, so handle `worker.evaluating` before the loop and return"
@@ -112,6 +116,8 @@ class Site:
             if isinstance(message, m.Task):
                 self._note(message)
             answers = self._answer(message)
+        except CheckWanted:
+            answers = [m.WantsCheck(message.round)]
         except Interrupted:
             raise
         except Exception as error:
@@ -154,6 +160,9 @@ class Site:
             boundary.admit_secure(task, self.limits)
             return [boundary.release(task, self._masking.answer(task), self.limits)]
         settings = _settings_of(task)
+        if ignored := boundary.ignored_args(task, self.limits, self._args):
+            notice(IGNORED.format(f"{list(ignored)!r:.200}"))
+            task = msgspec.structs.replace(task, args={})
         boundary.admit(task, settings, self.limits, self._args)
         if isinstance(task, m.Finish):
             self._finish(task, settings)
@@ -166,20 +175,22 @@ class Site:
         if isinstance(task, m.Summarize):
             return [boundary.release(task, self._summarize(task, settings), self.limits)]
         if isinstance(task, m.Initialize):
-            return [boundary.release(task, self._run(task, settings, {}).tensors.initial(), self.limits)]
+            session = self._run(task, settings, {})
+            initial = msgspec.structs.replace(session.tensors.initial(), adapter=session.adapter)
+            return [boundary.release(task, initial, self.limits)]
         history = StateHistory(self.store, task)
         if isinstance(task, m.Train):
-            return [self._update(task, settings, history)]
+            return [self._update(task, settings, history, ignored)]
         reports = self._run(task, settings, history.accepted).reports
         if withheld := reports.arrays.withheld(self.limits.min_count):
             notice(f"this site does not send {', '.join(withheld)}, because it has fewer rows than its min_count")
-        evaluation = m.Evaluation(task.round, reports.metrics, reports.arrays.tensors(self.limits.min_count))
+        metrics = reports.with_given_names() if task.can_opt_in and not settings.best_metric else reports.metrics
+        evaluation = m.Evaluation(task.round, metrics, reports.arrays.tensors(self.limits.min_count))
         return [boundary.release(task, evaluation, self.limits)]
 
     def _describe(self, task: m.Check, settings: Settings) -> m.Description:
         session = self._run(task, settings, StateHistory(self.store, task).accepted)
-        has_budget = session.uses_opacus or self.limits.max_epsilon is not None
-        calls, fields = session.data_calls, dict[str, Any](self._hashes, has_budget=has_budget)
+        calls, fields = session.data_calls, dict[str, Any](self._hashes, has_budget=self._has_budget(session))
         if calls.query is not None:
             boundary.admit(m.Summarize(task.settings, cohort=settings.clients), settings, self.limits, self._args)
         elif settings.rounds or session.is_prepared or not task.statistics:
@@ -235,12 +246,14 @@ class Site:
                 notice(f"this site has written no PEFT adapter: {error}")
         return session
 
-    def _update(self, task: m.Train, settings: Settings, history: StateHistory) -> m.Message:
+    def _update(self, task: m.Train, settings: Settings, history: StateHistory, ignored: tuple[str, ...]) -> m.Message:
         session = self._run(task, settings, history.accepted)
         repetition.check_seeds(task.run, task.index, task.round)
         update, state = session.result()
         charge = Charge(session, update, self.limits, self.store, self.folder is not None)
-        update = charge.update
+        digests = session.digests() | self._hashes if task.can_opt_in else {}
+        traits = m.Traits(self._has_budget(session), bool(state["kept"]), digests, ignored)
+        update = msgspec.structs.replace(charge.update, traits=traits)
         if settings.codec != "none":
             residuals = history.accepted.get("residuals", {}).get(settings.codec, {})
             delta, residuals = compression.compress(settings.codec, update.delta, residuals)
@@ -255,15 +268,20 @@ class Site:
         history.propose(state if update.weight else history.accepted)  # A secure sum also accepts empty updates.
         return answer
 
+    def _has_budget(self, session: Session) -> bool:
+        return session.uses_opacus or self.limits.max_epsilon is not None
+
     def _run(self, task: m.Task, settings: Settings, state: State, is_logged: bool = True) -> Session:
         """Call the train function once."""
         garbage.collect()
+        if self._server and settings.dirichlet == "sequential" and partitions.recent:
+            notice(partitions.REDRAWN)
         chosen = seeds.choose(task, self._seed, settings.seed, self.store)
         session = Session(task, settings, state, chosen, self._log if is_logged else None, self.limits.min_count)
         args = {**task.args, **settings.scheduled(task.round), **self._args}
         seeds.apply(session.seeds.setup)
         try:
-            with session.cleanup, torch.enable_grad():
+            with session.cleanup, torch.enable_grad(), partitions.by_default(settings.dirichlet):
                 self._train(FederatedWorker(session, self.name, self._data, args, self._local_rank))
         except SystemExit as exit:
             if exit.code:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import torch
-from safetensors import safe_open
+from safetensors import SafetensorError, safe_open
 
 from paceline.atomic_files import atomic_write
 from paceline.errors import DataError, JobError
@@ -118,13 +119,13 @@ def read(folder: str | os.PathLike[str]) -> dict[str, Statistics]:
     return {name: from_pooled(pooled) for name, pooled in load(Path(folder).expanduser()).statistics.items()}
 
 
-def load(folder: Path) -> Stored:
+def load(folder: Path, name: str = FILE) -> Stored:
     try:
-        return msgspec.json.decode((folder / FILE).read_bytes(), type=Stored)
+        return msgspec.json.decode((folder / name).read_bytes(), type=Stored)
     except FileNotFoundError:
         return Stored()
     except (OSError, msgspec.DecodeError) as error:
-        raise JobError(f"cannot read {folder / FILE}: {error}", "restore it from a backup") from None
+        raise JobError(f"cannot read {folder / name}: {error}", "restore it from a backup") from None
 
 
 def header(run: str, declaration: Declaration, statistics: Mapping[str, Pooled]) -> dict[str, str]:
@@ -135,22 +136,54 @@ def header(run: str, declaration: Declaration, statistics: Mapping[str, Pooled])
 
 def inherited_by(weights: Path) -> Inherited:
     """Read a weights file's `header`, and the statistics of the same run in its folder. Raises JobError."""
+    if (inputs := _inputs_of(weights)) is None:
+        return Inherited()
+    found = (load(weights.parent, name) for name in (_own_name(weights), FILE))
+    return Inherited(
+        inputs, next((each.statistics for each in found if each.statistics and each.run == inputs.run), {})
+    )
+
+
+def export(model: Path, run: str, declaration: Declaration, statistics: Mapping[str, Pooled]) -> Path:
+    """Write the statistics beside an exported file or into an exported folder, and return their path.
+
+    They get the file's name as a prefix if the usual name is taken by something that is still needed.
+    """
+    folder = model if model.is_dir() else model.parent
+    name = _own_name(model) if folder != model and _is_taken(folder, run) else FILE
+    write(folder, run, declaration, statistics, name)
+    return folder / name
+
+
+def _own_name(weights: Path) -> str:
+    return f"{weights.stem}.{FILE}"
+
+
+def _inputs_of(weights: Path) -> Inputs | None:
     with safe_open(weights, framework="pt") as file:
         text = (file.metadata() or {}).get(HEADER_KEY)
-    if text is None:
-        return Inherited()
     try:
-        inputs = msgspec.json.decode(text, type=Inputs)
+        return None if text is None else msgspec.json.decode(text, type=Inputs)
     except msgspec.DecodeError as error:
         raise JobError(f"cannot read {HEADER_KEY} in {weights}: {error}", "export the model again") from None
-    stored = load(weights.parent)
-    return Inherited(inputs, stored.statistics if stored.run == inputs.run else {})
 
 
-def write(folder: Path, run: str, declaration: Declaration, statistics: Mapping[str, Pooled]) -> None:
+def _is_taken(folder: Path, run: str) -> bool:
+    """Return whether the folder's `FILE` is not paceline's, or belongs to another run that has weights there."""
+    if not (folder / FILE).exists():
+        return False
+    with contextlib.suppress(JobError, OSError, SafetensorError):
+        if owner := load(folder).run:
+            headers = (_inputs_of(each) for each in folder.glob("*.safetensors"))
+            is_needed = (folder / "federation.toml").exists() or any(each and each.run == owner for each in headers)
+            return owner != run and is_needed
+    return True
+
+
+def write(folder: Path, run: str, declaration: Declaration, statistics: Mapping[str, Pooled], name: str = FILE) -> None:
     """Replace the file, or remove it if there is nothing to store. Raises SaveError."""
     if (stored := Stored(declaration, dict(statistics), run)) == Stored(run=run):
-        (folder / FILE).unlink(missing_ok=True)
+        (folder / name).unlink(missing_ok=True)
         return
-    with atomic_write(folder / FILE) as temporary:
+    with atomic_write(folder / name) as temporary:
         temporary.write_bytes(msgspec.json.format(msgspec.json.encode(stored)) + b"\n")

@@ -59,7 +59,7 @@ class Invitation(msgspec.Struct, frozen=True):
     @staticmethod
     def read(text: str) -> Invitation:
         """Parse an invitation. Raises AuthError."""
-        address, slash, token = text.strip().rpartition("/")
+        address, slash, token = text.removeprefix("\ufeff").strip().rpartition("/")
         try:
             secret = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
         except binascii.Error:

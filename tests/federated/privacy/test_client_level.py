@@ -11,7 +11,7 @@ from scipy import stats
 
 from paceline.errors import JobError, PacelineError, SaveError
 from paceline.federated import Limits, Settings, simulate
-from paceline.federated.messages import Failure, Update
+from paceline.federated.messages import Failure, Traits, Update
 from paceline.federated.privacy import accounting, epsilon, noise
 from paceline.federated.privacy.cohorts import round_release
 from tests.federated.server.driver import Driver
@@ -68,15 +68,23 @@ def test_fixed_sampling_has_no_credit_if_clients_keep_state(given, has_credit):
     assert round_release(settings.replace(sampling="poisson"), 1000) == (1, 0.1, 0)
 
 
-def test_a_script_may_keep_state_unless_fixed_sampling_has_credit(run):
+def test_kept_state_costs_fixed_sampling_its_credit(run, caplog):
     def keeping(worker):
         worker.keep("seen", {})
         train(worker)
 
-    given = {"clients": 4, "clients_per_round": 2} | DP
-    with pytest.raises(PacelineError, match='sampling = "poisson"'):
-        run(keeping, **given)
-    assert run(keeping, sampling="poisson", **given).epsilon == epsilon(1, 0.5, 1)
+    given = {"clients": 20, "clients_per_round": 2} | DP
+    assert run(keeping, rounds=3, **given).epsilon == pytest.approx(epsilon(1, 1, 3))
+    assert run(keeping, sampling="poisson", **given).epsilon == epsilon(1, 0.1, 1)
+
+
+def test_a_round_that_loses_its_credit_is_not_released_beyond_the_budget():
+    driver = Driver(
+        [str(name) for name in range(100)], clients_per_round=1, max_epsilon=4, **DP | {"noise_multiplier": 1.1}
+    )
+    driver.update(next(iter(driver.tasks)), 1.0, traits=Traits(keeps_state=True))
+    assert (driver.events("finish", "reason"), driver.events("finish", "epsilon")) == (["privacy budget spent"], [0])
+    assert driver.w == [0]
 
 
 @pytest.mark.parametrize("sampling", ["fixed", "poisson"])

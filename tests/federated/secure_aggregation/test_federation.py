@@ -58,7 +58,7 @@ class Federation(Journal):
     def __init__(self, train=shift, **settings):
         self.events, self.sent = defaultdict(list), []
         settings = {"clients": 5, "rounds": 1, "evaluate_every": 0, "secure_aggregation": True} | settings
-        self.server = Server(Settings(deadline_s=10, check=False, **settings), self)
+        self.server = Server(Settings(deadline_s=10, check=False, on_void="pause", **settings), self)
         self.sites = [Site(train, str(index), seed=0) for index in range(settings["clients"])]
 
     def write(self, kind, **fields):
@@ -142,7 +142,8 @@ def test_a_repeated_round_has_new_masks_and_nothing_travels_beside_them():
     words = torch.cat([each.words for each in first.sent + second.sent if type(each) is m.MaskedUpdate])
     assert len(words.unique()) == 50
     fields = {name for each in first.sent[1:] for name in each.__struct_fields__}
-    assert fields == {"round", "keys", "shares", "words", "epsilon", "ledgers"}
+    assert fields == {"round", "keys", "shares", "words", "epsilon", "ledgers", "traits"}
+    assert all(each.traits == m.Traits() for each in first.sent if type(each) is m.MaskedUpdate)
     assert not any(each.ledgers for each in first.sent if type(each) is m.MaskedUpdate)
     assert "marked" not in str(first.events)
     assert [site.store for site in first.sites] == [{}] * 5

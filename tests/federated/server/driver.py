@@ -26,7 +26,10 @@ class Driver:
     def __init__(self, names="ab", w=(0.0,), buffers=None, server=None, **settings):
         self.events, self.tasks, self.now = Events(), {}, 0.0
         self.server = server or Server(
-            Settings(**{"clients": len(names), "evaluate_every": 0, "check": False, "rejoin_s": 0} | settings),
+            Settings(
+                **{"clients": len(names), "evaluate_every": 0, "check": False, "on_void": "pause", "rejoin_s": 0}
+                | settings
+            ),
             self.events,
         )
         for name in names:
