@@ -17,7 +17,7 @@ from paceline.train.base_worker import to_number
 MAX_ALWAYS_COMPARED = 10**6
 SUFFIX, NEW_LAYERS = "_after_local_training", "_with_new_local_layers"
 TRAINED = (
-    "the script has changed {} in an evaluation, so its later metrics, listed with the suffix "
+    "the script has changed {} during an evaluation, so its later metrics, listed with the suffix "
     f"{SUFFIX}, are not the global model's. Unless you mean that, skip the training while worker.evaluating"
 )
 TRAINING_MODE = (
