@@ -38,7 +38,8 @@ def initialize(state: State, model: Initial, values: Tensors | None) -> None:
         if name not in buffers and not is_finite(value):
             raise FrameError(f"{name[:80]!r} is not finite")
     state.weights, state.buffers, state.aliases, state.frozen = weights, model.buffers, model.aliases, model.frozen
-    state.adapter = state.adapter or model.adapter
+    if not state.agreed:  # Otherwise the check has settled it.
+        state.adapter = model.adapter
 
 
 def _with_values(model: Initial, values: Tensors) -> Tensors:
