@@ -8,6 +8,7 @@ asynchronous policy, an update does not invalidate a capture, so a worker's stat
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
@@ -30,6 +31,18 @@ ASSUMED_PARAMETERS_PER_S = 8e6
 """The speed of saving until it has been measured: 100 MB/s of float32 weights with two Adam moments each."""
 
 MAX_FIRST_INTERVAL_S = 1800.0
+
+OVERDUE_STEPS, OVERDUE_STEPS_AT_END = 20, 5
+"""A checkpoint is overdue if a worker makes so many steps without reaching it. It normally takes one or two."""
+
+OVERDUE_S = 1800.0
+"""It is also overdue after this time, whether a worker or the disk holds it up."""
+
+OVERDUE = (
+    "a checkpoint has been due for {updates} updates and is not saved, so a resume would lose them. It needs every "
+    "worker to draw a new batch from the prepared loader, which itertools.cycle() prevents"
+)
+UNWRITTEN = "a checkpoint has been due for {minutes:.0f} min and is not saved. Look for a hung worker or a stalled disk"
 
 
 @dataclass(slots=True)
@@ -104,6 +117,13 @@ class CheckpointTracker:
     """Whether a worker has ended the training stage, so that its state belongs to no step of it."""
     longest_pause_s: float = 0.0
     """The longest time between two updates."""
+    vote_s: float = 0.0
+    """How long workers that make local steps may need to agree on a checkpoint."""
+    _owed: tuple[int, float] | None = None
+    """The number of updates and the time at which the oldest unsaved checkpoint became due."""
+    _steps_while_due: Counter[tuple[int, int]] = field(default_factory=Counter)
+    """By worker and optimizer."""
+    _is_reported: bool = False
     _updated_s: float | None = None
     _committed_s: float = -math.inf
     _last_periodic: tuple[int, float] | None = None
@@ -112,6 +132,7 @@ class CheckpointTracker:
     def begin_stage(self, training_stage: int) -> None:
         """Count updates from 0 again. A checkpoint that is due is taken in the new stage."""
         self.training_stage, self.is_paused, self._last_periodic = training_stage, False, None
+        self._forget_owed()
         self.captured.clear()
 
     def on_update(self, updates: int) -> bool:
@@ -132,8 +153,38 @@ class CheckpointTracker:
             return False
         if is_time:
             self._last_periodic = updates, self.now_s
-        self.is_due, self.needs_fsync = True, is_time
+        self.is_due, self.needs_fsync, self._owed = True, is_time, self._owed or (updates, self.now_s)
         return True
+
+    def count_steps(self, workers: Collection[int], optimizer_index: int) -> None:
+        """Record the contributors of an update, before `on_update`."""
+        if self.is_due:
+            self._steps_while_due.update(
+                (w, optimizer_index) for w in workers if self.in_step or w not in self.captured
+            )
+
+    def overdue_warning(self, updates: int, is_end: bool = False) -> str:
+        """Return a warning, once, if training has gone well past a checkpoint that was due. Otherwise return ""."""
+        if self._owed is None or self._is_reported or self.is_refused:
+            return ""
+        steps, late_s = max(self._steps_while_due.values(), default=0), self.now_s - self._owed[1]
+        is_passed = steps >= max(OVERDUE_STEPS, self.every_updates) and late_s >= self._interval_s
+        is_passed |= is_end and steps >= OVERDUE_STEPS_AT_END and self.automatic is None
+        if is_passed and late_s >= self.vote_s:
+            self._is_reported = True
+            return OVERDUE.format(updates=updates - self._owed[0])
+        self._is_reported = late_s >= max(OVERDUE_S, self._interval_s) + 2 * self.longest_pause_s
+        return UNWRITTEN.format(minutes=late_s / 60) if self._is_reported else ""
+
+    def on_ended(self) -> None:
+        """Record that a checkpoint was committed, or that its failure is reported."""
+        self.is_committing = False
+        if not self.is_due and self.saving is None:
+            self._forget_owed()
+
+    def _forget_owed(self) -> None:
+        self._owed = None
+        self._steps_while_due.clear()
 
     def _choose_interval(self) -> None:
         self._interval_s = max(self.every_s, self.automatic.seconds(self.spec) if self.automatic else 0.0)
@@ -141,6 +192,8 @@ class CheckpointTracker:
     def on_committed(self) -> None:
         """Record a successful commit."""
         self.retries, self._committed_s = 0, self.now_s
+        if self._owed is not None:  # The next one may be due already.
+            self._owed = self.saved_updates, self.now_s
         if self.automatic is not None:
             self.automatic.on_committed(self.now_s)
             self._choose_interval()
@@ -197,6 +250,7 @@ class CheckpointTracker:
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.captured}
         self.is_due, self.number, self.saved_updates = False, self.number + 1, sum(versions)
+        self._steps_while_due.clear()
         self.captured.clear()
         if self.automatic is not None:
             self.automatic.on_saving(self.now_s)

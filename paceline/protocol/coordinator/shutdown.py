@@ -79,6 +79,8 @@ class Shutdown:
         self.saver, run.phase = rank, "saving"
         if run.has_lost_rank_zero and run.failure is None and not run.interrupted:
             out.append(LogEvent("rank_zero_missing", {"text": RANK_ZERO_MISSING}))
+        if overdue := run.checkpoints.overdue_warning(sum(run.versions), is_end=True):
+            out.append(notice(overdue))
         if not any(run.versions):
             out.append(notice("no optimizer step was applied: the saved weights are the initial weights"))
         out += run.training.backend.send_weights([rank], run.versions, everything=True)

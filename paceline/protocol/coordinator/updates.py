@@ -148,9 +148,10 @@ class UpdateLoop:
         out += self.backend.update(rounds.optimizer_index, updated, self._finalise(updated.released), together)
         self.last_optimizer = rounds.optimizer_index
         self.progress.on_update(announced)
+        self.checkpoints.count_steps({key[0] for key in announced}, rounds.optimizer_index)
         if self.checkpoints.on_update(sum(self.versions)):
             out += broadcast(self.workers, m.CheckpointDue(self.checkpoints.number))
-        return out
+        return out + ([notice(text)] if (text := self.checkpoints.overdue_warning(sum(self.versions))) else [])
 
     def _finalise(self, releases: dict[int, m.Release]) -> dict[int, m.Release]:
         """Add what a policy cannot know: whether training stops, and which workers need all weights after an edit."""

@@ -32,6 +32,9 @@ logger = logging.getLogger(__name__)
 COMMIT_GRACE_S = 2.0
 """How long a run that has ended waits for a commit. The launcher kills a server that takes much longer to exit."""
 
+LOCAL_VOTE_S = 15.0
+"""During local steps, the workers of a library's loop agree on a checkpoint only every few seconds."""
+
 WARNINGS = ("missing_data", "rank_zero_missing")
 """Events that, unlike notices, are shown without the progress display too."""
 
@@ -93,6 +96,7 @@ class CoordinatorDriver:
                 may_save_alone=job.sends_reports,
                 automatic=AutomaticInterval() if job.saves_automatically else None,
                 stop_s=job.stop_s,
+                vote_s=LOCAL_VOTE_S if job.uses_local_steps or job.autotune else 0.0,
             ),
             resumed=None if checkpoint is None else checkpoint.manifest,
         )
