@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import re
 import sys
 import time
 
@@ -52,6 +53,6 @@ class TransferProgress:
 
 @functools.cache
 def notice(text: str) -> None:
-    """Log a warning once per process. A line relayed from a child already has the prefix."""
+    """Log a warning once per process, as one line. A line relayed from a child already has the prefix."""
     _logger.disabled = False  # dictConfig() disables existing loggers by default, which would hide wrong results.
-    _logger.warning(text.removeprefix(PREFIX), stacklevel=2)
+    _logger.warning(re.sub(r"\s*\n\s*", " ", text.removeprefix(PREFIX)), stacklevel=2)

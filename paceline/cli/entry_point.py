@@ -159,4 +159,4 @@ def _print_error(what: str, fix: str) -> None:
 def _format_warning(
     message: Any, category: type[Warning], *location: Any, default: Any = warnings.formatwarning
 ) -> str:
-    return f"warning: {message}\n" if category is SettingWarning else default(message, category, *location)
+    return f"paceline: {message}\n" if category is SettingWarning else default(message, category, *location)

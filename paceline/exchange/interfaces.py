@@ -183,6 +183,10 @@ class ModelState(Protocol):
         """Block until the model holds all weights of its `version`."""
         return
 
+    def edited_parameters(self) -> dict[str, Tensor]:
+        """Return the parameters that the script has written to since their update, if all workers share its edits."""
+        return {}
+
     def publish_edits(self) -> None:
         """Share the script's edits of weights and optimizer state with all workers."""
         return

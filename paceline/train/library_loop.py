@@ -53,6 +53,9 @@ class LibraryLoop:
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         """Count a micro-batch before its backward pass. An epoch has `length` of them, or 0 if that is unknown."""
 
+    def record_unweighted(self, examples: int) -> None:
+        """Weigh the next step by its examples, as in a plain loop, because the library has not seen its loss."""
+
 
 class RunLoop(LibraryLoop):
     """The loop of a distributed run's worker. Checkpoints save its position through `state` and `loops`."""
@@ -83,4 +86,8 @@ class RunLoop(LibraryLoop):
 
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         self._stepper.add_weight(weight)
+        self._in_flight.add_examples(examples)
+
+    def record_unweighted(self, examples: int) -> None:
+        self._in_flight.add_weight(examples)
         self._in_flight.add_examples(examples)

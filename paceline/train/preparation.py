@@ -39,7 +39,7 @@ from paceline.train.data.batch_sources import WHOLE, BatchSource
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
-from paceline.train.data.source_choice import make_source
+from paceline.train.data.source_choice import make_source, reject_undivided
 from paceline.train.data.strided_sources import EndlessSource, StridedSource
 from paceline.train.device import describe_devices
 from paceline.train.optim import opacus_usage
@@ -113,6 +113,7 @@ class Preparation:
         context, job = self._context, self._context.job
         loader = apply_batch_size(context, self._loader)
         source = make_source(loader, self._shard, context.rank, job.workers, job.seed, context.client, self._slice)
+        source.on_sampler_ignored = functools.partial(reject_undivided, loader, job.max_workers * self._slice.ranks)
         if self._shard and isinstance(source, StridedSource | EndlessSource) and job.max_workers > job.workers:
             raise DataError(
                 f"a {type(self._loader).__name__} without a length cannot be sharded among a varying number of workers",
@@ -185,6 +186,7 @@ class Preparation:
         stepper.clipper.watch(model, is_independent)
         buffers = [buffer.name for buffer in spec.buffers]
         stepper.buffer_check.watch(model, buffers)
+        context.stage_cleanup.callback(stepper.buffer_check.close)
         if context.job.max_workers > 1:
             stepper.mask_check = BlendedMaskCheck(stepper.report, model, buffers)
         if context.job.max_workers * context.job.parallel.fsdp > 1 and context.job.on_mismatch != "ignore":
@@ -248,11 +250,11 @@ class Preparation:
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
         context.loader.on_progress = context.progress.on_batch
-        checks = stepper.loader_check, stepper.padding_check, stepper.fetch_check
+        checks = stepper.loader_check, stepper.padding_check, stepper.fetch_check, stepper.counter_check
         context.loader.observers += [check.on_batch for check in checks]
         stepper.fetch_check.is_active = state.is_tracked
         if self._shard:
-            context.loader.on_epoch_end = stepper.warn_if_steps_missed
+            context.loader.on_epoch_end = stepper.check_missed_steps
         stepper.loader_check.is_active = (
             self._shard and job.max_workers * job.parallel.fsdp > 1 and not state.is_replaying
         )

@@ -17,15 +17,17 @@ from paceline.log import notice
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.mismatch import Difference
+from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 from paceline.train.checks.averaged_buffers import AveragedBufferCheck, BlendedMaskCheck
 from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.fetch_order import FetchOrderCheck
 from paceline.train.checks.hyperparameters import SettingsRecorder
 from paceline.train.checks.local_gradients import KeptGradientCheck, LocalGradientCheck, watch_hooks
-from paceline.train.checks.loss_reduction import ReductionCheck
+from paceline.train.checks.loss_reduction import ReductionCheck, is_scale_invariant
 from paceline.train.checks.random_numbers import RandomNumberCheck
 from paceline.train.checks.schedule_length import ScheduleLengthCheck
+from paceline.train.checks.step_counters import StepCounterCheck
 from paceline.train.context import WorkerContext
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.optim.accumulation import Window
@@ -34,22 +36,15 @@ from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.scheduler_pace import pace
 
-MISSED_STEP = (
-    "worker {} has no batch for an epoch's last step, so its loop runs less often than the model is updated. Every "
-    "example counts and schedulers catch up, but the script's own step counters and running averages fall behind",
-    "if training depends on those, count steps with worker.version, or give all workers equally many batches, as "
-    "drop_last=True does for a dataset with a length",
-)
 UNEVEN_WINDOW = (
-    "the script adds up the gradients of batches with {:g} and {:g} examples in one step. If the other workers' "
-    "batches are in another proportion, that step weighs its examples differently from one process",
-    "set `accumulate` in the job and use `with worker.accumulate():`, which weighs all examples alike, or use "
-    "drop_last=True",
+    "the script adds up the gradients of batches with {:g} and {:g} examples in one step, which may weigh them "
+    "differently from one process",
+    "use `with worker.accumulate():`, or drop_last=True",
 )
 UNSAVED_GRADIENTS = (
-    "optimizer {} of prepare(), counting from 0, keeps accumulating gradients after another one has stepped. A "
-    "checkpoint can be taken at the next batch and holds no gradients, so a resumed run may lose those",
-    "for an exact resume, step all optimizers on the same batches, or call its zero_grad() if it should not use them",
+    "optimizer {} of prepare(), counting from 0, keeps accumulating gradients after another one has stepped, so a "
+    "resumed run may lose them",
+    "step all optimizers together, or call its zero_grad()",
 )
 
 
@@ -74,8 +69,11 @@ class Stepper:
         self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
         self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
         self.fetch_check, self.kept_check = FetchOrderCheck(self.report), KeptGradientCheck(self.report)
-        self.buffer_check = AveragedBufferCheck(self.report, lambda: context.exchange.wait())
+        self.buffer_check = AveragedBufferCheck(
+            self.report, lambda: context.exchange.wait(), self._job.parallel.ranks == 1
+        )
         self.random_check = RandomNumberCheck()
+        self.counter_check = StepCounterCheck(context.rank, lambda: self.count, self.report)
         self.mask_check: BlendedMaskCheck | None = None
         self.schedule_checks: list[ScheduleLengthCheck] = []
         self.recorders: list[SettingsRecorder] = []
@@ -119,8 +117,10 @@ class Stepper:
         result = StepResult(stop=self._in_flight.stopped, discarded=True)
         self._record(optimizer_index, 0.0, exchange.version, result)
 
-    def warn_if_mostly_overflowed(self) -> None:
-        """Say at the end of a run that loss scaling has left out most of its batches."""
+    def finish_checks(self) -> None:
+        """At the end of a run, report what awaited a further step, and whether loss scaling left out most batches."""
+        self.gradient_check.on_finish()
+        self.buffer_check.on_finish()
         if 2 * self._overflows > self._attempts:
             notice(
                 f"{self._overflows} of {self._attempts} batches were left out, because their scaled gradients "
@@ -157,7 +157,7 @@ class Stepper:
             context.meter.ready()
             return
         if self.recorders and contribution.weight > 0:
-            self.recorders[optimizer_index].on_step()
+            self.recorders[optimizer_index].on_step(self.shares_steps)
         if (joint := window.joint) is not None and contribution.weight > 0:
             on_bad = functools.partial(check_finite, self._job, context.rank, self.count)
             others = joint.gather(window, contribution.gradients, weight, on_bad)
@@ -214,6 +214,7 @@ class Stepper:
 
     def _record(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
         context, steps = self._context, self._context.exchange.steps
+        ignores_scale = self.reduction_check.has_sums and self._ignores_scale(optimizer_index)
         self.windows[optimizer_index].clear(result.norm)
         self.clipper.is_immediate = False
         if self.schedule_checks:
@@ -243,13 +244,29 @@ class Stepper:
         self.kept_check.on_step(optimizer_index, self.windows[optimizer_index].parameters)
         if hashes := self.random_check.on_step(context.epoch):
             self._compare_random_states(hashes)
-        self.reduction_check.on_step(self._in_flight.examples / self._job.parallel.fsdp, self.padding_check.is_active)
+        examples = self._in_flight.examples / self._job.parallel.fsdp
+        self.reduction_check.on_step(examples, self.padding_check.is_active, ignores_scale)
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
         self.count += 1
         self._version = context.exchange.version
         pace.on_step()
         context.exchange.steps[optimizer_index] += 1
+
+    def _ignores_scale(self, optimizer_index: int) -> bool:
+        """Return whether averaging summed losses only scales all gradients alike, which this optimizer undoes."""
+        job, window, loader = self._job, self.windows[optimizer_index], self._context.loader
+        is_clipped = window.max_norm or window.max_value or self.clipper.is_immediate or self.clipper.was_called
+        if is_clipped or job.accumulate > 1 or job.max_workers > job.workers or not self.optimizers:
+            return False
+        if loader is not None and (spec := loader.source.spec).examples:
+            full, rest = divmod(spec.examples, spec.batch * job.workers)
+            rest, readers = 0 if spec.drop_last else rest, job.workers * job.parallel.fsdp
+            if rest % readers or 0 < rest < MIN_SPLIT_BATCH * readers or len(loader.source) != full + bool(rest):
+                return False  # The workers' shares of a step differ.
+        elif not self.reduction_check.is_usual_size(self._in_flight.examples / job.parallel.fsdp):
+            return False
+        return is_scale_invariant(self.optimizers[optimizer_index])
 
     def _compare_rows(self) -> None:
         """A script that slices its own data may give the workers unequal batches, whose weights only it knows."""
@@ -340,11 +357,12 @@ class Stepper:
         self._close_windows()
         self.flush()
 
-    def warn_if_steps_missed(self) -> None:
+    def check_missed_steps(self) -> None:
         """Call this at the end of an epoch, when the model has all the updates of the other workers."""
         if self.shares_steps and self._version is not None and self._context.exchange.version > self._version:
             self.gradient_check.forget_weights()
-            self.report(MISSED_STEP[0].format(self._context.rank), MISSED_STEP[1])
+            if self._job.on_mismatch != "ignore":
+                self.counter_check.on_missed_step(self._context.prepared_model("step"))
 
     def flush(self) -> None:
         """Send pending local updates."""
@@ -382,6 +400,7 @@ class Stepper:
         self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
         self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
         self.kept_check, self.random_check = KeptGradientCheck(self.report), RandomNumberCheck()
+        self.counter_check = StepCounterCheck(self._context.rank, lambda: self.count, self.report)
 
     def state_dict(self) -> dict[str, Any]:
         scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}

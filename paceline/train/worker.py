@@ -337,7 +337,7 @@ class Worker(BaseWorker):
         context = self._context
         if failed is None and not early:
             context.check_position_known()
-            self._stepper.warn_if_mostly_overflowed()
+            self._stepper.finish_checks()
             if not context.in_flight.stopped:
                 context.state.check_resumed()
                 self._stepper.loader_check.on_finish()

@@ -96,7 +96,7 @@ class Progress:
         """Reset the display after a rollback, and show `text`."""
         self._followers = {name: LogFollower(path, path.stat().st_size) for name, path in paths(self._folder).items()}
         self._totals.processes.clear()
-        self._print(text, "yellow")
+        self._print(PREFIX + text, "yellow")
 
     def _print(self, text: str, style: str = "") -> None:
         self._console.print(Text(CONTROL.sub("", text), style), soft_wrap=True)
@@ -137,9 +137,9 @@ class Progress:
         """Yield the text and the style of what the display says about an event of the coordinator."""
         match event:
             case ev.Notice():
-                yield event.text, "yellow"
+                yield PREFIX + event.text, "yellow"
             case ev.Leave() if event.reason != "finished":
-                yield f"worker {event.worker} has left: {event.reason}", "yellow"
+                yield f"{PREFIX}worker {event.worker} has left: {event.reason}", "yellow"
             case ev.Join() if event.incarnation or self._totals.versions:
                 yield f"worker {event.worker} has joined{' again' if event.incarnation else ''}", "green"
 

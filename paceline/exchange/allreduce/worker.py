@@ -207,6 +207,9 @@ class AllReduceExchange(Exchange):
 
     # State ------------------------------------------------------------------------------------------------------------
 
+    def edited_parameters(self) -> dict[str, Tensor]:
+        return self._operations.replica.edited_parameters()
+
     def publish_edits(self) -> None:
         if self._saved is None:
             self._operations.publish_edits()

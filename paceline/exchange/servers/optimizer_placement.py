@@ -37,8 +37,8 @@ def runs_on_workers(job: Job, model: nn.Module, optimizers: Sequence[Optimizer],
             )
         if rank == 0:
             notice(
-                f"{what}. A copy passed a short trial, but it sees no later change outside the param groups. "
-                f"To step your own object, {fix}. optimizer.rebuild_on_servers = True skips the trial and this notice"
+                f"{what}. A copy passed a short trial, but misses other changes. To step your own object, {fix}; "
+                "or set optimizer.rebuild_on_servers = True"
             )
     return False
 

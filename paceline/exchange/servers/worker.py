@@ -309,6 +309,9 @@ class ServerExchange(SwitchableExchange):
     def discard(self, optimizer_index: int) -> None:
         self._pusher.reset(optimizer_index)
 
+    def edited_parameters(self) -> dict[str, Tensor]:
+        return self._replica.edited_parameters()
+
     def publish_edits(self) -> None:
         self._client.run(self._protocol.publish_edits(), self._execute)
 

@@ -45,7 +45,7 @@ BYPASSED = (
 )
 MULTIPLIED = (
     "the script has multiplied by num_processes, and the scheduler's length {verb} a multiple of the result, so it "
-    "advances by {steps} in each step. To decide yourself, do not prepare it, and step it if accelerator.sync_gradients"
+    "advances by {steps} in each step. To decide yourself, do not prepare it"
 )
 CACHED = (
     "training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "

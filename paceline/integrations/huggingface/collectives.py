@@ -20,8 +20,8 @@ from paceline.log import notice
 from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce
 
 COUNTED_ONCE = (
-    "every worker has evaluated all of the data, because the loop gathered nothing in its first batch. Totals that are "
-    "the same on all workers therefore count once. To divide such a loop, pass divide_evaluation=True"
+    "every worker has evaluated all of the data, because the loop gathered nothing in its first batch, so equal "
+    "totals count once. To divide such a loop, pass divide_evaluation=True"
 )
 
 

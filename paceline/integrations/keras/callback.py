@@ -29,8 +29,8 @@ UNCOUNTED = (
     'named "loss" with sample_weight set to the batch size'
 )
 SAME_ROWS = (
-    "local_steps ends each round within its first epoch, and Keras shuffles arrays in the same way in every fit(). "
-    "Unless the script shuffles its data with the seed worker.seed + worker.round, every round reads the same rows"
+    "local_steps ends each round within its first epoch, and Keras shuffles alike in every fit(), so every round "
+    "reads the same rows. Shuffle the data with the seed worker.seed + worker.round"
 )
 
 

@@ -11,7 +11,7 @@ from paceline.log import notice
 
 TOO_LATE = (
     "TensorFlow has started before this process became a worker, so it uses the host's first GPU. Import "
-    "paceline.integrations.keras and call paceline.join() before creating any tensor, or set CUDA_VISIBLE_DEVICES"
+    "paceline.integrations.keras and call paceline.join() first, or set CUDA_VISIBLE_DEVICES"
 )
 
 

@@ -127,6 +127,8 @@ class PacelineStrategy(Strategy):
         for prepared, original in zip(self.optimizers, originals, strict=True):
             if not hasattr(prepared, "optimizer"):  # LearningRateMonitor looks there for the class and the scheduler.
                 vars(prepared)["optimizer"] = original
+        if not self.lightning_module.automatic_optimization:
+            self._lockstep.allow_plain_backward()
         if self.worker.stopped:  # as in a federation's evaluation
             trainer.fit_loop.max_epochs = 0
         if self._is_dry_run:

@@ -114,6 +114,11 @@ class Replica:
         """Return the current bytes of each slice of a chunk."""
         return [bytes_to_read(flat(self.tensor(chunk, s.tensor))[s.start : s.stop]) for s in chunk.slices]
 
+    def edited_parameters(self) -> dict[str, Tensor]:
+        """Return the parameters that the script has written to since they were loaded, by name."""
+        named = enumerate(zip(self.spec.tensors, self._parameters, strict=True))
+        return {tensor.name: parameter for index, (tensor, parameter) in named if self._tracker.is_dirty(index)}
+
     def edits(self, buffers: bool) -> Iterator[tuple[Chunk, bool, list[memoryview]]]:
         """Yield (chunk, has_base, payload) for chunks that the script has modified since they were loaded.
 

@@ -6,10 +6,10 @@ from paceline.errors import ScriptError
 from paceline.protocol.agreement.mismatch import Difference
 
 UNEQUAL = (
-    "workers {0} and {1} give the model {2} and {3} rows in their first step. Without a prepared loader they count "
-    "equally, so the average of their gradients is not one process's"
+    "workers {0} and {1} give the model {2} and {3} rows in their first step, but count equally in the average, "
+    "unlike in one process"
 )
-STATE_WEIGHT = "call worker.weight(len(batch)) before optimizer.step(), or worker.weight(1) to keep them equal"
+STATE_WEIGHT = "call worker.weight(len(batch)) before optimizer.step()"
 
 
 class BatchSizeComparison:

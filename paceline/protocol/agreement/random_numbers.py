@@ -8,14 +8,9 @@ from paceline.errors import ScriptError
 from paceline.protocol.agreement.mismatch import Difference
 
 SAME_NUMBERS = (
-    "{role}s {first} and {second} draw the same random numbers from {generator} in each step, because the script has "
-    "seeded them alike. Their dropout, noise and augmentation are equal, where one process would draw others for each "
-    "example"
+    "{role}s {first} and {second} draw the same random numbers from {generator}, so their dropout and noise are equal"
 )
-SEED_APART = (
-    "after prepare(), seed with worker.seed, as in torch.manual_seed(worker.seed). Draw numbers that must be the same "
-    "everywhere from a generator of your own"
-)
+SEED_APART = "after prepare(), seed with worker.seed, as in torch.manual_seed(worker.seed)"
 
 
 class RandomStateComparison:

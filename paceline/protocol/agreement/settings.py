@@ -24,11 +24,16 @@ ROUNDING = 1e-6
 
 MODE = "training mode"
 STEP_COUNT = "step count"
+EDIT = "edit"
+
+UNEQUAL_EDIT = (
+    "workers {} and {} change {} differently in each step, as Embedding(max_norm) does in its forward pass, and only "
+    "one's change is kept",
+    "change it alike on all workers, after optimizer.step()",
+)
 
 OWN_VALUE = (
-    "probably it follows a value that each worker computes for itself, as when ReduceLROnPlateau gets a worker's own "
-    "loss, or only some workers set it. Derive it on every worker from a shared value, such as the mean of "
-    "worker.all_gather('loss', loss)"
+    "probably it follows a worker's own loss, as with ReduceLROnPlateau. Derive it from worker.all_gather('loss', loss)"
 )
 
 
@@ -56,6 +61,10 @@ class SettingComparison:
             is_new = kind not in self._reported and len(self._reported) < MAX_REPORTS
             if is_new and not _same(value, other.values.get(name, value)):
                 self._reported.add(kind)
+                if kind == EDIT:
+                    what = UNEQUAL_EDIT[0].format(first, second, name.partition(" of ")[2])
+                    yield Difference(ModelError(what, UNEQUAL_EDIT[1]), (first, second))
+                    continue
                 what = (
                     f"the {name} differs between workers {first} and {second} at step "
                     f"{max(one.first[0], other.first[0])}: {value!r} and {other.values[name]!r}"

@@ -12,13 +12,12 @@ from paceline.protocol.agreement.mismatch import Difference
 MAX_NAMED = 5
 
 SAME_DATA = (
-    "use the same examples in the same order everywhere: sort file listings and sets, and seed random splits alike. "
-    "Pass shard=False to prepare() if each worker has its own data"
+    "sort file listings and sets, and seed random splits alike. Pass shard=False if each worker has its own data"
 )
 UNLESS_AUGMENTED = (
     "unless that is augmentation, sort file listings and seed random splits alike, or pass shard=False to prepare()"
 )
-HASH_SEED = "the two processes order sets of strings differently, so try PYTHONHASHSEED=0 in their environment, and "
+HASH_SEED = "try PYTHONHASHSEED=0, "
 
 
 def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: str = "worker") -> list[Difference]:

@@ -17,12 +17,12 @@ PENDING = 16
 """The number of checks for which slower workers can still be compared."""
 
 HIDDEN_WRITE = (
-    "probably one worker changed it through NumPy, or through a .data from before prepare(), which paceline cannot "
-    "share. Change it in place under torch.no_grad()"
+    "probably one worker changed it through NumPy, or a .data from before prepare(). Change it in place under "
+    "torch.no_grad()"
 )
 OTHER_STEP = (
-    "probably the optimizer's step, or a hook of it, depends on the worker, or one worker changed the tensor or its "
-    "optimizer state through a reference that paceline cannot see. Edit both between steps, under torch.no_grad()"
+    "probably the optimizer's step depends on the worker, or one made a hidden edit. Edit between steps, under "
+    "torch.no_grad()"
 )
 
 

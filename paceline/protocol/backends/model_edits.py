@@ -14,13 +14,13 @@ HISTORY_SIZE = 1000
 """The number of edit points that are remembered."""
 
 LATE_EDIT_WARNING = (
-    "workers have taken different numbers of steps, and one edited the model at a step at which another already had. "
-    "The edit was applied once, too early for some workers. Reset the counter that triggers it every epoch"
+    "workers have taken different numbers of steps, so an edit of the model was applied once, too early for some of "
+    "them. Reset the counter that triggers it every epoch"
 )
 
 MISSED_EDIT_WARNING = (
-    "only some workers edited the model or optimizer state, so the others computed one gradient from the old weights. "
-    "Make the edit on every worker, and not under `if worker.rank == 0`"
+    "only some workers edited the model or optimizer state, so the others computed one gradient from the old "
+    "weights. Make the same edit on every worker, whatever its rank or batch"
 )
 
 EditPoint = tuple[int, int]

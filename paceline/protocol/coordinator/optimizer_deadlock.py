@@ -13,7 +13,7 @@ from paceline.protocol.rounds import Rounds
 
 UNEVEN_STEPS_WARNING = (
     "workers were at steps of different optimizers, so some updates did not include all workers. If a batch counter "
-    "selects the optimizer, reset it every epoch, or drop short batches: DataLoader(..., drop_last=True)"
+    "selects the optimizer, reset it every epoch, or set drop_last=True"
 )
 
 

@@ -22,8 +22,8 @@ from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.machines.group import MachineRefused
 
 OWN_EDIT = (
-    "each rank has a copy of it, and probably the script has changed that copy or its gradient with a value that "
-    "depends on the rank, its batch or its random numbers. Make the same change on all ranks"
+    "probably the script changed a rank's copy or its gradient by a value of that rank. Make the same change on all "
+    "ranks"
 )
 
 

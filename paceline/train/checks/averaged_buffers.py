@@ -13,6 +13,7 @@ from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.replica.device_transfer import read_all
 from paceline.model.weighted_sums import is_binary
 from paceline.train.checks.local_gradients import Report
+from paceline.train.checks.running_means import MeanTrace, can_trace
 
 CHECKED_AVERAGES = 6
 CHECK_EVERY = 100
@@ -24,22 +25,14 @@ BATCH_NORM = re.compile(r"(running|moving)_(mean|var)|num_batches_tracked")
 """PyTorch's and Keras's names for the statistics of batch norm, which are meant to be averaged."""
 
 DIFFERS = "the buffer {} has another value for each share of the batch, and the step {}"
-COMBINE_FIRST = (
-    "a mean over the batch gives one process's result. Combine a count, a sum or a maximum before you write it, with "
-    "worker.all_gather(name, value.tolist(), per_rank=True)"
-)
+COMBINE_FIRST = "unless it is a mean, combine it first with worker.all_gather(name, value.tolist(), per_rank=True)"
 CALIBRATE_FIRST = (
-    "a quantization observer sees only that share, so its range is narrower than in one process. For the same result, "
-    "calibrate before prepare(), and then call disable_observer() on the activations' fake quantizers"
+    "a quantization observer sees only that share. Calibrate before prepare(), then call disable_observer()"
 )
-SAME_MASK = (
-    "choose the same mask on all workers: prune by importance_scores=layer.weight_orig, by scores from "
-    "worker.all_gather, or with a generator that has a fixed seed"
-)
+SAME_MASK = "choose the same mask on all workers, as with importance_scores=layer.weight_orig"
 BLENDED_MASK = (
     "the workers have chosen different values for {}, and combining them has changed this worker's mask",
-    "when workers hold different weights, prune between epochs, with importance_scores=layer.weight_orig. Under "
-    "gossip, prune before prepare()",
+    "prune between epochs with importance_scores=layer.weight_orig, or under gossip before prepare()",
 )
 
 
@@ -53,13 +46,16 @@ class AveragedBufferCheck:
     Only those that the script has written to are copied, because quantized weights are such buffers too.
     """
 
-    def __init__(self, report: Report, wait: Callable[[], object]) -> None:
-        self._report, self._wait = report, wait
+    def __init__(self, report: Report, wait: Callable[[], object], can_trace: bool = True) -> None:
+        self._report, self._wait, self._can_trace = report, wait, can_trace
+        self._traces: dict[str, MeanTrace] = {}
+        """The buffers that have differed, while the next forward pass shows whether they are running means."""
         self._names: list[str] = []
         self._has_warned = False
 
     def watch(self, model: nn.Module, names: Iterable[str]) -> None:
         """Start a training stage."""
+        self.on_finish()
         names = [name for name in names if not BATCH_NORM.search(name)]
         self._model, self._writes = model, BufferWrites(model, names)
         self._averages, self._first_check = 0, 1
@@ -68,15 +64,44 @@ class AveragedBufferCheck:
     @contextlib.contextmanager
     def averaging(self) -> Iterator[None]:
         """Surround code that averages the buffers. It changes only those that were unequal."""
+        self.on_finish()
         before = self._summaries() if self._names and not self._has_warned and self._is_due() else {}
         yield
         if before:
             self._wait()
             now = self._summaries()
-            if name := next((name for name, old in before.items() if _has_changed(old, now[name])), None):
-                self._has_warned = True
-                effect = "averages these values" if now[name].is_floating_point() else "keeps only one of them"
-                self._report(DIFFERS.format(name, effect), self._fix(name))
+            changed = [name for name, old in before.items() if _has_changed(old, now[name])]
+            if name := next((name for name in changed if not self._may_be_mean(name)), None):
+                self._warn(name)
+            else:
+                self._traces = {name: MeanTrace(self._owner(name), name.rpartition(".")[2]) for name in changed}
+
+    def on_finish(self) -> None:
+        """Warn about a buffer that has differed, unless the forward passes since then have shown a running mean."""
+        traces = self._traces
+        self.close()
+        for name, trace in traces.items():
+            if trace.is_mean:
+                self._names.remove(name)
+            elif not self._has_warned:
+                self._warn(name)
+
+    def close(self) -> None:
+        traces, self._traces = self._traces, {}
+        for trace in traces.values():
+            trace.close()
+
+    def _owner(self, name: str) -> nn.Module:
+        return self._model.get_submodule(name.rpartition(".")[0])
+
+    def _may_be_mean(self, name: str) -> bool:
+        is_plain = self._fix(name) is COMBINE_FIRST and self._model.get_buffer(name).is_floating_point()
+        return self._can_trace and is_plain and can_trace(self._model, self._owner(name))
+
+    def _warn(self, name: str) -> None:
+        self._has_warned, buffer = True, self._writes.buffer(name)
+        is_averaged = buffer is None or buffer.is_floating_point() or buffer.is_complex()
+        self._report(DIFFERS.format(name, "averages them" if is_averaged else "keeps only one"), self._fix(name))
 
     def _is_due(self) -> bool:
         count = self._averages = self._averages + 1
@@ -87,7 +112,7 @@ class AveragedBufferCheck:
         return count < self._first_check + CHECKED_AVERAGES or count % CHECK_EVERY == 0
 
     def _fix(self, name: str) -> str:
-        if hasattr(self._model.get_submodule(name.rpartition(".")[0]), "calculate_qparams"):
+        if hasattr(self._owner(name), "calculate_qparams"):
             return CALIBRATE_FIRST
         return SAME_MASK if name.endswith("mask") else COMBINE_FIRST
 

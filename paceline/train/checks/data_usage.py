@@ -18,19 +18,16 @@ SCANNED_ON_CPU, SCANNED_ON_DEVICE = 1000, 10
 """How many batches are searched for padding. Reading a tensor on a GPU stalls the host."""
 
 BYPASSED = (
-    "the optimizer steps, but the loop does not iterate over the loader that prepare() returned. Only that "
-    "loader splits the data: with the original, or one rebuilt from its dataset or sampler, every worker trains on all "
-    "examples. Pass the final loader to worker.prepare(), and iterate over the result"
+    "the loop does not iterate over the loader that prepare() returned, so every worker trains on all examples. Pass "
+    "the final loader to worker.prepare(), and iterate over the result"
 )
 SECOND_LOADER = (
-    "the optimizer keeps stepping after the loop has left the prepared loader. If these steps read a loader that "
-    "prepare() never saw, every worker trains on all of its examples. Call worker.prepare(model, optimizer, loader) "
-    "again with that loader, and iterate over the result. Data that the script splits by worker needs no change"
+    "the optimizer keeps stepping after the loop has left the prepared loader. With a loader that prepare() never "
+    "saw, every worker trains on all examples: call worker.prepare() again with it"
 )
 PADDED = (
-    "targets are padded with -100, but gradients are not weighted by their targets. If the loss is a mean "
-    "over the unpadded targets, the result differs from one process: call worker.weight((labels != -100).sum()) for "
-    "each batch. If it is a mean over examples, worker.weight(len(labels)) turns this warning off"
+    "targets are padded with -100, so a mean over the others differs from one process. Call worker.weight((labels != "
+    "-100).sum()), or worker.weight(len(labels)) if the loss is a mean over examples"
 )
 
 

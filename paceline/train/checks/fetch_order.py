@@ -14,9 +14,9 @@ MIN_OCCURRENCES = 2
 """One is no pattern: a script may compute an initial state before each epoch."""
 
 LATE_FETCH = (
-    "the loop starts the forward or backward pass of a step before it draws from the prepared loader. Its state is "
-    "saved at that draw, so a resumed or restarted worker may skip a batch or use other random numbers",
-    "draw each batch just before its forward pass, or the next one after optimizer.step()",
+    "the loop starts the forward or backward pass of a step before it draws from the prepared loader, so a resumed "
+    "worker may skip a batch",
+    "draw before the forward pass, or after optimizer.step()",
 )
 
 

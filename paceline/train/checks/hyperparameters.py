@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.model.describe import is_standard
+from paceline.model.tensor_hashes import digest_of
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.schedule import check_number
-from paceline.protocol.agreement.settings import MODE, STEP_COUNT
+from paceline.protocol.agreement.settings import EDIT, MODE, STEP_COUNT
 from paceline.train.context import WorkerContext
 from paceline.train.optim.accumulation import Window
 from paceline.train.resume import object_registry
@@ -30,7 +31,7 @@ UNEVEN_BATCHES = 8
 
 
 class SettingsRecorder:
-    """Watches one optimizer's hyperparameters and clipping limits, its schedulers' counts and the model's mode.
+    """Watches one optimizer's hyperparameters, clipping limits and schedulers, and the model's mode and edits.
 
     Reports wait in the client for its next message to the coordinator.
     """
@@ -61,9 +62,11 @@ class SettingsRecorder:
         self._last: m.Clocks = (0, 0, 0.0)
         self._ended: deque[m.Span] = deque(maxlen=MAX_ENDED)
         self._number = -1
+        self._edited: Collection[str] = ()
+        """The parameters that the script edited before the previous step, if this one is reported."""
 
-    def on_step(self) -> None:
-        """Record the settings of the step that is about to be exchanged."""
+    def on_step(self, is_shared: bool) -> None:
+        """Record the settings of the step that is about to be exchanged. It `is_shared` if it averages all workers."""
         context, window, groups = self._context, self._window, self._optimizer.param_groups
         steps = context.exchange.steps[self._index]
         now = steps, context.exchange.version, context.epoch + pace.position / (pace.share + 1)
@@ -74,9 +77,14 @@ class SettingsRecorder:
         elif values != self._values:
             self._end_changed(values, now)
         self._values, self._last = values, now
-        if (number := check_number(steps)) > self._number:
+        is_due, is_next = (number := check_number(steps)) > self._number, check_number(steps + 1) > number
+        edited = context.exchange.edited_parameters() if is_shared and (is_due or is_next) else {}
+        if is_due:
             self._number = number
-            self._report(dict(self._read_now()))
+            # One edit, such as a new random head, applies once. Repeated ones, as in a forward pass, must be equal.
+            repeated = {f"{EDIT} of {name}": digest_of(each) for name, each in edited.items() if name in self._edited}
+            self._report(dict(self._read_now()) | repeated)
+        self._edited = edited.keys()
 
     def _end_changed(self, values: list[Any], now: m.Clocks) -> None:
         """A value that changes at every step is compared only at the steps of reports."""

@@ -1,15 +1,16 @@
 """Warn when a script works on a gradient that covers only its own share of the batch.
 
-A mask or a constant factor commutes with the average, and clipping by hand does not. Nothing tells them apart from
-outside, and released scripts with the first kind are right, so by default these are warnings.
+A mask or a constant factor commutes with the average, and clipping by hand does not. Only the factor can be recognized
+from outside, and released scripts with a mask are right, so by default these are warnings.
 """
 
 from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -22,11 +23,13 @@ from paceline.train.resume import object_registry
 FIRST_STEPS, THEN_EVERY = 10, 100
 """The steps in which values are compared. All steps compare version counters, which miss writes through `.data`."""
 
+SAMPLED_ELEMENTS = 256
+
 AVERAGE_FIRST = "call worker.average_gradients() after backward()"
-HARMLESS = "a mask or a constant factor gives one process's result. For a change that depends on the values"
+HARMLESS = "unless the change is linear, as a mask is"
 EDITED = (
     "the script changes the gradient of {} before optimizer.step(), where it covers only this worker's batch",
-    f"{HARMLESS}, such as clipping by hand, {AVERAGE_FIRST}",
+    f"{HARMLESS}, {AVERAGE_FIRST}",
 )
 CLIPPED = (
     "the script changes the gradient of {} after clipping, but clipping waits for the average and so acts last",
@@ -34,18 +37,16 @@ CLIPPED = (
 )
 HOOKED = (
     "a hook changes the gradient of {} during backward(), where it covers only a share of the batch",
-    f"{HARMLESS}, {AVERAGE_FIRST} and change .grad there",
+    f"{HARMLESS}, edit .grad after worker.average_gradients()",
 )
 MOVED = (
-    "the script changes {} between two backward passes of one step",
-    "if that follows the first gradient, as in sharpness-aware or adversarial training, each worker follows its own. "
-    f"For one process's result, {AVERAGE_FIRST}",
+    "the script changes {} between two backward passes of one step, so each worker may follow its own gradient",
+    AVERAGE_FIRST,
 )
 KEPT = (
-    "optimizer.step() uses the gradient of {} again, because the script has not reset it since the last step. Each "
-    "worker keeps only its own unclipped part, and a checkpoint holds none, so the result may differ from one "
-    "process's",
-    "call optimizer.zero_grad() before each step's first backward pass. To smooth gradients over steps, use momentum",
+    "optimizer.step() uses the gradient of {} again, because the script has not reset it since the last step. No "
+    "other worker or checkpoint has it",
+    "call optimizer.zero_grad() in every step",
 )
 
 Report = Callable[[str, str], None]
@@ -57,6 +58,52 @@ class Snapshot(NamedTuple):
 
     stamps: dict[str, tuple[int, int]]
     norms: dict[str, Tensor]
+    samples: dict[str, Tensor]
+
+
+class ConstantFactors:
+    """Recognizes gradients that the script multiplies by the same number in every step, as in `p.grad /= 2`."""
+
+    def __init__(self) -> None:
+        self._factors: dict[str, float] = {}
+        self._unedited: set[str] = set()
+        self.unconfirmed: set[str] = set()
+        """The gradients whose factor was seen only once."""
+
+    @property
+    def needs_values(self) -> bool:
+        """Whether the next step must be measured too. A factor of 1 may be a limit that is not reached yet."""
+        return bool(self.unconfirmed) or 1.0 in self._factors.values()
+
+    def first_other(self, before: Snapshot, now: Snapshot, edited: Collection[str], may_begin: bool) -> str | None:
+        """Name a gradient that was `edited` in another way, or that has lost its factor."""
+        for name in now.stamps:
+            if name not in before.norms or name not in now.norms:  # Its values were not read in this step.
+                if (name in edited) != (name in self._factors):
+                    return name
+            elif name in edited or name in self._factors:
+                if not self._is_constant(name, before, now, may_begin):
+                    return name
+            else:
+                self._unedited.add(name)
+        return None
+
+    def _is_constant(self, name: str, before: Snapshot, now: Snapshot, may_begin: bool) -> bool:
+        old, new = (torch.cat([each.norms[name][None], each.samples[name]]) for each in (before, now))
+        if old.is_complex() or old.shape != new.shape:
+            return False
+        tolerance = max(1e-5, 4 * torch.finfo(old.dtype).eps)
+        old, new = old.cpu().double(), new.cpu().double()
+        if not (old[0].isfinite() and (old[0] or new[0])):
+            return True
+        factor = float(new[0] / old[0])
+        if name in self._factors:
+            self.unconfirmed.discard(name)
+        elif may_begin and name not in self._unedited:
+            self._factors[name] = factor
+            self.unconfirmed.add(name)
+        is_same = math.isclose(factor, self._factors.get(name, math.nan), rel_tol=tolerance)
+        return is_same and bool((new - factor * old)[1:].norm() <= tolerance * new[1:].norm())
 
 
 class LocalGradientCheck:
@@ -69,9 +116,11 @@ class LocalGradientCheck:
         self._parameters: Sequence[Mapping[str, nn.Parameter]] = ()
         self._snapshots: dict[int, Snapshot] = {}
         self._weight_norms: dict[str, Tensor] = {}
+        self._factors = ConstantFactors()
 
     def watch(self, parameters: Sequence[Mapping[str, nn.Parameter]]) -> None:
         self._parameters, self.is_active = parameters, True
+        self._factors = ConstantFactors()
         self.forget()
 
     def forget(self) -> None:
@@ -84,7 +133,7 @@ class LocalGradientCheck:
 
     @property
     def _compares_values(self) -> bool:
-        return _is_checked(self._step())
+        return _is_checked(self._step()) or self._factors.needs_values
 
     def after_backward(self) -> None:
         self._has_passed, self._is_clipped = True, False
@@ -118,20 +167,28 @@ class LocalGradientCheck:
         if (before := self._snapshots.pop(optimizer_index, None)) is None:
             return None
         now = self._snapshot(optimizer_index)
-        changed = (name for name, stamp in now.stamps.items() if before.stamps.get(name, stamp) != stamp)
-        dropped = (name for name in before.stamps if self._is_clipped and name not in now.stamps)
-        return next(itertools.chain(changed, dropped), None) or (
-            None if is_scaled else _first_changed(before.norms, now.norms)
-        )
+        edited = [name for name, stamp in now.stamps.items() if before.stamps.get(name, stamp) != stamp]
+        edited += [name for name in before.stamps if self._is_clipped and name not in now.stamps]
+        edited += [] if is_scaled else _changed(before.norms, now.norms)
+        if is_scaled or self._is_clipped or EDITED in self._warned:
+            return next(iter(edited), None)
+        return self._factors.first_other(before, now, set(edited), may_begin=self._step() < FIRST_STEPS)
+
+    def on_finish(self) -> None:
+        """Warn about a factor that no second step has confirmed."""
+        if self.is_active and self._factors.unconfirmed:
+            self._warn(EDITED, min(self._factors.unconfirmed))
 
     def _snapshot(self, index: int) -> Snapshot:
         gradients = _gradients(self._parameters[index])
         stamps = {name: (id(each), each._version) for name, each in gradients.items()}
-        return Snapshot(stamps, _norms(gradients) if self._compares_values else {})
+        norms = _norms(gradients) if self._compares_values else {}
+        return Snapshot(stamps, norms, {name: _sample(gradients[name]) for name in norms})
 
     def _warn(self, text: tuple[str, str], name: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
+            self._factors = ConstantFactors() if text is EDITED else self._factors
             self._report(text[0].format(name), text[1])
 
 
@@ -194,9 +251,18 @@ def _norms(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: torch.linalg.vector_norm(local(each)) for name, each in tensors.items() if not each.is_sparse}
 
 
+def _sample(gradient: Tensor) -> Tensor:
+    flat = local(gradient).detach().reshape(-1)
+    return flat[:: len(flat) // SAMPLED_ELEMENTS + 1].clone()
+
+
 def _first_changed(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> str | None:
+    return next(iter(_changed(before, now)), None)
+
+
+def _changed(before: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> list[str]:
     changes = {name: (new > before[name]) | (new < before[name]) for name, new in now.items() if name in before}
-    return next(itertools.compress(changes, read_all(list(changes.values()))), None)
+    return list(itertools.compress(changes, read_all(list(changes.values()))))
 
 
 class _WatchedHook(functools.partial[Tensor | None]):

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, optim
 
 from paceline.train.checks.local_gradients import Report
 
@@ -14,12 +14,14 @@ ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCop
 MEAN, SUM = 1, 2
 """ATen's codes for `reduction`."""
 
+SCALE_INVARIANT = (optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RMSprop, optim.Adagrad)
+
 CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 10
 """How many backward passes are read. Reading a divisor on a GPU stalls the host."""
 
 SUMMED = (
     'the loss has reduction="sum", but gradients are averaged over the workers, which makes them too small',
-    "divide the loss by the batch's length. With SGD, then multiply the learning rate by the global batch size",
+    "divide the loss by the batch's length. With SGD, multiply the learning rate by the global batch size",
 )
 WEIGHTED = (
     "the cross-entropy has class weights or ignored targets, so the workers' average is not one process's mean",
@@ -77,6 +79,18 @@ def count_targets(loss: Tensor) -> float | None:
     return divisors.pop() if len(divisors) == 1 else None
 
 
+def is_scale_invariant(optimizer: optim.Optimizer) -> bool:
+    """Return whether a constant factor on all gradients leaves the steps as they are, apart from `eps`."""
+    return type(optimizer) in SCALE_INVARIANT and not any(
+        group.get("initial_accumulator_value") or (group["weight_decay"] and not _is_decoupled(optimizer, group))
+        for group in optimizer.param_groups
+    )
+
+
+def _is_decoupled(optimizer: optim.Optimizer, group: dict[str, Any]) -> bool:
+    return isinstance(optimizer, optim.AdamW) or bool(group.get("decoupled_weight_decay"))
+
+
 class ReductionCheck:
     """Warns about a summed loss, and about a weighted mean whose weight the script has not stated."""
 
@@ -84,6 +98,9 @@ class ReductionCheck:
         self._is_active, self._report = is_active, report
         self._passes = 0
         self._summed: set[float] = set()
+        self._other_rows: set[int] = set()
+        """For each other term, the rows that it sums, or 0 if it is no plain sum."""
+        self._first_examples = self._most_examples = 0.0
         self._is_weighted = False
         self._first_shares: dict[int, float] = {}
         """Each term's first divisor per target. If it stays, as for shifted labels without padding, all is well."""
@@ -97,16 +114,37 @@ class ReductionCheck:
             if _is_mean_cross_entropy(node):
                 share = float(node._saved_total_weight) / max(1, node._saved_target.numel())
                 self._is_weighted |= not math.isclose(share, self._first_shares.setdefault(index, share), rel_tol=1e-3)
-            elif factor and hasattr(type(node), "_saved_reduction") and node._saved_reduction == SUM:
+            if factor and hasattr(type(node), "_saved_reduction") and node._saved_reduction == SUM:
                 self._summed.add(abs(factor))
+            else:
+                is_sum = factor and node.name() == "SumBackward0" and node._saved_self_sym_sizes
+                self._other_rows.add(node._saved_self_sym_sizes[0] if is_sum else 0)
 
-    def on_step(self, examples: float, needs_weight: bool) -> None:
-        """Warn now that the script has had its chance to state a weight. `examples` are those of one data rank."""
+    @property
+    def has_sums(self) -> bool:
+        """Whether the current step has a loss with `reduction="sum"`."""
+        return bool(self._summed)
+
+    def is_usual_size(self, examples: float) -> bool:
+        """Return whether a step has as many examples as the first one."""
+        return self._first_examples in (0, examples)
+
+    def on_step(self, examples: float, needs_weight: bool, ignores_scale: bool = False) -> None:
+        """Warn now that the script has had its chance to state a weight.
+
+        Args:
+            examples: Those of one data rank.
+            needs_weight: Whether the script has stated no weight.
+            ignores_scale: Whether a loss that consists only of sums over the batch gives one process's step.
+        """
+        self._first_examples, self._most_examples = self._first_examples or examples, max(self._most_examples, examples)
         if self._is_weighted and needs_weight:
             self._report(*WEIGHTED)
-        if examples and not all(factor < 1 and _is_whole(1 / (factor * examples)) for factor in self._summed):
+        is_mean = all(factor < 1 and _is_whole(1 / (factor * examples)) for factor in self._summed if examples)
+        is_mean |= examples == 1 < self._most_examples  # Dividing by a short batch's length of 1 leaves a sum.
+        if not (is_mean or (ignores_scale and self._other_rows <= {examples})):
             self._report(*SUMMED)
-        self._summed, self._is_weighted = set(), False
+        self._summed, self._other_rows, self._is_weighted = set(), set(), False
 
 
 def _is_whole(number: float) -> bool:

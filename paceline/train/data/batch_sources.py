@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
@@ -15,6 +15,7 @@ from paceline.protocol import messages as m
 from paceline.train.data.epoch_order import copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_state import END, LoaderBookmarks
+from paceline.train.data.sampler_state import SamplerState
 
 SEEDS_PER_JOB = 1_000_003
 """An epoch's seed is `job.seed * SEEDS_PER_JOB + epoch`."""
@@ -71,6 +72,9 @@ class BatchSource:
         self.start = EpochStart(loader)
         self.bookmarks = LoaderBookmarks(loader)
         """Only sources that open their passes through it use the loader's own state."""
+        self.sampler_state = SamplerState(None, None)
+        self.on_sampler_ignored: Callable[[], None] = lambda: None
+        """Called if a source that replaces the loader's sampler gets a batch that was not drawn from it."""
 
     def __len__(self) -> int:
         return self.unsharded_len()

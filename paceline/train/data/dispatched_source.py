@@ -22,9 +22,13 @@ from paceline.train.data.batch_sources import (
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_views import drawing_from
+from paceline.train.data.sampler_state import SamplerState
 from paceline.train.rng_state import derived_seed
 
 Ranges = tuple[tuple[int, int], ...]
+
+OWN_ITERATOR = "own iterator"
+"""The position of a loader that ignores the assigned batches. It resumes by reading its earlier batches again."""
 
 
 class DispatchedSource(BatchSource):
@@ -52,6 +56,8 @@ class DispatchedSource(BatchSource):
         self._reached = 0
         self._granted: list[Ranges] = []
         self._replayed: list[Ranges] = []
+        self._was_drawn = self._is_ignored = False
+        self.sampler_state = SamplerState(sampling.sampler, inner.dataset)
 
     def __len__(self) -> int:
         return self.rounds
@@ -60,6 +66,10 @@ class DispatchedSource(BatchSource):
         return self._sampling.batch_count(len(self._order) or self.spec.examples)
 
     def draw(self, epoch: int) -> Iterator[Any]:
+        if self._reassigned is not None and self._is_ignored:  # The loader's own pass has covered these examples.
+            self._prefetched.append((self._reassigned.grant, None, 0))
+            self._reassigned = None
+            return iter(())
         if self._reassigned is not None:
             return iter(copy_loader(self.loader)[0])  # the loader itself is exhausted
         if epoch != self._epoch:
@@ -72,10 +82,13 @@ class DispatchedSource(BatchSource):
         """Shuffle anyway, because later epochs depend on the sampler's random state."""
         self._epoch = epoch
         self._count_epoch()
+        self.sampler_state.undo_replay()
         self._shuffle()
 
     def position(self) -> Any:
         """Return this epoch's ranges if the loader has subprocesses, whose random state depends on all they loaded."""
+        if self._is_ignored:
+            return OWN_ITERATOR
         return [list(ranges) for ranges in self._granted] if self._has_processes else None
 
     def bookmark(self, epoch: int, read: int) -> None:
@@ -83,6 +96,9 @@ class DispatchedSource(BatchSource):
 
     def resume(self, epoch: int, read: int, position: Any) -> Iterator[Any]:
         """Reload earlier batches only for loader subprocesses. The dispatcher knows the position."""
+        self.sampler_state.resume(epoch)
+        if position == OWN_ITERATOR:
+            return super().resume(epoch, read, None)
         if not position:
             return self.draw(epoch)
         self._replayed = [tuple(map(tuple, ranges)) for ranges in position[:read]]
@@ -90,6 +106,9 @@ class DispatchedSource(BatchSource):
 
     def pop_grant(self) -> tuple[int | None, int | None]:
         if not self._prefetched:
+            if not self._was_drawn:
+                self._is_ignored = True
+                self.on_sampler_ignored()
             return None, None
         grant, examples, assigned = self._prefetched.popleft()
         self._reached = max(self._reached, assigned)  # The count falls when a worker returns batches.
@@ -115,8 +134,9 @@ class DispatchedSource(BatchSource):
 
     def _draw(self) -> Iterator[Any]:
         """Yield the assigned batches in the sampler's format."""
+        self._was_drawn = True
         if self._shuffled_epoch != self._epoch:
-            self._shuffle()
+            self.sampler_state.shuffling(self._epoch, self._shuffle)
         replayed, self._replayed = self._replayed, []
         for ranges in replayed:
             yield self._items(ranges)[0]
@@ -134,6 +154,7 @@ class DispatchedSource(BatchSource):
         return items[0] if self._sampling.yields_batches else items, is_filler
 
     def _shuffle(self) -> None:
+        self.sampler_state.before_shuffle(self._epoch)
         consume_base_seed(self._original, self._shuffled_epoch < 0)
         self._order, self._shuffled_epoch = self._sampling.order(self._epoch_seed()), self._epoch
         self.order_digest = digest(self._order)

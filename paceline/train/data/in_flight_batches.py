@@ -19,8 +19,8 @@ from paceline.protocol.worker.requests import WorkerProtocol
 from paceline.train.data.gradient_tracker import GradientTracker
 
 UNCOUNTED = (
-    "half or more of the batches had no backward pass of their own before the next step, so they do not count "
-    "in its weight. If the loop merges batches or draws them for later steps, call worker.weight(examples) in each step"
+    "half or more of the batches had no backward pass of their own, so they do not count in their step's weight. If "
+    "the loop merges batches or draws them ahead, call worker.weight(examples)"
 )
 UNSIZED = (
     "a batch holds no tensor or array that tells its size, so it counts as one example. If batches differ in size, "

@@ -51,6 +51,8 @@ class EpochIterator:
     ) -> None:
         self.source = source
         source.bookmarks.is_recording = worker_state.saves
+        if worker_state.saves or worker_state.position is not None:
+            source.sampler_state.track((worker_state.position or {}).get("sampler"))
         self.epoch = -1
         self.prefetchers: list[Callable[[Any], None]] = []
         self.on_replayed_epoch: Callable[[], None] = lambda: None
@@ -333,6 +335,7 @@ class EpochIterator:
         start = self.source.start
         position = {"epoch": self.epoch, "read": self._read, "source": self.source.position(), "ahead": ahead}
         position["bookmark"] = self.source.bookmark(self.epoch, self._read)
+        position["sampler"] = self.source.sampler_state.state_dict()
         return position | {"began": start.random, "start": start.state_dict()} | self._script_position()
 
     def _script_position(self) -> dict[str, Any]:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import contextlib
+from collections.abc import Iterable, Mapping, Sized
 from typing import Any
 
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset, Sampler
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from paceline.errors import DataError
 from paceline.exchange.client.connection import Client
+from paceline.log import notice
 from paceline.protocol import messages as m
+from paceline.train import generators
 from paceline.train.data.batch_sources import (
     WHOLE,
     BatchSource,
@@ -49,6 +53,8 @@ def make_source(
             vars(inner).update(generator=None, persistent_workers=False)
         return StridedSource(copy, rank, world, seed, client, share)
     if (sampling := listed_sampling(loader, seed)) is None:
+        if world * share.ranks > 1 and _holds_iterator(loader) and not _samples_a_share(loader, world * share.ranks):
+            return StridedSource(loader, rank, world, seed, client, share)
         return EndlessSource(loader, rank, world, seed, client, share)
     count, what = sampling.count(seed) or 0, "batches" if sampling.yields_batches else "examples"
     if count < world:
@@ -60,3 +66,31 @@ def make_source(
     source = DispatchedSource(loader, sampling, seed, client, share)
     source.spec = m.DataSpec(count, batch, sampling.drop_last)
     return source
+
+
+def reject_undivided(loader: Any, readers: int) -> None:
+    """Raise DataError for a DataLoader that has ignored the sampler of `prepare`, unless it needs no dividing."""
+    if readers == 1:
+        return
+    what = f"{type(loader).__name__} has its own iterator, which prepare() cannot divide among the workers"
+    if not _samples_a_share(loader, readers):
+        raise DataError(what, "prepare a plain DataLoader, or an iterable that is no DataLoader and yields its batches")
+    notice(f"{what}, so each reads all that it yields. If that is the worker's own share, pass shard=False")
+
+
+def _holds_iterator(loader: DataLoader[Any]) -> bool:
+    """Return whether a subclass has opened an iterator already, which another sampler would not reach."""
+    return any(isinstance(each, _BaseDataLoaderIter) for name, each in vars(loader).items() if name != "_iterator")
+
+
+def _samples_a_share(loader: DataLoader[Any], readers: int) -> bool:
+    """Return whether the script may have divided the data itself, because a sampler covers only one reader's share."""
+    samplers = generators.find([loader.sampler, loader.batch_sampler], depth=4, is_wanted=_is_sized_sampler)
+    dataset: Any = loader.dataset
+    with contextlib.suppress(TypeError):  # no len()
+        return any(len(each) <= -(-len(dataset) // readers) for each in samplers)
+    return False
+
+
+def _is_sized_sampler(thing: Any) -> bool:
+    return isinstance(thing, Sampler) and isinstance(thing, Sized) and not isinstance(thing, BatchSampler)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 from collections import deque
@@ -21,12 +22,17 @@ from paceline.train.data.batch_sources import (
 )
 from paceline.train.data.epoch_order import Sampling, copy_loader
 from paceline.train.data.epoch_start import EpochStart
-from paceline.train.data.loader_state import LoaderBookmarks
+from paceline.train.data.loader_state import END, LoaderBookmarks
 from paceline.train.data.loader_views import SamplerProxy
 from paceline.train.data.shared_stream import read_shared
 
 PEEKED_BATCHES = 10
 """The number of a stream's first batches that are cached, in case the loop only peeks at them."""
+
+OWN_COUNT = (
+    "{name} counts out {count} batches on each worker, so an epoch covers the data {readers} times. To divide its "
+    "epochs, prepare a plain DataLoader with persistent_workers=True"
+)
 
 
 class StridedSource(BatchSource):
@@ -124,9 +130,10 @@ class EndlessSource(BatchSource):
         copy, inner = copy_loader(loader)
         super().__init__(copy)
         self._original, self._readers, self._epoch = loader, world * share.ranks, 0
+        self._was_drawn = False
         sampler = getattr(inner, name := Sampling.of(inner).name)
         self._indices = indices = StridedSource(sampler, rank, world, seed, client, share)
-        vars(inner)[name] = SamplerProxy(sampler, lambda: indices.draw(self._epoch))
+        vars(inner)[name] = SamplerProxy(sampler, self._draw_indices)
         self.start = indices.start
         if share.ranks > 1:
             vars(inner)["in_order"] = True  # fillers are known by their position
@@ -136,7 +143,23 @@ class EndlessSource(BatchSource):
 
     def draw(self, epoch: int) -> Iterator[Any]:
         self._epoch = epoch
-        return iter(self.loader)
+        return self._counted(iter(self.loader))
+
+    def _draw_indices(self) -> Iterator[Any]:
+        self._was_drawn = True
+        yield from self._indices.draw(self._epoch)
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Check that the batches come from this worker's indices, and that the pass is no longer than its share."""
+        count = 0
+        while (batch := next(batches, END)) is not END:  # A `for` loop would call iter() again.
+            if not self._was_drawn:
+                self.on_sampler_ignored()
+            count += 1
+            yield batch
+        with contextlib.suppress(TypeError):  # no len()
+            if self._was_drawn and count == self.unsharded_len() > len(self):
+                notice(OWN_COUNT.format(name=type(self._original).__name__, count=count, readers=self._readers))
 
     def is_open(self, epoch: int) -> bool:
         return self._indices.is_open(epoch)

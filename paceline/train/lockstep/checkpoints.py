@@ -91,7 +91,7 @@ class LoopCheckpoints:
             return False
         self._state.begin_pass()
         self._state.skip_epoch()
-        self._restore_seed(self.loader, self.saved)
+        self._restore_order(self.loader, self.saved)
         self.loader.skip_epoch()
         return True
 
@@ -111,13 +111,14 @@ class LoopCheckpoints:
         """Yield one pass over `loader`, or the rest of the interrupted pass."""
         saved, ahead = self.saved, self._library.batches_ahead()
         if saved is not None:
-            self._restore_seed(loader, saved)
+            self._restore_order(loader, saved)
         is_peek = saved is not None and self.loader is not None and self.epoch + 1 < saved["epoch"]
         if is_peek or (saved is None and not self._saves):
             yield from loader.read()
             return
         self.watch_variables()
         loader.bookmarks.is_recording = self._saves
+        loader.sampler_state.track()
         position: dict[str, Any]
         if saved is None:
             position = {"epoch": loader.epoch + 1, "drawn": loader.skipped, "began": rng_state.states(), "last": {}}
@@ -182,6 +183,7 @@ class LoopCheckpoints:
             "layout": loader.layout,
             "digest": loader.digest,
             "bookmark": loader.bookmark(position["drawn"]),
+            "sampler": loader.sampler_state.state_dict(),
             "lockstep": self._lockstep.state_dict(),
             "state": self._library.state_dict(),
         }
@@ -190,8 +192,9 @@ class LoopCheckpoints:
 
     # Restoring --------------------------------------------------------------------------------------------------------
 
-    def _restore_seed(self, loader: ShardedLoader, saved: dict[str, Any]) -> None:
-        """Older checkpoints have no seed, because only the job's decided the order."""
+    def _restore_order(self, loader: ShardedLoader, saved: dict[str, Any]) -> None:
+        """Restore the sampler and the seed. Older checkpoints have no seed, because the job's decided the order."""
+        loader.sampler_state.track(saved.get("sampler"))
         seed = saved.get("seed")
         loader.seed = self._lockstep.worker.job.seed if seed is None else seed
 
@@ -215,6 +218,7 @@ class LoopCheckpoints:
             raise DataError(f"{what}, but had {saved['layout']} on {saved['world']}", SAME_DATA)
         loader.skipped = 0
         loader.seek(saved["first_epoch"], saved["epoch"], saved["peeks"])
+        loader.sampler_state.resume(saved["epoch"])
         rng_state.restore(saved["began"])
         if saved["world"] == self._lockstep.world and saved["digest"]:  # Otherwise the batches have another size.
             loader.bookmarks.resume_from(saved.get("bookmark"))

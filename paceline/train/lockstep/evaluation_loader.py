@@ -18,13 +18,12 @@ from paceline.train.lockstep.steps import Lockstep
 from paceline.train.lockstep.training_loader import LoaderWrapper
 
 DIVIDED = (
-    "the evaluation loop gathers its results, so the workers divide its batches, as under DDP. A sum that it keeps "
-    "without gathering covers only one worker's share. Pass divide_evaluation=True to confirm this, or False to give "
-    "every worker all batches"
+    "the evaluation loop gathers its results, so the workers divide its batches, and a sum that it does not gather "
+    "covers one share. Pass divide_evaluation=True to confirm this, or False"
 )
 UNDIVIDED = (
     "every worker evaluates all batches, because the script has read the loader's length before its loop showed that "
-    "it gathers. To divide the batches among the workers, as under DDP, pass divide_evaluation=True"
+    "it gathers. To divide the batches, as under DDP, pass divide_evaluation=True"
 )
 OWN_DATA = (
     "the workers' evaluation loaders differ, so each evaluates all of its own batches. Pass divide_evaluation=False "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import weakref
@@ -27,8 +28,12 @@ PADDED = (
     "weighted by examples. If it is a mean over tokens, call worker.weight(tokens) before the backward pass"
 )
 LATE_ACCUMULATION = (
-    "the script began to accumulate gradients after {steps} steps, so one step weights the workers' batches "
-    "only approximately. Later steps are exact. To avoid this, use the library's gradient accumulation setting"
+    "the script began to accumulate gradients after {steps} steps, so one step weights the workers' batches only "
+    "approximately. Use the library's gradient accumulation setting"
+)
+PLAIN_BACKWARD = (
+    "a plain backward() cannot weigh batches of unequal size over several micro-batches or fsdp ranks, so this step "
+    "differs from one process. Call self.manual_backward(loss)"
 )
 PARTIAL_CLIPPING = (
     "the loss has parameters that are not clipped, so each gradient is sent a second time to find the model's norm. "
@@ -72,8 +77,12 @@ class Lockstep(Peers):
         self._is_counted = False
         self._detector = AccumulationDetector(0)
         self._ungathered_weight: float | None = None
+        self._unweighed: dict[int, list[int] | None] = {}
+        """The sizes of each optimizer's batches since its last step, or None once `weigh` has seen one of them."""
+        self._largest_batch = 0
         self._prepared: list[Any] = []
         self._ever_prepared = weakref.WeakSet[torch.optim.Optimizer]()
+        self._allowing_plain_backward = weakref.WeakSet[torch.optim.Optimizer]()
 
     @property
     def is_prepared(self) -> bool:
@@ -95,6 +104,7 @@ class Lockstep(Peers):
         models = [*models, *([self._loss_parameters] if self._loss_parameters else [])]
         self._prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
         self._detector, self._optimizers = AccumulationDetector(len(optimizers)), optimizers
+        self._unweighed = {}
         for optimizer in itertools.filterfalse(self.steps_with, self._prepared):
             optimizer.register_step_post_hook(self._count_step)
             self._ever_prepared.add(optimizer)
@@ -167,12 +177,42 @@ class Lockstep(Peers):
         self.batch, self._is_counted, self.has_read_in_full = batch, False, False
         self.worker.is_filler = not batch.examples
         self._detector.on_batch()
+        self._largest_batch = max(self._largest_batch, batch.examples)
+        for index, sizes in self._unweighed.items():
+            if sizes is not None:
+                self._unweighed[index] = [*(sizes if _has_gradients(self._prepared[index]) else ()), batch.examples]
         if batch.number:
             self.loop.begin_batch(batch.epoch, batch.number / batch.length if batch.length else None)
 
     def end_batch(self) -> None:
         """Record that the loop is no longer at a batch, which may have been a filler."""
         self.batch, self.worker.is_filler = BatchInfo(), False
+
+    def allow_plain_backward(self) -> None:
+        """Weigh the steps whose backward passes the library has not seen. Call this after `prepare`."""
+        self._unweighed = {index: [] for index in range(len(self._prepared))}
+        for optimizer in self._prepared:
+            if optimizer not in self._allowing_plain_backward and hasattr(optimizer, "step_checks"):
+                self._allowing_plain_backward.add(optimizer)
+                optimizer.step_checks.append(functools.partial(self._weigh_plain_backward, optimizer))
+
+    def _weigh_plain_backward(self, optimizer: torch.optim.Optimizer) -> None:
+        if optimizer not in self._prepared or not self._unweighed:
+            return
+        index = self._prepared.index(optimizer)
+        sizes, self._unweighed[index] = self._unweighed.get(index), []
+        if sizes is None or self._is_counted or not _has_gradients(optimizer):
+            return
+        sizes = sizes or [self.batch.examples]  # This is a further step on one batch.
+        self.backward_passes += 1
+        stated, self._stated = self._stated, None
+        if stated is None:
+            self.loop.record_unweighted(sum(sizes))
+        else:
+            self.loop.record_batch(stated * any(sizes), sum(sizes), self.batch.length)
+        is_uneven = min(sizes) < self._largest_batch if self.worker.job.parallel.fsdp > 1 else len(set(sizes)) > 1
+        if is_uneven and self.world > 1:
+            notice(PLAIN_BACKWARD)
 
     def _state_weight(self, amount: float) -> None:
         self._stated = (self._stated or 0.0) + amount
@@ -189,6 +229,7 @@ class Lockstep(Peers):
             The factor to multiply the loss by, and the weight that was added.
         """
         self._detector.on_backward()
+        self._unweighed = dict.fromkeys(self._unweighed)
         self.backward_passes += 1
         may_accumulate = self._detector.may_accumulate if accumulation is None else accumulation > 1
         previous, self._ungathered_weight = self._ungathered_weight, None
@@ -215,3 +256,7 @@ class Lockstep(Peers):
         self.loop.record_batch(weight, 0 if self._is_counted else self.batch.examples, self.batch.length)
         self._is_counted = True
         return factor, weight
+
+
+def _has_gradients(optimizer: torch.optim.Optimizer) -> bool:
+    return any(p.grad is not None for group in optimizer.param_groups for p in group["params"])

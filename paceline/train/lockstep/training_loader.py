@@ -18,6 +18,7 @@ from paceline.train.data.batch_sources import SEEDS_PER_JOB
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest
 from paceline.train.data.loader_state import LoaderBookmarks
 from paceline.train.data.loader_views import LoaderView, drawing_from, listed_sampling
+from paceline.train.data.sampler_state import SamplerState
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
 
@@ -78,8 +79,10 @@ class ShardedLoader(LoaderWrapper):
         self._global_batch = world = lockstep.world
         self.bookmarks = LoaderBookmarks(loader, spacing=world)
         """Only a stream uses them."""
+        self.sampler_state = SamplerState(None, None)
         if (sampling := listed_sampling(loader)) is not None:
             self._loader, self._sampling = drawing_from(loader, sampling, self._indices), sampling
+            self.sampler_state = SamplerState(sampling.sampler, loader.dataset)
             self._global_batch = sampling.batch * (1 if split_batches else world)
         if split_batches and (self._sampling is None or self._global_batch % world):
             fix = f"use a dataset with a length and a batch_size that is a multiple of {world}"
@@ -114,6 +117,9 @@ class ShardedLoader(LoaderWrapper):
         with contextlib.suppress(TypeError):  # no len()
             length = len(self)
         for index, batch in enumerate(self._stream() if self._sampling is None else self._loader):
+            if not self._sizes:
+                what = f"{type(self.unsharded).__name__} yields batches that its sampler did not choose"
+                raise DataError(f"{what}, so it cannot be divided among the workers", "use a plain DataLoader")
             size = self._sizes.popleft()
             if index + self._first_batch < first:
                 continue
@@ -173,6 +179,7 @@ class ShardedLoader(LoaderWrapper):
         if self._sampling is not None:
             consume_base_seed(self._loader, self._passes == 1)
             consume_base_seed(self.unsharded, self.epoch == 0)
+            self.sampler_state.undo_replay()
             self._sampling.order(self._seed)
 
     def seek(self, first_epoch: int, epoch: int, peeks: list[int]) -> None:
@@ -190,8 +197,13 @@ class ShardedLoader(LoaderWrapper):
         """Yield this worker's batches of indices, so that it loads no other examples."""
         sampling, rank, world, size = self._sampling, self._lockstep.rank, self._lockstep.world, self._global_batch
         assert sampling is not None
-        consume_base_seed(self.unsharded, self.epoch == 0)
-        order = sampling.order(self._seed)
+
+        def shuffle() -> Sequence[Any]:
+            self.sampler_state.before_shuffle(self.epoch)
+            consume_base_seed(self.unsharded, self.epoch == 0)
+            return sampling.order(self._seed)
+
+        order = self.sampler_state.shuffling(self.epoch, shuffle)
         self._compare("order of examples", digest(order))
         starts = range(0, len(order) - (len(order) % size if sampling.drop_last else 0), size)
         turn = self._lockstep.loop.first_batch(len(starts))

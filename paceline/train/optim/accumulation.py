@@ -14,9 +14,8 @@ from paceline.train.optim.joint_clipping import JointClip
 from paceline.train.optim.sparse_gradients import SparseGradients
 
 SKIPPED_STEP = (
-    "a worker skipped a step after clip_grad_norm_(). That norm is local until the step, so other workers "
-    'may have stepped. Use on_nan = "skip" for non-finite gradients, and let clipping limit the others. '
-    "A loop that updates weights by hand must call optimizer.step() instead, or nothing is exchanged"
+    "a worker skipped a step after clip_grad_norm_(), whose norm is local, so other workers may have stepped. Always "
+    'call optimizer.step(), and use on_nan = "skip" for non-finite gradients'
 )
 
 

@@ -177,10 +177,7 @@ class Clipper:
         if parameter.grad is None:  # another rank holds it
             return
         if not self.is_local and self._last_untrained is not None and self._last_untrained() is parameter.grad:
-            notice(
-                f"{what} or resets. If its gradient adds up over steps, the norm equals one process's only "
-                f"while each worker's share of the batch stays the same. Call model.zero_grad(), {FREEZE}"
-            )
+            notice(f"{what} or resets, so it may differ from one process's. Call model.zero_grad(), {FREEZE}")
         self._last_untrained = weakref.ref(parameter.grad)
 
     def _covered(self, parameters: list[Tensor]) -> list[Window]:

@@ -12,10 +12,9 @@ from paceline.log import notice
 from paceline.model.optimizers.introspection import parameters_of
 
 PROBLEM = (
-    "Opacus's ε does not hold in an ordinary run: the job's seed decides the noise, each worker counts only its own "
-    "steps, and gradients and batches can leave a worker without noise"
+    "Opacus's ε does not hold in an ordinary run: the noise is not secret, and each worker counts only its own steps"
 )
-FIX = "run the script with `paceline federate`, which keeps the noise secret and counts every step"
+FIX = "run the script with `paceline federate`"
 
 
 def reject(optimizers: Iterable[Optimizer]) -> None:

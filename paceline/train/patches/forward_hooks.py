@@ -28,13 +28,15 @@ def observe(models: Sequence[module.Module], before: Hook, after: Hook, is_globa
     return hooks
 
 
-def surround(models: Sequence[module.Module], before: Hook, after: Hook) -> ExitStack:
+def surround(models: Sequence[module.Module], before: Hook, after: Hook, always_call: bool = False) -> ExitStack:
     """Add hooks that run outside the models' other hooks and receive keyword arguments, until the result is closed."""
     hooks = ExitStack()
     for model in models:
         if not isinstance(model, torch.jit.ScriptModule):
             hooks.enter_context(model.register_forward_pre_hook(_Uncopied(before), prepend=True, with_kwargs=True))
-            hooks.enter_context(model.register_forward_hook(_Uncopied(after), with_kwargs=True))
+            hooks.enter_context(
+                model.register_forward_hook(_Uncopied(after), with_kwargs=True, always_call=always_call)
+            )
     return hooks
 
 

@@ -9,9 +9,8 @@ from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
 
 PRUNED_ON_ENTRY = (
-    "{} changed in the first step after resuming. By default, torch.nn.utils.prune ranks the weights of the last "
-    "forward pass, which no checkpoint holds, so the mask may differ from that of an uninterrupted run. With "
-    "importance_scores=layer.weight_orig, it is the same"
+    "{} changed in the first step after resuming, and may differ from an uninterrupted run's, because prune ranks "
+    "the weights of the last forward pass. Pass importance_scores=layer.weight_orig"
 )
 
 

@@ -83,8 +83,8 @@ class Schedules:
                 else:
                     notice(
                         f"an epoch now has {pace.share} batches for each worker instead of {saved['share']}, but "
-                        f"{name} is unchanged, and continues at step {count}. If it must end with the last epoch, "
-                        "compute its length from len() of the prepared loader"
+                        f"{name} is unchanged, and continues at step {count}. Compute its length from len() of the "
+                        "prepared loader"
                     )
             if changed and all(map(_can_step, schedulers.values())):
                 _restart(optimizer, start, targets)

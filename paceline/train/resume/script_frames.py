@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import ctypes
+import dis
 import functools
 import importlib.metadata
 import inspect
 import sys
 from collections.abc import Iterator
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 LIBRARIES = {"paceline", "torch", "numpy", *sys.stdlib_module_names}
 LIBRARIES |= {"accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "keras", "tqdm"}
 """Packages that are never part of the script, wherever they are installed."""
+
+NOT_READS = {"LOAD_CONST", "LOAD_ATTR", "LOAD_METHOD", "LOAD_FAST_AND_CLEAR"}
 
 Values = dict[str, Any]
 
@@ -60,12 +63,33 @@ class ScriptCode:
                 found.setdefault(module, frame.f_globals)
         return found
 
+    def reads(self, scope: str, name: str) -> bool:
+        """Return False if the variable belongs to a running function or script, none of whose code uses its value."""
+        for frame in frames():
+            code, module = frame.f_code, module_of(frame)
+            if scope == (f"{module}.{code.co_qualname}" if code.co_flags & inspect.CO_NEWLOCALS else module):
+                return _loads(code, name)
+        return True
+
     def write_back(self) -> None:
         """Apply changes to the result of `scopes`. Since Python 3.13, they apply at once."""
         if sys.version_info < (3, 13):
             for frame in frames():
                 if module_of(frame) in self and frame.f_code.co_flags & inspect.CO_NEWLOCALS:
                     ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def _loads(code: CodeType, name: str) -> bool:
+    for each in dis.get_instructions(code):
+        names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+        if isinstance(each.argval, CodeType):
+            if name not in each.argval.co_varnames and _loads(each.argval, name):
+                return True
+        elif "LOAD_" in each.opname and each.opname not in NOT_READS:
+            loaded = names[1:] if each.opname.startswith("STORE_") else names  # STORE_FAST_LOAD_FAST does both.
+            if {name, "locals", "globals", "vars", "eval"}.intersection(loaded):
+                return True
+    return False
 
 
 def _holds_worker(frame: FrameType) -> bool:

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, Sampler
 from paceline.log import notice
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
+from paceline.train.data import sampler_state
 from paceline.train.generators import GENERATORS
 from paceline.train.resume import object_registry, script_loops
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
@@ -60,6 +61,8 @@ class ScriptVariables:
         self._nested = NestedScopes(self._code, lambda thing: _size(_unwrap(thing)) < INFINITE)
         self._trained = {id(parameter) for parameter in model.parameters()}
         self._of_loader = {id(generator) for generator in _generators(loader)}
+        self._sampled = sampler_state.arrays(loader)
+        """A variable that names one of these is restored in place, so that the sampler sees its later changes."""
         self._initial: dict[str, Values] = {}
         """Each variable's fingerprint at the start of the loop, by scope and name."""
         self._objects: dict[str, Values] = {}
@@ -95,7 +98,7 @@ class ScriptVariables:
                 if kind != "unsaved":
                     found[kind].setdefault(scope, {})[name] = state
                 elif name in first and not self._is_kept(values, name):
-                    what = f"{_label(scope, name)} ({type(values[name]).__name__})"
+                    what = f"{label(scope, name)} ({type(values[name]).__name__})"
                     notice(f"{what} changes during training, but is not saved automatically. {KEEP}")
         return found
 
@@ -118,12 +121,19 @@ class ScriptVariables:
 
     def _load(self, scope: str, values: Values, saved: Mapping[str, Values]) -> None:
         for name, value in saved["plain"].items():
-            values[name] = _in_place(values.get(name), value)
+            is_sampled = any(values.get(name) is each for each in self._sampled)
+            values[name] = (sampler_state.overwrite if is_sampled else _in_place)(values.get(name), value)
             if type(value) is int:
                 self._restored_counters[scope, name] = value, name not in self._initial.get(scope, {})
+        # A tensor that the loop creates is put back, unless the loop also has to create an optimizer or module for it.
+        are_only_tensors = all(isinstance(s, Tensor) or values.get(n) is not None for n, s in saved["held"].items())
         for name, state in {**saved["held"], **saved["drawn"]}.items():
-            if not _restore(values.get(name), state):
-                notice(f"{_label(scope, name)} cannot be restored because it does not exist yet. {KEEP}")
+            if _restore(values.get(name), state):
+                continue
+            if name in saved["held"] and are_only_tensors and not isinstance(values, Items):
+                values[name] = state.requires_grad_()
+            else:
+                notice(f"{label(scope, name)} cannot be restored because it does not exist yet. {KEEP}")
         for name in [*saved["plain"], *saved["held"]]:
             self._initial.setdefault(scope, {}).pop(name, None)
 
@@ -149,7 +159,7 @@ class ScriptVariables:
         of_outer_loops = {key.split()[1] for key in script_loops.counters()} if now else set()
         for (scope, name), (before, is_of_loop) in self._restored_counters.items():
             number = now.get(scope, {}).get(name)
-            if type(number) is not int or number not in (0, 1):
+            if type(number) is not int or number not in (0, 1) or not self._code.reads(scope, name):
                 continue
             if before > 1 or (is_of_loop and before - number == read - 1 and name not in of_outer_loops):
                 reason = f"was {before} in the restored state" if before > 1 else "the epoch has already begun"
@@ -197,7 +207,7 @@ def _register_objects(values: Values) -> None:
                 object_registry.register(each)
 
 
-def _label(scope: str, name: str) -> str:
+def label(scope: str, name: str) -> str:
     """Return a variable's name as the script writes it."""
     return f"{scope.partition(': ')[2]}.{name}".lstrip(".").replace("layers/", "")
 
