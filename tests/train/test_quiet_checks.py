@@ -68,6 +68,7 @@ SUMS = {
     "two sums": ({"loss": lambda out, y: summed(out, y) + 0.5 * out.abs().sum()}, ""),
     "SGD": ({"optimizer": functools.partial(torch.optim.SGD, lr=0.01)}, 'reduction="sum"'),
     "coupled decay": ({"optimizer": functools.partial(ADAM, weight_decay=5)}, 'reduction="sum"'),
+    "large eps": ({"optimizer": functools.partial(ADAM, eps=1.0)}, 'reduction="sum"'),
     "and a mean": ({"loss": lambda out, y: summed(out, y) + 9 * out.abs().mean()}, 'reduction="sum"'),
     "uneven shares": ({"examples": 21}, 'reduction="sum"'),
     "clipped": ({"edit": lambda model: nn.utils.clip_grad_value_(model.parameters(), 3)}, 'reduction="sum"'),

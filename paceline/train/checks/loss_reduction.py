@@ -15,6 +15,7 @@ MEAN, SUM = 1, 2
 """ATen's codes for `reduction`."""
 
 SCALE_INVARIANT = (optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RMSprop, optim.Adagrad)
+MAX_EPS = 1e-6
 
 CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 10
 """How many backward passes are read. Reading a divisor on a GPU stalls the host."""
@@ -80,9 +81,11 @@ def count_targets(loss: Tensor) -> float | None:
 
 
 def is_scale_invariant(optimizer: optim.Optimizer) -> bool:
-    """Return whether a constant factor on all gradients leaves the steps as they are, apart from `eps`."""
+    """Return whether a constant factor on all gradients leaves the steps as they are, apart from a small `eps`."""
     return type(optimizer) in SCALE_INVARIANT and not any(
-        group.get("initial_accumulator_value") or (group["weight_decay"] and not _is_decoupled(optimizer, group))
+        group["eps"] > MAX_EPS
+        or group.get("initial_accumulator_value")
+        or (group["weight_decay"] and not _is_decoupled(optimizer, group))
         for group in optimizer.param_groups
     )
 
