@@ -116,6 +116,7 @@ EDITS = {
     "limit never reached": (lambda grad: grad.clamp_(-1e6, 1e6), False),
     "normalized": (lambda grad: grad.div_(grad.norm()), True),
     "clamped": (lambda grad: grad.clamp_(-0.5, 0.5), True),
+    "large ones zeroed": (lambda grad: grad.mul_(float(grad.norm() < 3)), True),
     "small ones doubled": (lambda grad: grad.mul_(2 if grad.norm() < 1 else 1), True),
 }
 

@@ -99,7 +99,7 @@ class ConstantFactors:
         factor = float(new[0] / old[0])
         if name in self._factors:
             self.unconfirmed.discard(name)
-        elif may_begin and name not in self._unedited:
+        elif may_begin and factor and name not in self._unedited:  # A script that skips spikes may zero them all.
             self._factors[name] = factor
             self.unconfirmed.add(name)
         is_same = math.isclose(factor, self._factors.get(name, math.nan), rel_tol=tolerance)

@@ -113,7 +113,7 @@ class MeanTrace(TorchFunctionMode):
         return Kind.ROWS if has_rows else Kind.OTHER
 
     def _kind(self, tensor: Tensor) -> Kind | None:
-        return self._kinds.get(_storage(tensor))  # type: ignore[no-any-return]
+        return self._kinds.get(_storage(tensor))
 
     def _set(self, tensor: Tensor, kind: Kind) -> None:
         self._kinds[_storage(tensor)] = kind

@@ -66,9 +66,9 @@ class StepCounterCheck:
         """Return a number as it is, and a hash for a copy of the weights."""
         kind = type(thing)
         if kind in (int, float):
-            return thing  # type: ignore[no-any-return]
+            return thing
         if kind is WeightAverage:
-            return thing.count  # type: ignore[no-any-return]
+            return thing.count
         if issubclass(kind, nn.Module):
             items = list(thing.parameters())
         elif issubclass(kind, dict | list) and len(thing) <= HASHED_ELEMENTS:
