@@ -8,7 +8,7 @@ from paceline.errors import DataError
 from paceline.model.spec import ModelSpec, TensorSpec
 from paceline.policies import BSP
 from paceline.protocol import messages as m
-from paceline.protocol.actions import CommitCheckpoint, EndRun
+from paceline.protocol.actions import CommitCheckpoint, EndRun, LogEvent
 from paceline.protocol.coordinator.checkpoints import AutomaticInterval, CheckpointTracker
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.coordinator.state import RunState
@@ -119,3 +119,28 @@ def test_a_failing_newcomer_ends_the_run_only_after_a_training_error(has_raised)
         run.coordinator.disconnect(("worker", 0), 0, "its link closed", 0.0)
     ended = endings(run.say(1, m.Failed("TrainError", "worker 1: no such file", "")))
     assert ended == ([("TrainError", "worker 0: a bug")] if has_raised else [])
+
+
+def overdue_warnings(actions):
+    notices = [each.fields["text"] for each in actions if isinstance(each, LogEvent) and each.kind == "notice"]
+    return [text for text in notices if "has been due" in text]
+
+
+@pytest.mark.parametrize(("is_captured", "text"), [(False, "due for 60 updates"), (True, "or a stalled disk")])
+def test_a_checkpoint_that_is_never_saved_is_reported_once(is_captured, text):
+    run = Served()
+    while not (due := sent(run.step(1.0), m.CheckpointDue)):
+        pass
+    if is_captured:
+        run.say(0, m.StateCaptured(due[0].cut))
+    (warning,) = overdue_warnings([action for _ in range(2000) for action in run.step(1.0)])
+    assert text in warning
+
+
+def test_checkpoints_that_are_saved_are_never_overdue():
+    run, actions = Served(), []
+    for _ in range(400):
+        actions += (out := run.step(10.0))
+        for due in sent(out, m.CheckpointDue):
+            run.save(due.cut)
+    assert not overdue_warnings(actions)

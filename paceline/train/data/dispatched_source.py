@@ -22,7 +22,7 @@ from paceline.train.data.batch_sources import (
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_views import drawing_from
-from paceline.train.data.sampler_state import SamplerState
+from paceline.train.resume.sampler_state import SamplerState
 from paceline.train.rng_state import derived_seed
 
 Ranges = tuple[tuple[int, int], ...]

@@ -18,9 +18,9 @@ from paceline.train.data.batch_sources import SEEDS_PER_JOB
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest
 from paceline.train.data.loader_state import LoaderBookmarks
 from paceline.train.data.loader_views import LoaderView, drawing_from, listed_sampling
-from paceline.train.data.sampler_state import SamplerState
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
+from paceline.train.resume.sampler_state import SamplerState
 
 SCRIPT_SEEDS = 2**32
 

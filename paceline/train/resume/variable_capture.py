@@ -20,9 +20,8 @@ from torch.utils.data import DataLoader, Sampler
 from paceline.log import notice
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
-from paceline.train.data import sampler_state
 from paceline.train.generators import GENERATORS
-from paceline.train.resume import object_registry, script_loops
+from paceline.train.resume import object_registry, sampler_state, script_loops
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
 from paceline.train.resume.script_frames import LIBRARIES, ScriptCode, Values, package_of
 
