@@ -6,7 +6,7 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 # Tests import a small part of the optional libraries, and compiling the rest would take minutes.
 INSTALL_FOR_TESTS := $(INSTALL) --no-compile
-# With SHARE=2/4, each target runs only the second quarter of its slowest tests.
+# With SHARE=2/5, each target runs only the second fifth of its slow tests.
 PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
@@ -33,7 +33,7 @@ test-optional:
 	$(MAKE) ray
 	$(MAKE) integrations
 	$(MAKE) matrix CELLS=90 PAIRS=60
-	$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),10,40)
+	$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40)
 	$(MAKE) monitoring
 	$(MAKE) spark
 	$(MAKE) keras

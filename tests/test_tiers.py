@@ -5,21 +5,21 @@ import pytest
 from tests import tiers
 
 DURATIONS = {"a.py::slow": 0.5, "a.py::slower": 3.0, "b.py::slowest": 20.0}
-SLOWEST = {f"a.py::slower[{case}]" for case in range(9)} | {"b.py::slowest"}
-TESTS = ["a.py::new[1]", "a.py::new[2]", "a.py::slow", *SLOWEST]
+SLOW = {f"a.py::slower[{case}]" for case in range(9)} | {"a.py::slow", "b.py::slowest"}
+TESTS = ["a.py::new[1]", "a.py::new[2]", *SLOW]
 
 
 def test_each_test_is_in_one_tier():
     assert tiers.select(TESTS, DURATIONS, "fast") == {"a.py::new[1]", "a.py::new[2]"}
-    assert tiers.select(TESTS, DURATIONS, "slow") == {"a.py::slow", *SLOWEST}
+    assert tiers.select(TESTS, DURATIONS, "slow") == SLOW
     assert tiers.select(TESTS, DURATIONS) == set(TESTS)
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 10])
-def test_each_of_the_slowest_tests_is_in_one_share_and_the_others_are_in_all(count):
+def test_each_slow_test_is_in_one_share_and_the_fast_ones_are_in_all(count):
     shares = [tiers.select(TESTS, DURATIONS, share=(index + 1, count)) for index in range(count)]
-    assert sorted(test for share in shares for test in share & SLOWEST) == sorted(SLOWEST)
-    assert all(share - SLOWEST == set(TESTS) - SLOWEST for share in shares)
+    assert sorted(test for share in shares for test in share & SLOW) == sorted(SLOW)
+    assert all(share - SLOW == set(TESTS) - SLOW for share in shares)
     assert max(map(len, shares)) - min(map(len, shares)) <= 1
 
 

@@ -1,7 +1,8 @@
-"""Sort the tests into a fast and a slow tier by their recorded duration, and divide the slowest ones into shares.
+"""Sort the tests into a fast and a slow tier by their recorded duration, and divide the slow tier into shares.
 
 `durations.txt` has the CPU seconds for one case of each test function, in all of its processes. Unlike the time on the
-clock, that hardly depends on what else the machine does. A function that is not listed counts as fast.
+clock, that hardly depends on what else the machine does. A function that is not listed counts as fast, except in
+the `OPTIONAL` folders.
 """
 
 import collections
@@ -15,17 +16,15 @@ import pytest
 DURATIONS = Path(__file__).with_name("durations.txt")
 SLOW_S = 0.4
 """A test function belongs to the slow tier from this duration."""
-SHARED_S = 1.0
-"""From this duration, a function's cases are divided among the shares. Shorter ones belong to every share."""
-WHOLE_RUNS = tuple(f"tests/{name}/" for name in ("cluster", "deploy", "keras", "matrix", "monitoring", "ray", "spark"))
-"""These folders test on real servers and frameworks, so their cases are divided among the shares unless listed."""
+OPTIONAL = ("cluster", "deploy", "integrations", "keras", "matrix", "monitoring", "ray", "spark")
+"""These folders mostly have whole runs on real servers and libraries."""
 REMINDER_S = 10.0
 """The summary names tests of the fast tier that took longer than this, since their duration may not be recorded."""
 
 
 def add_options(parser):
     parser.addoption("--tier", choices=("fast", "slow"), help="run only this tier of the tests; the default is both")
-    parser.addoption("--share", metavar="K/N", help="of the slowest tests, run only the Kth of N equal shares")
+    parser.addoption("--share", metavar="K/N", help="of the slow tests, run only the Kth of N equal shares")
     parser.addoption("--record-durations", action="store_true", help=f"update {DURATIONS.name} for the tests that pass")
 
 
@@ -39,9 +38,8 @@ def read_durations(path):
 
 
 def write_durations(path, durations):
-    lines = [
-        f"{duration_s:.1f} {function}\n" for function, duration_s in sorted(durations.items()) if duration_s >= SLOW_S
-    ]
+    listed = [function for function in sorted(durations) if durations[function] >= SLOW_S or _assumed_s(function)]
+    lines = [f"{durations[function]:.1f} {function}\n" for function in listed]
     heading = "# CPU seconds for one case of each slow test. `pytest --record-durations` updates them.\n"
     path.write_text("".join([heading, *lines]))
 
@@ -54,21 +52,20 @@ def parse_share(text):
 
 
 def select(node_ids, durations, tier=None, share=(1, 1)):
-    """Return the tests to run. The slowest are dealt out like cards, so each share gets cases of every kind.
+    """Return the tests to run. The slow ones are dealt out like cards, so each share gets cases of every kind.
 
     If there are fewer of them than shares, the other shares repeat the last, because pytest fails without any test.
     """
     duration_s = {each: durations.get(function_of(each), _assumed_s(each)) for each in node_ids}
-    in_tier = {each for each in node_ids if tier in (None, "slow" if duration_s[each] >= SLOW_S else "fast")}
-    slowest = sorted(
-        (each for each in in_tier if duration_s[each] >= SHARED_S), key=lambda each: (-duration_s[each], each)
-    )
+    fast = {each for each in node_ids if duration_s[each] < SLOW_S}
+    slow = sorted(set(node_ids) - fast, key=lambda each: (-duration_s[each], each))
     index, count = share
-    return in_tier.difference(slowest).union(slowest[index - 1 :: count] or slowest[-1:])
+    chosen = set(slow[index - 1 :: count] or slow[-1:])
+    return {"fast": fast, "slow": chosen, None: fast | chosen}[tier]
 
 
 def _assumed_s(node_id):
-    return SHARED_S if node_id.startswith(WHOLE_RUNS) else 0.0
+    return SLOW_S if node_id.startswith(tuple(f"tests/{name}/" for name in OPTIONAL)) else 0.0
 
 
 def cpu_s():
@@ -113,7 +110,7 @@ class Tiers:
                 terminalreporter.write_line(f"If it is always slow, run: pytest --record-durations {function}")
         if self._share[1] > 1:
             index, count = self._share
-            terminalreporter.write_line(f"Of the slowest tests, only share {index} of {count} ran.")
+            terminalreporter.write_line(f"Of the slow tests, only share {index} of {count} ran.")
 
     def _record(self, passed):
         measured = collections.defaultdict(list)

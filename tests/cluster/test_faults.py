@@ -23,7 +23,7 @@ def test_the_seeds_include_every_kind_of_fault() -> None:
     assert {kind for seed in SEEDS for kind, _ in Plan.of(seed).faults} == TARGETS.keys()
 
 
-@pytest.mark.parametrize("seeds", [SEEDS[first::4] for first in range(4)], ids=str)
+@pytest.mark.parametrize("seeds", [SEEDS[first::5] for first in range(5)], ids=str)
 def test_runs_survive_seeded_faults(seeds: list[int]) -> None:
     command = [sys.executable, "-m", "benchmarks.faults", *map(str, seeds)]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=600)

@@ -54,12 +54,6 @@ class State:
     """The JSON values of the `Mechanism`."""
     attempt: int = 0
     """The number of attempts at the next round that were not applied."""
-    repeats: int = 0
-    """The number of attempts in which sites have trained, and that have not counted as a round."""
-    missed_since: int = 0
-    """The first round since the last applied one that was skipped for another reason than a lack of data, or 0."""
-    has_opted_in: bool = False
-    """Whether a site's script has asked for the check."""
     ledgers: dict[str, Ledgers] = field(default_factory=dict)
     """Each site's own privacy ledgers, which it gets back if it loses its folder."""
     declaration: Declaration = field(default_factory=Declaration)
@@ -72,6 +66,12 @@ class State:
     best_weights: Tensors = field(default_factory=dict)
     best_accepted: dict[str, int] = field(default_factory=dict)
     """`accepted` after the best round, by which each client finds the local layers of that round."""
+    repeats: int = 0
+    """The number of attempts in which sites have trained, and that have not counted as a round."""
+    missed_since: int = 0
+    """The first round since the last applied one that was skipped for another reason than a lack of data, or 0."""
+    has_opted_in: bool = False
+    """Whether a site's script has asked for the check."""
 
 
 class Journal:
