@@ -1,5 +1,6 @@
 """An accelerator is checked as strictly as the CPU, and draws the CPU's noise when it shares a batch with one."""
 
+import queue
 import types
 
 import pytest
@@ -40,10 +41,12 @@ def test_a_loss_that_is_a_thousandth_off_is_refused(way):
 
 @pytest.mark.parametrize("way", ["divided", "pipeline"])
 def test_trials_run_without_tf32_and_restore_it(way):
-    seen, cuda, cudnn = set(), torch.backends.cuda.matmul, torch.backends.cudnn
+    flags = queue.SimpleQueue()  # A trial would undo additions to a list or a set.
+    cuda, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
     cuda.allow_tf32 = True
     try:
-        trial(way, lambda y: seen.add((cuda.allow_tf32, cudnn.allow_tf32)) or y.mean())
+        trial(way, lambda y: flags.put((cuda.allow_tf32, cudnn.allow_tf32)) or y.mean())
+        seen = {flags.get() for _ in range(flags.qsize())}
         assert (seen, cuda.allow_tf32, cudnn.allow_tf32) == ({(False, False)}, True, True)
     finally:
         cuda.allow_tf32 = False
