@@ -225,10 +225,26 @@ class Growing(Block):
         return self.gain * super().forward(x)
 
 
-@pytest.mark.parametrize(("block", "message"), [(NormalizedOnce, "blocks.0"), (Growing, r"blocks\.0\.gain")])
-def test_a_pipeline_refuses_a_first_pass_that_it_would_change(block, message):
-    with pytest.raises(ModelError, match=message):
-        run_way("pipeline on one host", lambda split: assert_trains_alike(split, Net(block=block)))
+def test_a_pipeline_trains_a_block_that_creates_a_parameter_and_warns(capfd):
+    def check(split):
+        model = Net(block=Growing)
+        reference, ranks = copy.deepcopy(model), split(model)
+        pairs = list(zip(model.parameters(), reference.parameters(), strict=True))
+        for x in vectors():
+            losses = [square(each, x) for each in (model, reference)]
+            torch.testing.assert_close(*losses)
+            sum(losses).backward()
+        ranks.finish_gradients()
+        for own, whole in pairs:
+            torch.testing.assert_close(own.grad.clone(), whole.grad)
+
+    run_way("pipeline on one host", check)
+    assert "saved weights may lack them" in capfd.readouterr().err
+
+
+def test_a_pipeline_refuses_a_first_pass_that_it_would_change():
+    with pytest.raises(ModelError, match=r"blocks\.0"):
+        run_way("pipeline on one host", lambda split: assert_trains_alike(split, Net(block=NormalizedOnce)))
 
 
 class Operators(TorchDispatchMode):

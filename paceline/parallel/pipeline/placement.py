@@ -16,6 +16,7 @@ from torch.nn.modules.dropout import _DropoutNd
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
+from paceline.log import notice
 from paceline.parallel.spare_weights import SpareWeights
 
 LARGE_LAYER_ELEMENTS = 2**20
@@ -109,12 +110,14 @@ class Placement:
         return self._named_owners.get(name)
 
     def check_built(self, built: Mapping[str, Tensor]) -> None:
-        """Raise ModelError if a pass has added a trainable parameter to a unit, which the other ranks would lack."""
+        """Warn if a pass has added a trainable parameter to a unit, which the other ranks would lack."""
         units = tuple(f"{unit.name}." for unit in self.units.values())
         for name, tensor in built.items():
             if isinstance(tensor, nn.Parameter) and tensor.requires_grad and name.startswith(units):
-                what = f"forward() creates the parameter {name}, which only one pipeline stage would have"
-                raise ModelError(what, "call the model once before creating the optimizer")
+                notice(
+                    "forward() creates parameters inside the blocks, so only their own pipeline stage has them, and "
+                    "saved weights may lack them; call the model once before creating the optimizer"
+                )
 
     @contextlib.contextmanager
     def borrowed(self, unit: Unit, device: torch.device) -> Iterator[None]:
