@@ -12,7 +12,7 @@ import pytest
 import torch
 from accelerate import DataLoaderConfiguration
 from lightning.pytorch.callbacks import ModelCheckpoint
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import paceline
@@ -105,6 +105,47 @@ def test_resuming_from_the_librarys_files(library: str, saving: Any, resuming: A
     resumed = launch(tmp_path, library, resumes=True, name="resumed", **resuming)
     assert 0 < resumed.metrics["updates"] < whole.metrics["updates"]
     assert difference(resumed.weights(), whole.weights()) < 1e-5
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(torch.randperm(24).tolist())
+
+
+def rewind(worker: Any) -> None:
+    """Save the loader's position in its second epoch, and return there when that epoch has ended."""
+    kind, accelerator = worker.args["kind"], Accelerator(worker, cpu=True)
+    accelerator.dataloader_config = DataLoaderConfiguration(use_stateful_dataloader=True)
+    generator = torch.Generator().manual_seed(0) if kind == "own generator" else None
+    data = DataLoader(Stream(), 2) if kind == "stream" else DataLoader(range(24), 2, True, generator=generator)
+    model = torch.nn.Linear(1, 1)
+    model, optimizer, data = accelerator.prepare(model, torch.optim.SGD(model.parameters()), data)
+
+    def epoch():
+        for batch in data:
+            accelerator.backward(model(batch.float()[:, None]).mean())
+            optimizer.step()
+            optimizer.zero_grad()
+            yield batch.tolist()
+
+    first, second, folder = list(epoch()), [], Path(worker.job.runs, "state")
+    for batch in epoch():
+        second.append(batch)
+        if len(second) == 2:
+            state = data.state_dict()
+            accelerator.save_state(folder)
+    assert first != second
+    for load in (lambda: data.load_state_dict(state), lambda: accelerator.load_state(folder)):
+        load()
+        rest = list(epoch())
+        assert (len(rest), rest == second[2:]) == (4, generator is None)
+    assert len(list(epoch())) == 6
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "stream", "own generator"])
+def test_a_stateful_loader_returns_to_its_position(kind: str, tmp_path: Path, capfd: Any) -> None:
+    paceline.launch(rewind, workers=2, runs=str(tmp_path), args={"kind": kind})
+    assert ("in another order" in "".join(capfd.readouterr())) == (kind == "own generator")
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +51,10 @@ CACHED = (
     "training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
     "may count too much. Iterate over the loader again instead"
 )
+OTHER_ORDER = (
+    "the loader continues a saved epoch in another order, so some examples repeat and others are left out. Keep the "
+    "data as it was, and give the sampler no generator of its own"
+)
 
 
 class Accelerator(WorkerAccelerator):
@@ -76,6 +80,7 @@ class Accelerator(WorkerAccelerator):
 
     _gathers_fillers = True
     flag_tensor: Tensor | None
+    dataloader_config: accelerate.DataLoaderConfiguration
 
     def __init__(
         self,
@@ -103,8 +108,7 @@ class Accelerator(WorkerAccelerator):
         config = kwargs.get("dataloader_config") or accelerate.DataLoaderConfiguration()
         if split_batches is not None:  # accelerate accepts this keyword, but ignores it.
             config = dataclasses.replace(config, split_batches=split_batches)
-        self._resumes_within_epoch = config.use_stateful_dataloader  # torchdata's state would describe one shard.
-        kwargs["dataloader_config"] = dataclasses.replace(config, use_stateful_dataloader=False)
+        kwargs["dataloader_config"] = dataclasses.replace(config)
         process_state.configure_process(lockstep, kwargs.get("cpu", False), collectives)
         super().__init__(lockstep, divide_evaluation if collectives else False, collectives, **kwargs)
 
@@ -143,6 +147,15 @@ class Accelerator(WorkerAccelerator):
                 MULTIPLIED.format(verb="is" if is_scaled else "is not", steps=self.num_processes if is_scaled else 1)
             )
         return prepared
+
+    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+        """Divide a loader. It keeps its own position, because that of torchdata's loader would describe one shard."""
+        config = self.dataloader_config
+        self.dataloader_config = dataclasses.replace(config, use_stateful_dataloader=False, dispatch_batches=False)
+        try:
+            return super().prepare_data_loader(*args, **kwargs)
+        finally:
+            self.dataloader_config = config
 
     def _divided(self, loader: Any) -> Any:
         for_evaluation = PreparedEvaluationLoader(loader, self._lockstep, self._divide_evaluation)
@@ -256,7 +269,7 @@ class Accelerator(WorkerAccelerator):
         with self._as_writer() if self.worker.process_rank else contextlib.nullcontext():
             folder = super().save_state(*args, **kwargs)
         if self._lockstep.is_writer and (loader := self._training_loader) is not None:
-            Path(folder, LOADER_FILE).write_text(json.dumps(loader.next_position()))
+            Path(folder, LOADER_FILE).write_text(json.dumps(loader.state_dict()))
         return folder
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -271,11 +284,12 @@ class Accelerator(WorkerAccelerator):
             return
         with self._lockstep.writers_copy(Path(input_dir).expanduser()) as folder:
             super().load_state(str(folder), *args, **kwargs)
-            if (loader := self._training_loader) is not None and loader.epoch < 0 and (folder / LOADER_FILE).exists():
+            if (loader := self._training_loader) is not None and (folder / LOADER_FILE).exists():
                 saved = json.loads((folder / LOADER_FILE).read_text())
-                loader.seed = saved["seed"]
-                loader.seek(0, saved["epoch"], [])
-                loader.skipped = saved["batches"] if self._resumes_within_epoch else 0
+                if self.use_stateful_dataloader:
+                    loader.load_state_dict(saved)
+                elif loader.epoch < 0:
+                    loader.load_state_dict(saved | {"batches": 0})
 
 
 class TrainingLoader(ShardedLoader):
@@ -286,15 +300,23 @@ class TrainingLoader(ShardedLoader):
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
         super().__init__(loader, lockstep, split_batches)
         self._is_exhausted = self._is_in_pass = False
-        self._drawn = 0
+        self._drawn, self._saved_order = 0, ""
         self._checkpoints, self._retries = checkpoints, RetryDetector()
         self.open_pass, checkpoints.loader = checkpoints.batches, self
 
-    def next_position(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the epoch of the next batch, and the number of batches before it."""
         if self._is_in_pass and not self._loader.end_of_dataloader:
-            return {"epoch": self.epoch, "batches": self._drawn, "seed": self.seed}
-        return {"epoch": self.epoch + 1, "batches": 0, "seed": self.seed}
+            order = self.digest if self._sampling is not None else ""
+            return {"epoch": self.epoch, "batches": self._drawn, "seed": self.seed, "order": order}
+        return {"epoch": self.epoch + 1, "batches": self.skipped, "seed": self.seed}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Let the next pass continue at a position that `state_dict` has returned."""
+        self.seed = state["seed"]
+        self.seek(0, state["epoch"], [])
+        self.skipped, self._loader.iteration = state["batches"], state["epoch"]
+        self._saved_order = state.get("order", "") if self.skipped else ""
 
     def skip_epoch(self) -> None:
         super().skip_epoch()
@@ -328,7 +350,9 @@ class TrainingLoader(ShardedLoader):
                 if lockstep.worker.stopped:
                     break
                 lockstep.batch, lockstep.has_read_in_full = self.pending[-1], False
-                self._drawn += 1
+                if self._saved_order not in ("", self.digest):
+                    notice(OTHER_ORDER)
+                self._drawn, self._saved_order = self._drawn + 1, ""
                 yield batch
         finally:
             self._is_in_pass = False
