@@ -17,6 +17,8 @@ import numpy as np
 
 from paceline.errors import DataError
 
+__all__ = ["by_id", "dirichlet", "iid"]
+
 Method = Literal["by_label", "sequential"]
 
 MAX_RECENT_ROWS = 2_000_000
