@@ -15,7 +15,6 @@ from paceline.log import PREFIX, notice
 LIMIT = 220
 """Characters, without the values that are filled in. Aim for 200, and move the detail to the docs."""
 
-UNCHECKED = ("federated", "parallel")
 WARNS = {"notice", "Notice", "warning", "report", "_report", "_warn", "Difference"}
 
 
@@ -58,7 +57,7 @@ def warnings():
     root = Path(paceline.__file__).parent
     for path in sorted(root.rglob("*.py")):
         source = path.read_text(encoding="utf-8")
-        if path.relative_to(root).parts[0] in UNCHECKED or not any(word in source.lower() for word in WARNS):
+        if not any(word in source.lower() for word in WARNS):
             continue
         tree = ast.parse(source)
         constants = assignments(tree.body)

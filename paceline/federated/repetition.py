@@ -11,9 +11,8 @@ import torch
 from paceline.log import notice
 
 RESEEDED = (
-    "the train function seeds {} after prepare(), with the same value in every round. If it trains after that, each "
-    "round repeats the same order of rows and the same dropout masks. Seed before prepare(), or with worker.seed + "
-    "worker.round. transformers' Trainer seeds with 42, so use distributed(Trainer, worker)"
+    "the train function seeds {} after prepare(), so every round repeats the same order and dropout. Seed before "
+    "prepare(), or with worker.seed + worker.round; for a Trainer, use distributed(Trainer, worker)"
 )
 
 MAX_CLIENTS = 64

@@ -23,8 +23,7 @@ from paceline.train.data.loader_views import SamplerProxy
 FIX = "Step once for each batch of the Poisson loader that make_private() returns, and prepare() that loader"
 NO_CREDIT = f"ε has no credit for sampling, because the steps did not use consecutive Poisson batches. {FIX}"
 UNSEEN = (
-    "some batches did not come straight from the prepared loader. ε holds only if none of them has an example twice, "
-    f"which paceline cannot see through dropout or augmentation. {FIX}"
+    f"some batches did not come straight from the prepared loader, so ε holds only if none has an example twice. {FIX}"
 )
 REPEATED = "one example can occur {0} times in a step, so ε is that of noise_multiplier / {0}. Do not repeat examples"
 SKIPPED = "the loop skips empty batches, which raises ε. Step on them too, so that they get noise"

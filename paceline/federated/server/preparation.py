@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+
 import msgspec
 import numpy as np
 
@@ -15,6 +17,8 @@ from paceline.federated.server.pauses import Pause, because_of
 from paceline.federated.server.rounds import Context, InitialRound, Round
 from paceline.federated.statistics.result import FILE, OTHER_ROWS, Inherited
 from paceline.log import notice
+
+logger = logging.getLogger(__name__)
 
 MAX_SIMULATED_CHECKS, SAMPLED_CHECKS = 16, 4
 """Simulated clients take turns, so of many only a few are checked. The others are compared in each of their tasks."""
@@ -145,7 +149,8 @@ class Preparation:
             pause = closed.pause(rows)
             if not self._may_go_on(rows, agreeing):
                 return pause
-            notice(f"{pause.what}:\n{table(rows)}\nThe rounds go on, and such clients drop out of them.")
+            notice(f"{pause.what}. The rounds go on, and such clients drop out of them")
+            logger.info("the check has found:\n%s", table(rows))
         if not self._suspects:
             self._adopt(agreeing)
             _tell_of_own_args(closed.descriptions)
