@@ -10,10 +10,11 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.log import PREFIX, notice
+from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.checks.running_means import MeanTrace
 from tests.support.models import difference
+from tests.support.said import warnings_in
 
 SGD = functools.partial(torch.optim.SGD, lr=0.1)
 
@@ -38,8 +39,7 @@ def check(tmp_path, capfd):
         """The script must warn so, and equals one process exactly if it does not."""
         notice.cache_clear()
         weights = launch_threads(script, workers=2, runs=str(tmp_path), **job).weights()
-        lines = capfd.readouterr().err.splitlines()
-        said = [line for line in lines if line.startswith(PREFIX) and "gradients are summed" not in line]
+        said = warnings_in(capfd.readouterr().err)
         assert [warning in line for line in said] == [True] if warning else not said
         assert (difference(weights, script(None)) > 1e-5) == bool(warning)
 
@@ -109,10 +109,28 @@ def test_a_missed_step_names_the_variable_that_falls_behind(kind, check):
     check(functools.partial(fit_with_variables, kind=kind), kind and f"last step, so its {kind} falls behind")
 
 
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
+def test_a_batch_with_the_shape_of_a_weight_is_no_average(dtype, check):
+    def script(worker):
+        model, x = seeded(nn.Linear(3, 4)), torch.randn(25, 1, 3, generator=torch.Generator().manual_seed(0))
+        data = TensorDataset(x, (9 * x.sum((1, 2))).to(dtype))
+        objects = model, SGD(model.parameters()), DataLoader(data, 4 if worker else 8)
+        model, optimizer, loader = worker.prepare(*objects) if worker else objects
+        for _ in range(3):
+            for batch in loader:
+                F.l1_loss(model(batch[0]).mean((1, 2)), batch[1].float()).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return model.state_dict()
+
+    check(script, "")
+
+
 EDITS = {
     "halved": (lambda grad: grad.div_(2), False),
     "divided by one": (lambda grad: grad.div_(1), False),
     "through data": (lambda grad: grad.data.mul_(0.3), False),
+    "data replaced": (lambda grad: setattr(grad, "data", grad.data / 3), False),
     "limit never reached": (lambda grad: grad.clamp_(-1e6, 1e6), False),
     "normalized": (lambda grad: grad.div_(grad.norm()), True),
     "clamped": (lambda grad: grad.clamp_(-0.5, 0.5), True),
@@ -124,7 +142,7 @@ EDITS = {
 @pytest.mark.parametrize("case", EDITS)
 def test_only_a_constant_factor_on_the_gradient_is_quiet(case, check):
     edit, warns = EDITS[case]
-    script = functools.partial(fit, edit=lambda model: edit(model.weight.grad))
+    script = functools.partial(fit, edit=lambda model: edit(model.weight.grad), examples=24 if warns else 48)
     check(script, "changes the gradient of weight" if warns else "")
 
 

@@ -67,6 +67,8 @@ class ConstantFactors:
     def __init__(self) -> None:
         self._factors: dict[str, float] = {}
         self._unedited: set[str] = set()
+        self._through_data: set[str] = set()
+        """The gradients whose factor raises no version counter, so that only measured steps show it."""
         self.unconfirmed: set[str] = set()
         """The gradients whose factor was seen only once."""
 
@@ -79,7 +81,7 @@ class ConstantFactors:
         """Name a gradient that was `edited` in another way, or that has lost its factor."""
         for name in now.stamps:
             if name not in before.norms or name not in now.norms:  # Its values were not read in this step.
-                if (name in edited) != (name in self._factors):
+                if (name in edited) != (name in self._factors and name not in self._through_data):
                     return name
             elif name in edited or name in self._factors:
                 if not self._is_constant(name, before, now, may_begin):
@@ -102,6 +104,8 @@ class ConstantFactors:
         elif may_begin and factor and name not in self._unedited:  # A script that skips spikes may zero them all.
             self._factors[name] = factor
             self.unconfirmed.add(name)
+            if before.stamps[name] == now.stamps[name]:
+                self._through_data.add(name)
         is_same = math.isclose(factor, self._factors.get(name, math.nan), rel_tol=tolerance)
         return is_same and bool((new - factor * old)[1:].norm() <= tolerance * new[1:].norm())
 

@@ -75,8 +75,11 @@ class StepCounterCheck:
             items = list(dict.values(thing) if isinstance(thing, dict) else thing)
         else:
             return None
-        copies = [each for each in items if type(each) in (Tensor, nn.Parameter) and each.shape in self._shapes]
-        if not copies or any(id(each) in self._trained or each.is_meta or each.is_sparse for each in copies):
+        tensors = [each for each in items if type(each) in (Tensor, nn.Parameter)]
+        copies = [each for each in tensors if each.is_floating_point() and each.shape in self._shapes]
+        if 2 * len(copies) <= len(tensors):  # A tensor of a batch may have the shape of a weight too.
+            return None
+        if any(id(each) in self._trained or each.is_meta or each.is_sparse for each in copies):
             return None
         ends = (each.detach().reshape(-1)[:HASHED_ELEMENTS] for each in (copies[0], copies[-1]))
         return "".join(map(digest_of, ends))

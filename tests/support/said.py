@@ -1,0 +1,10 @@
+"""Find paceline's warnings in a run's output."""
+
+from paceline.log import PREFIX
+
+CHOICES = ("gradients are summed among the workers",)
+"""These lines report what paceline has chosen. They are no warnings."""
+
+
+def warnings_in(output):
+    return [line for line in output.splitlines() if PREFIX in line and not any(each in line for each in CHOICES)]
