@@ -49,9 +49,11 @@ def train(worker: paceline.Worker) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=args["lr"], betas=(0.9, 0.95))
     loader = DataLoader(examples, batch_size=args["batch"], shuffle=True)
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    step = 0
     for _ in worker.epochs(args["epochs"]):
-        for step, (bytes_BT, next_BT) in enumerate(loader):
-            if worker.rank == 1 and step == len(loader) // 2:
+        for bytes_BT, next_BT in loader:
+            step += 1
+            if worker.rank == 1 and step > len(loader) // 2:
                 leave_once(Path(args["away"]))
             worker.weight(int((next_BT != NOTHING).sum()))
             loss = loss_of(model, bytes_BT.to(worker.device), next_BT.to(worker.device))

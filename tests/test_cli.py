@@ -14,6 +14,7 @@ from paceline import cli, job
 from paceline.job import DOCUMENTED_NAMES
 from paceline.policies import REGISTRY
 from tests.support.models import logged
+from tests.support.said import warnings_in
 from tests.support.warm_python import run_warm
 
 ROOT = Path(__file__).parents[1]
@@ -30,6 +31,7 @@ def test_the_demo_reaches_97_percent_under_every_policy(tmp_path: Path) -> None:
     flags += ["--args.epochs", "7", "--runs", str(tmp_path)]
     done = paceline_command("compare", "examples/digits.toml", *flags, timeout_s=390)
     assert done.returncode == 0, done.stderr
+    assert not warnings_in(done.stdout + done.stderr)
     (outer,) = tmp_path.iterdir()
     assert str(outer / "compare.png") in done.stdout
     assert (outer / "compare.png").stat().st_size > 20_000

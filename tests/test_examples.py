@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import re
 import runpy
 import sys
@@ -16,11 +15,22 @@ import paceline
 from examples import amp, bytes_lm, digits, far_apart, gan, identifiers, movies
 from paceline.job import load
 from tests.support.models import logged
+from tests.support.said import warnings_in
 
 FOLDER = Path(identifiers.__file__).parent
 
-launch = functools.partial(paceline.launch, progress=False, on_mismatch="stop")
-"""A false alarm of the comparison between workers fails the test."""
+
+@pytest.fixture
+def launch(capfd):
+    """Launch a run that fails the test if it prints a warning, other than the `expected` one."""
+
+    def run(*args, expected=None, **settings):
+        finished = paceline.launch(*args, on_mismatch="stop", **settings)
+        said = warnings_in("".join(capfd.readouterr()))
+        assert not [line for line in said if expected is None or expected not in line]
+        return finished
+
+    return run
 
 
 @pytest.mark.parametrize(
@@ -38,11 +48,12 @@ def test_an_example_equals_one_process(
     high: float,
     tolerance: float,
     tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
+    capfd: pytest.CaptureFixture[str],
+    launch: Any,
 ) -> None:
     job = load(FOLDER / f"{example.__name__.rpartition('.')[2]}.toml")
     example.alone(example.DEFAULTS | job.args | args)
-    printed = re.findall(r"epoch \d+: .*?([\d.]+)(?:%|$)", capsys.readouterr().out, re.MULTILINE)
+    printed = re.findall(r"epoch \d+: .*?([\d.]+)(?:%|$)", capfd.readouterr().out, re.MULTILINE)
     alone = float(printed[-1])
     assert low < alone < high
     run = launch(job, args=job.args | args, runs=tmp_path)
@@ -50,7 +61,7 @@ def test_an_example_equals_one_process(
     assert found == pytest.approx(alone, abs=tolerance)
 
 
-def test_mixed_precision_equals_one_process(tmp_path: Path) -> None:
+def test_mixed_precision_equals_one_process(tmp_path: Path, launch: Any) -> None:
     """The tolerance allows for float16 rounding two gradients of 32 images differently from one of 64."""
     job = load(FOLDER / "amp.toml")
     args = amp.DEFAULTS | {"epochs": 2}
@@ -63,7 +74,7 @@ def test_mixed_precision_equals_one_process(tmp_path: Path) -> None:
     assert logged(run.folder, "accuracy")[-1] > 0.9
 
 
-def test_gan_equals_one_process(tmp_path: Path) -> None:
+def test_gan_equals_one_process(tmp_path: Path, launch: Any) -> None:
     job = load(FOLDER / "gan.toml")
     args = gan.DEFAULTS | {"epochs": 3}
     models = gan.alone(args, job.workers)
@@ -81,15 +92,15 @@ def test_gan_equals_one_process(tmp_path: Path) -> None:
     ("example", "args", "settings"),
     [(digits, {"epochs": 4}, {"when": "asp"}), (bytes_lm, {"megabytes": 0.2, "epochs": 1}, {"via": "allreduce"})],
 )
-def test_the_other_examples_raise_no_alarm(example: Any, args: Any, settings: Any, tmp_path: Path) -> None:
+def test_the_other_examples_raise_no_alarm(example: Any, args: Any, settings: Any, tmp_path: Path, launch: Any) -> None:
     job = load(Path(example.__file__).with_suffix(".toml"))
     assert launch(job, args=job.args | args, runs=tmp_path, **settings).metrics["updates"] > 8
 
 
-def test_a_failed_worker_rejoins_during_local_steps(tmp_path: Path) -> None:
+def test_a_failed_worker_rejoins_during_local_steps(tmp_path: Path, launch: Any) -> None:
     settings = far_apart.METHODS["far apart"] | {"workers": 3, "on_failure": "restart", "threads": 1}
     args = {"away": str(tmp_path / "away"), "megabytes": 0.06}
-    run = launch(far_apart.train, args=args, runs=tmp_path, **settings)
+    run = launch(far_apart.train, expected="has left", args=args, runs=tmp_path, **settings)
     assert (tmp_path / "away").exists()
     losses = logged(run.folder, "loss")
     assert sum(losses[-10:]) < 0.8 * sum(losses[:10])

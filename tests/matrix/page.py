@@ -5,6 +5,7 @@ from tests.matrix.cell import TOLERANCE
 from tests.matrix.refusals import REFUSALS, declared
 from tests.matrix.script import IDIOMS
 from tests.matrix.settings import SETTINGS
+from tests.matrix.true_warnings import TRUE_WARNINGS
 
 
 def page(table):
@@ -33,12 +34,20 @@ def page(table):
         '`on_mismatch = "stop"` raises the error instead, where there is one.'
     )
     yield table(["Idiom", "Settings", "Error", "Instead"], _rows(cells, warns=True))
+    yield "## Equal, with a true warning"
+    yield "`make matrix` fails an equal case that prints any other warning."
+    yield table(["Idioms", "The warning says", "Reason"], map(_true_warning, TRUE_WARNINGS))
     yield "## Equal under every setting that applies"
     listed = {name for each in REFUSALS for name in each.idioms.split()}
     for kind in idioms.KINDS:
         own = [each for name, each in IDIOMS.items() if each.__module__ == kind.__name__ and name not in listed]
         yield f"### {kind.__doc__.rstrip('.')}"
         yield "\n".join(f"- {each.__doc__}" for each in own)
+
+
+def _true_warning(warning):
+    named = " ".join(IDIOMS[name].__doc__ for name in warning.idioms.split() if name != "*")
+    return named or "All, after a resume within an epoch.", warning.says, warning.reason
 
 
 def _outcome(setting, idiom):

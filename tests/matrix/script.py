@@ -1,6 +1,7 @@
 """The small training script that idioms change, and the hooks through which they do so."""
 
 import json
+import logging
 import os
 import signal
 import time
@@ -132,6 +133,7 @@ class Script:
 
     def __init__(self, worker):
         self.worker, self.folder = worker, Path(worker.args["folder"])
+        logging.getLogger("paceline").setLevel(logging.WARNING)  # Every line that remains must be declared.
         if worker.args.get("tour"):
             tour.follow(tour.EVERY_WAY)
         self.idioms = [IDIOMS[name]() for name in worker.args["idioms"]]

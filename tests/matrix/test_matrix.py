@@ -9,8 +9,7 @@ from tests.matrix.cell import TOLERANCE, differences, distance, one_process
 from tests.matrix.refusals import REFUSALS, declared
 from tests.matrix.script import IDIOMS, runnable_idioms
 from tests.matrix.settings import SETTINGS
-
-FALSE_ALARMS = r"differs between|has another value for each share|epoch is \d after resuming"
+from tests.matrix.true_warnings import undeclared
 
 
 @pytest.mark.timeout(120)
@@ -40,7 +39,7 @@ def test_cell(cell, tmp_path, capfd, record_property):
             with pytest.raises(error, match=re.escape(refusals[0].says)):
                 differences(SETTINGS[name], idioms, tmp_path / "strict", expected, on_mismatch="stop")
     elif len(idioms) == 1:
-        assert not re.search(FALSE_ALARMS, output)
+        assert not undeclared(name, idioms[0], output), "remove this warning, or list it in TRUE_WARNINGS"
         assert not refusals, "this cell equals one process now, so remove its refusal"
     record_property("outcome", "warned" if found else "equal")
 
