@@ -27,17 +27,20 @@ test-slow: $(READY)
 	$(PYTEST) -n 2 tests/devices --tier slow
 
 ## make test-optional: the tests that install more software
+## `gpu` and `deploy` are each one long run that cannot be divided, so each belongs to one share.
+in_share = $(if $(SHARE),$(filter $(1)/%,$(SHARE)),all)
 test-optional:
 	$(MAKE) versions
 	$(MAKE) cluster
 	$(MAKE) ray
 	$(MAKE) integrations
 	$(MAKE) matrix CELLS=90 PAIRS=60
-	$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40)
+	$(if $(call in_share,1),$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40))
 	$(MAKE) monitoring
 	$(MAKE) spark
 	$(MAKE) keras
-	$(MAKE) deploy  # last, because transformers imports torchao once it is installed
+# This comes last, because transformers imports torchao once it is installed.
+	$(if $(call in_share,2),$(MAKE) deploy SHARE=)
 
 ## make test-all: every test that .ci/run takes its share from
 test-all:
