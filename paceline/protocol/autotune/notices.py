@@ -9,10 +9,7 @@ from paceline.protocol import messages as m
 from paceline.protocol.autotune.exchange_costs import ExchangeCosts
 from paceline.protocol.autotune.timings import Window
 
-MACHINES = (
-    "`--machines N` instead of `--workers N --preset auto` divides each batch in proportion to speed, and leaves out a "
-    "machine that does not help."
-)
+MACHINES = "`--machines N` uses only the machines that help."
 CANNOT_SWITCH = (
     "All-reduce and custom optimizers cannot switch to local steps during a run. On a slow link, replace the preset "
     "with a fixed interval such as every = 16."
@@ -22,7 +19,7 @@ OWN_DATA = "Only a prepared DataLoader over a dataset with a length can give fas
 FIXED = '`assignment="fixed"` keeps the batch sizes.'
 MORE_STEPS = 'With `assignment="dynamic"`, faster workers take more local steps.'
 DROP_LAST = "The loader has `drop_last=True`, so its batch size is kept."
-INDIVISIBLE = "The batches cannot be divided any further."
+INDIVISIBLE = "Giving faster workers larger batches would not help."
 COSTLY_EXCHANGE = "The exchange costs more than the other workers add."
 SHORT_RUN = "This run is too short for this link."
 
@@ -57,12 +54,8 @@ def division(window: Window, shares: Mapping[int, int]) -> str:
     )
 
 
-def alone_is_faster(window: Window, rank: int, factor: float, cause: str) -> str:
-    period_s = max(pace.period_s for pace in window.paces.values())
-    return (
-        f"One machine alone would be faster: worker {rank} would train {factor:.1f} times as many examples a second as "
-        f"all workers do now. {_speeds(window)} With the exchange it takes {Seconds(period_s)}. {cause} {MACHINES}"
-    )
+def alone_is_faster(rank: int, factor: float, cause: str) -> str:
+    return f"One machine alone would be faster: worker {rank} would be {factor:.1f} times as fast. {cause} {MACHINES}"
 
 
 def straggler(window: Window, rank: int, cause: str) -> str:

@@ -272,7 +272,7 @@ class Autotuner:
         if together < 0.95 * alone:
             is_short = plan.is_local and plan.every == _limited(MAX_INTERVAL, window.run_steps) < MAX_INTERVAL
             cause = self._why_uneven() if is_uneven else notices.SHORT_RUN if is_short else notices.COSTLY_EXCHANGE
-            return "alone", notices.alone_is_faster(window, fastest, alone / together, cause)
+            return "alone", notices.alone_is_faster(fastest, alone / together, cause)
         if is_uneven and "alone" not in self._remarks:
             return "straggler", notices.straggler(window, slowest, self._why_uneven())
         return "", ""
