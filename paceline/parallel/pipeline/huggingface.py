@@ -13,7 +13,7 @@ from torch import nn
 
 from paceline.errors import ModelError
 from paceline.model import trees
-from paceline.parallel.pipeline.tracing import Invocation
+from paceline.parallel.pipeline.tracing import WITHOUT_STAGES, Invocation
 
 INNER_FLAGS = ("output_attentions", "output_router_logits")
 """These ask for tensors from inside the blocks."""
@@ -32,7 +32,7 @@ def check_requested_outputs(module: nn.Module, kwargs: Mapping[str, Any]) -> Non
         default = getattr(getattr(module, "config", None), flag, False)
         if default if kwargs.get(flag) is None else kwargs[flag]:
             what = f"{flag}=True collects tensors from inside the blocks, which run on different pipeline stages"
-            raise ModelError(what, f"set {flag}=False, or split the model with `fsdp`")
+            raise ModelError(what, f"set {flag}=False, or {WITHOUT_STAGES}")
 
 
 def can_share_outputs() -> bool:

@@ -32,7 +32,8 @@ Entry = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any]
 END = 2**31
 """Stands for the outer code after the last call, where a call's index is expected."""
 
-WHOLE_BATCHES = "set parallel.micro_batches = 1, or split the model with `fsdp`"
+WITHOUT_STAGES = "use `fsdp` on one host, or `machines` without `pipeline`"
+WHOLE_BATCHES = f"set parallel.micro_batches = 1, or {WITHOUT_STAGES}"
 
 CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
 
@@ -392,9 +393,9 @@ class _WithoutRecurrentDropout(TorchFunctionMode):
 
 def side_channel_error(name: str) -> ModelError:
     return ModelError(
-        f"a tensor from {name} is collected through a hook, an attribute or a changed argument, but only one pipeline "
-        "stage runs that module",
-        "return the tensor from the block and from the model's forward(), or split the model with `fsdp`",
+        f"a tensor from {name} is collected through a hook, an attribute or a changed argument, as for "
+        "output_attentions, but only one pipeline stage runs that module",
+        f"return the tensor from the block and from the model's forward(), or {WITHOUT_STAGES}",
     )
 
 
