@@ -148,12 +148,12 @@ class Accelerator(WorkerAccelerator):
             )
         return prepared
 
-    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+    def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Divide a loader. It keeps its own position, because that of torchdata's loader would describe one shard."""
         config = self.dataloader_config
         self.dataloader_config = dataclasses.replace(config, use_stateful_dataloader=False, dispatch_batches=False)
         try:
-            return super().prepare_data_loader(*args, **kwargs)
+            return super().prepare_data_loader(data_loader, *args, **kwargs)
         finally:
             self.dataloader_config = config
 
@@ -307,7 +307,7 @@ class TrainingLoader(ShardedLoader):
     def state_dict(self) -> dict[str, Any]:
         """Return the epoch of the next batch, and the number of batches before it."""
         if self._is_in_pass and not self._loader.end_of_dataloader:
-            order = self.digest if self._sampling is not None else ""
+            order = self.digest if self.sizes[0] is not None else ""  # A stream's digest depends on where it starts.
             return {"epoch": self.epoch, "batches": self._drawn, "seed": self.seed, "order": order}
         return {"epoch": self.epoch + 1, "batches": self.skipped, "seed": self.seed}
 
