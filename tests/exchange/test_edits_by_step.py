@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 
 EPOCHS = 4
@@ -55,3 +56,23 @@ def test_an_edit_at_a_step_count_is_not_repeated(when: str, via: str, tmp_path: 
     model, optimizer, loader = prepared(8)
     loop(model, optimizer, loader, WHEN[when])
     assert run.weights()["weight"].log2().item() == model.weight.log2().item()
+
+
+@pytest.mark.parametrize("via", ["servers", "allreduce"])
+@pytest.mark.parametrize("is_own_counter", [True, False])
+def test_only_an_edit_that_comes_late_on_a_worker_warns(is_own_counter, via, tmp_path, capfd):
+    def train(worker):
+        model, optimizer, loader = worker.prepare(*prepared(4))
+        total = itertools.count(1)
+        for _ in range(EPOCHS):
+            for (x,) in loader:
+                model(x).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if (next(total) if is_own_counter else worker.version) % 2 == 0:
+                    model.weight.data *= 0.5
+
+    notice.cache_clear()
+    run = launch_threads(train, workers=2, via=via, runs=str(tmp_path))
+    said = capfd.readouterr().err + (run.folder / "events" / "server-0.jsonl").read_text()
+    assert ("too early for some" in said) == is_own_counter

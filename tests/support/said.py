@@ -2,7 +2,7 @@
 
 from paceline.log import PREFIX
 
-CHOICES = ("gradients are summed among the workers",)
+CHOICES = ("gradients are summed among the workers", "so the servers hold the model")
 """These lines report what paceline has chosen. They are no warnings."""
 
 

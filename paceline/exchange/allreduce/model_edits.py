@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from paceline.exchange.groups.state_broadcast import pack_state
-from paceline.exchange.groups.step_metadata import ADOPTED, StepMetadata, digest
+from paceline.exchange.groups.step_metadata import ADOPTED, StepMetadata, differ, digest
 from paceline.log import notice
 from paceline.model.describe import hyperparameters, is_standard
 from paceline.model.optimizers import introspection as custom
@@ -88,6 +88,7 @@ class RepeatedEditFilter:
         self._since = 0.0
         """The start of the known history. Every earlier step is assumed to have had an edit."""
         self._own_edit_steps: set[int] = set()
+        self._is_repeat = False
 
     def record_edit(self, step: int) -> None:
         """Record an edit made before `step`. Edits at consecutive steps never count as repeats."""
@@ -95,13 +96,20 @@ class RepeatedEditFilter:
         if self.last_new_edit == step or not is_known or step > self._furthest or step - 1 in self._own_edit_steps:
             self.last_new_edit = step
         else:
-            notice(LATE_EDIT_WARNING)
+            self._is_repeat = True
         self._own_edit_steps = {own for own in self._own_edit_steps if own >= step - 1}
         if step != self.epoch_boundary:
             self._own_edit_steps.add(step)
 
+    def warn_if_repeated(self) -> None:
+        if self._is_repeat:
+            notice(LATE_EDIT_WARNING)
+
     def update(self, rows: Sequence[StepMetadata]) -> None:
-        """Record the steps and edits that the members have reported."""
+        """Record the steps and edits that the members have reported. An edit that all have just made is on time."""
+        if differ(rows, "edits"):
+            self.warn_if_repeated()
+        self._is_repeat = False
         if self._furthest < 0 or len(self._edit_steps) == HISTORY_SIZE:
             self._since = self._edit_steps[0] if self._edit_steps else max(row.step for row in rows)
         self._furthest = max(row.step for row in rows)

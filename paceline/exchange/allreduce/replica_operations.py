@@ -326,6 +326,7 @@ class ReplicaOperations(TensorOperations):
         if self._edits.digest() not in (0.0, self._published_digest):
             self._published_digest = self._edits.digest()
             self._repeats.record_edit(sum(self.progress.steps))
+            self._repeats.warn_if_repeated()
             self._client.send(m.ModelEdited(repeats=self._repeats.last_new_edit < sum(self.progress.steps)))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
