@@ -43,7 +43,7 @@ TRUE_WARNINGS = [
     ),
     TrueWarning(
         "*",
-        "resume machines_resume automatic_resume",
+        "resume split_resume machines_resume automatic_resume",
         "index is 0 after resuming",
         "The plain loop stores its index for the idioms, so they may use it.",
     ),

@@ -2,7 +2,12 @@
 
 from paceline.log import PREFIX
 
-CHOICES = ("gradients are summed among the workers", "so the servers hold the model")
+CHOICES = (
+    "gradients are summed among the workers",
+    "so the servers hold the model",
+    "so the run uses all-reduce",
+    "the run uses parameter servers",
+)
 """These lines report what paceline has chosen. They are no warnings."""
 
 
