@@ -8,6 +8,7 @@ import shlex
 from pathlib import Path
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
 import paceline
@@ -93,6 +94,7 @@ def test_the_tutorial_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capf
     monkeypatch.chdir(tmp_path)
     first, *commands = map(shlex.split, "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL)).splitlines())
 
+    torch.seed()  # A launch keeps a manual seed, which an earlier test may have left in this process.
     runpy.run_path(first[1], run_name="__main__")  # in this process, to reuse its fork server
     output = "".join(capfd.readouterr())
     assert "96 updates" in output
