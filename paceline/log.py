@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import re
 import sys
@@ -51,8 +50,20 @@ class TransferProgress:
             _logger.info("%s: %.0f of %.0f MB, about %.0f s left", self._what, done, total, left_s)
 
 
-@functools.cache
-def notice(text: str) -> None:
-    """Log a warning once per process, as one line. A line relayed from a child already has the prefix."""
-    _logger.disabled = False  # dictConfig() disables existing loggers by default, which would hide wrong results.
-    _logger.warning(re.sub(r"\s*\n\s*", " ", text.removeprefix(PREFIX)), stacklevel=2)
+class _Notice:
+    """Logs a warning once per process, as one line. A line relayed from a child already has the prefix."""
+
+    def __init__(self) -> None:
+        self._said: dict[str, object] = {}
+
+    def __call__(self, text: str) -> None:
+        if self._said.setdefault(text, token := object()) is token:  # Of several threads, exactly one is the first.
+            _logger.disabled = False  # dictConfig() disables existing loggers by default, which hides wrong results.
+            _logger.warning(re.sub(r"\s*\n\s*", " ", text.removeprefix(PREFIX)), stacklevel=2)
+
+    def cache_clear(self) -> None:
+        """Let every warning appear again."""
+        self._said.clear()
+
+
+notice = _Notice()

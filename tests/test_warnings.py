@@ -3,6 +3,8 @@
 import ast
 import io
 import itertools
+import logging
+import threading
 from pathlib import Path
 
 from rich.console import Console
@@ -81,6 +83,21 @@ def test_a_text_of_several_lines_is_logged_as_one(capfd):
     notice.cache_clear()
     notice("a library failed:\n  twice")
     assert capfd.readouterr().err == f"{PREFIX}a library failed: twice\n"
+
+
+def test_a_warning_that_another_thread_is_still_logging_is_not_repeated(monkeypatch):
+    logged = []
+
+    def warning(text, **_):
+        logged.append(text)
+        if len(logged) == 1:
+            (thread := threading.Thread(target=notice, args=[text])).start()
+            thread.join(60)
+
+    notice.cache_clear()
+    monkeypatch.setattr(logging.getLogger("paceline"), "warning", warning)
+    notice("both workers have seen this")
+    assert len(logged) == 1
 
 
 def test_the_coordinators_warnings_have_the_prefix(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import shutil
 from math import prod
 from pathlib import Path
@@ -162,7 +161,7 @@ def test_a_missing_or_failing_compiler_gets_one_notice(
     for name in ("PATH", "XDG_CACHE_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
     monkeypatch.setattr(kernels, "library", kernels.library.__wrapped__)
-    monkeypatch.setattr(kernels, "notice", functools.cache(kernels.notice.__wrapped__))
+    kernels.notice.cache_clear()
     for kind in ("int8", "topk:1%"):
         sent(parse(kind), random(1, 100))
     (line,) = capsys.readouterr().err.splitlines()
