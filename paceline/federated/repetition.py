@@ -11,8 +11,8 @@ import torch
 from paceline.log import notice
 
 RESEEDED = (
-    "the train function seeds {} after prepare(), so every round repeats the same order and dropout. Seed before "
-    "prepare(), or with worker.seed + worker.round; for a Trainer, use distributed(Trainer, worker)"
+    "the train function seeds {} alike in each round after prepare(), so any later training repeats its order and "
+    "dropout. Seed earlier, or with worker.seed + worker.round; for a Trainer, use distributed(Trainer, worker)"
 )
 
 MAX_CLIENTS = 64
