@@ -138,3 +138,30 @@ def test_a_request_from_inside_forward_is_followed_or_refused():
     run_way("shares", rank)
     with pytest.raises(ModelError, match="starts to ask for output_attentions after its first call"):
         run_way("pipeline", rank)
+
+
+class LateReader(nn.Module):
+    layer = None
+
+    def __init__(self, inner):
+        super().__init__()
+        self.inner = inner
+
+    def forward(self, tokens):
+        output = self.inner(tokens, output_hidden_states=self.layer is not None)
+        return (output.last_hidden_state if self.layer is None else output.hidden_states[self.layer])[..., 0]
+
+
+def test_hidden_states_that_forward_starts_to_ask_for_warn_and_keep_the_loss(capfd):
+    model, batch = build("bert")
+
+    def rank(split):
+        student = LateReader(model.base_model).eval()
+        reference, _ = copy.deepcopy(student), split(student)
+        for LateReader.layer in (None, -1):
+            losses = [each(batch["input_ids"]).square().mean() for each in (student, reference)]
+            torch.testing.assert_close(*losses)
+            sum(losses).backward()
+
+    run_way("pipeline on one host", rank)
+    assert "starts to ask for hidden states" in capfd.readouterr().err

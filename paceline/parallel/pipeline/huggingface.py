@@ -12,11 +12,14 @@ import torch
 from torch import nn
 
 from paceline.errors import ModelError
+from paceline.log import notice
 from paceline.model import trees
 from paceline.parallel.pipeline.tracing import WITHOUT_STAGES, Invocation
 
 INNER_FLAGS = ("output_attentions", "output_router_logits")
 """These ask for tensors from inside the blocks."""
+
+ASK_ALWAYS = "ask for them in every call, or switch them on with a bool argument of the model or in its config"
 
 
 def configured_outputs(model: nn.Module) -> Hashable:
@@ -51,13 +54,16 @@ def _collector() -> Any:
 
 
 def check_planned_outputs(planned: Set[str]) -> None:
-    """Raise ModelError if the model collects outputs that the trial passes have not seen, and that would not travel."""
-    if new := sorted(collected_outputs().keys() - planned):
-        raise ModelError(
-            f"forward() or loss_fn starts to ask for output_{new[0]} after its first call, and a pipeline has planned "
-            "without them",
-            "ask for them in every call, or switch them on with a bool argument of the model or in its config",
-        )
+    """Raise ModelError if the model collects outputs that the trial passes have not seen, and that would not travel.
+
+    Hidden states only cause a warning. Those of other stages are NaN, and a gradient that reaches them raises.
+    """
+    new = collected_outputs().keys() - planned
+    if inner := sorted(new - {"hidden_states"}):
+        what = f"forward() or loss_fn starts to ask for output_{inner[0]} after its first call"
+        raise ModelError(f"{what}, and a pipeline has planned without them", ASK_ALWAYS)
+    if new:
+        notice(f"forward() starts to ask for hidden states late, so those of other stages may be NaN; {ASK_ALWAYS}")
 
 
 def record_output(invocation: Invocation, output: Any) -> None:
