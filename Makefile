@@ -66,7 +66,7 @@ spark: $(READY)
 
 ## make integrations: Trainer, TRL, PEFT, accelerate and Lightning on two workers, compared with one process
 integrations: $(READY)
-	$(INSTALL) -e '.[huggingface,lightning]' trl
+	$(INSTALL) -e '.[huggingface,lightning]' trl bitsandbytes
 	$(PYTEST) -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
 		--ignore=paceline/integrations/keras
 
@@ -123,7 +123,7 @@ lint: $(READY)
 
 ## make bench: run all benchmarks, or ONLY="tls small", and refresh their tables in the manual
 bench: $(READY)
-	$(INSTALL) -e '.[bench,huggingface]' trl
+	$(INSTALL) -e '.[bench,huggingface]' trl bitsandbytes
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1
 
 ## make docs: regenerate docs/reference from the code

@@ -26,12 +26,12 @@ from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import Pipeline
-from paceline.parallel.pipeline.memory import MemoryPlan
 from paceline.parallel.precision import apply_autocast, master_dtypes
 from paceline.parallel.rebinding import Slot, find_slots, split_like, split_state
 from paceline.parallel.recompute import apply_recompute
 from paceline.parallel.region import Region
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
+from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.state_dicts import WholeStateDicts
 from paceline.parallel.tensor import apply_tensor_parallel

@@ -6,6 +6,7 @@ All code that probes or times a model puts its passes into `undone`, and each si
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -189,3 +190,10 @@ def written_tensors(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Tensor
     schema = func._schema.arguments
     given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
     return trees.tensors([given.get(each.name) for each in schema if each.is_write])
+
+
+def read_clock(device: torch.device) -> float:
+    """Return the time in seconds, after the device has finished its queued work."""
+    if device.type != "cpu":
+        torch.accelerator.synchronize(device)
+    return time.perf_counter()

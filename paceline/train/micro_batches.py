@@ -12,7 +12,7 @@ from torch import Tensor
 from paceline.errors import DataError, ScriptError
 from paceline.log import notice
 from paceline.model import trees
-from paceline.parallel.pipeline import micro_batches
+from paceline.parallel.sharing import micro_batches
 
 WEIGHT_FIX = "pass a function, such as worker.backward(loss_fn, batch, weight=lambda batch: (batch[1] != -100).sum())"
 

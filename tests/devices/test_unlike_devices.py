@@ -14,8 +14,9 @@ from paceline.errors import ModelError
 from paceline.model.float32 import has_full_precision
 from paceline.parallel.divided.division import find_division
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import Pipeline, common_draws, randomness
-from paceline.parallel.pipeline.micro_batches import Workload
+from paceline.parallel.pipeline import Pipeline
+from paceline.parallel.sharing import common_draws, randomness
+from paceline.parallel.sharing.micro_batches import Workload
 from tests.devices import fake_device
 
 CPU, DEVICE = torch.device("cpu"), torch.device("fake", 0)

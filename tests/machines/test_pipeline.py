@@ -12,10 +12,10 @@ from torch import nn
 from torch.nn import functional as F
 
 from paceline.errors import ModelError
-from paceline.parallel.pipeline import remote_outputs
-from paceline.parallel.pipeline.memory import MemoryPlan
-from paceline.parallel.pipeline.messages import BLOCK, quantize
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
+from paceline.parallel.sharing import outputs
+from paceline.parallel.sharing.memory import MemoryPlan
+from paceline.parallel.sharing.messages import BLOCK, quantize
 from tests.machines import script
 from tests.parallel.pipeline.models import WIDTH, Block, Net, square, vectors
 from tests.support import ranks
@@ -86,7 +86,7 @@ def test_a_script_that_reads_the_logits_is_right_and_is_told_once():
     def check(mesh):
         model, ids = language_model()
         reference, notices = copy.deepcopy(model), []
-        remote_outputs.notice = notices.append
+        outputs.notice = notices.append
         split(model, mesh)
         assert model(ids).logits.shape == (*ids.shape, script.VOCABULARY)
         assert not notices

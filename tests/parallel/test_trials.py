@@ -13,8 +13,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from paceline.errors import ModelError
 from paceline.parallel.model_state import ModelState
-from paceline.parallel.pipeline.tracing import Dataflow
 from paceline.parallel.recompute import apply_recompute
+from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.trials import trial_pass, undone
 from tests.parallel.pipeline.models import WIDTH, Block, Net, chain, square, vectors
 from tests.support.ways import run_way

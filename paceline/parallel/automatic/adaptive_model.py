@@ -26,15 +26,16 @@ from paceline.parallel.divided import passes
 from paceline.parallel.divided.division import Division, find_division
 from paceline.parallel.divided.path_guard import PathChanged, PathGuard
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import huggingface, micro_batches, randomness, replicated
-from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan
-from paceline.parallel.pipeline.messages import INT8_SCALE, LinkChannel
-from paceline.parallel.pipeline.micro_batches import Workload
 from paceline.parallel.pipeline.pipeline import Pipeline, caller_of
-from paceline.parallel.pipeline.remote_outputs import NOTICE_BYTES
+from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.stages import StageRunner
-from paceline.parallel.pipeline.tracing import Invocation, Plan
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
+from paceline.parallel.sharing import gradient_sums, huggingface, micro_batches, randomness
+from paceline.parallel.sharing.interception import Invocation
+from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
+from paceline.parallel.sharing.messages import INT8_SCALE, LinkChannel
+from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.outputs import NOTICE_BYTES
 from paceline.parallel.whole.scope import using_shards, using_stand_ins
 
 
@@ -410,7 +411,7 @@ class AdaptiveModel(Pipeline):
         elif names and self._mesh.size > 1:
             self._has_new_gradients = False
             parameters = self._placement.model.named_parameters()
-            replicated.copy_from_first_stage([each for name, each in parameters if name in names], self._channel)
+            gradient_sums.copy_from_first_stage([each for name, each in parameters if name in names], self._channel)
 
 
 def _compute(invocation: Invocation) -> Any:

@@ -16,8 +16,8 @@ from paceline.parallel.automatic.measurement import measure_links, with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.memory import REMEDIES
-from paceline.parallel.pipeline.micro_batches import Workload
+from paceline.parallel.sharing.memory import REMEDIES
+from paceline.parallel.sharing.micro_batches import Workload
 
 logger = logging.getLogger(__name__)
 

@@ -21,13 +21,12 @@ from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
 from paceline.parallel.divided.division import state_problem
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import probe, randomness
-from paceline.parallel.pipeline.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
-from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
-from paceline.parallel.pipeline.placement import Placement, Unit
-from paceline.parallel.pipeline.stage_assignment import read_clock
-from paceline.parallel.pipeline.tracing import Interceptor, Invocation
-from paceline.parallel.trials import Changes, trial_pass, undone
+from paceline.parallel.sharing import comparison, randomness
+from paceline.parallel.sharing.interception import Interceptor, Invocation
+from paceline.parallel.sharing.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
+from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
+from paceline.parallel.sharing.placement import Placement, Unit
+from paceline.parallel.trials import Changes, read_clock, trial_pass, undone
 
 BUDGET_S = 5.0
 """A machine starts no further trial pass that would end later than this."""
@@ -108,7 +107,7 @@ class Profiler:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()
         smallest = min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size)))
         first = self._first_pass(work, smallest, rows)
-        norms, latest, smallest = probe.weight_norms(model), first, first.rows
+        norms, latest, smallest = comparison.weight_norms(model), first, first.rows
         profile = self._profile(work, rows, first, first)
         held_bytes, row_bytes = profile.total("held_bytes"), profile.total("kept_bytes")
         if keeps_memory := 2 * (held_bytes + rows * row_bytes) < limit:
@@ -136,12 +135,12 @@ class Profiler:
     def _check_weights(self, work: Workload, first: _Pass, norms: dict[str, float]) -> None:
         """Raise ModelError if every pass changes a weight further, and not only one that finds a flag unset."""
         try:
-            probe.check_weights(self._placement.model, norms)
+            comparison.check_weights(self._placement.model, norms)
         except ModelError:
             for _ in range(2):
-                norms = probe.weight_norms(self._placement.model)
+                norms = comparison.weight_norms(self._placement.model)
                 self._pass(work, first.rows, first.batched, False, carries_over=True)
-            probe.check_weights(self._placement.model, norms)
+            comparison.check_weights(self._placement.model, norms)
 
     def _first_pass(self, work: Workload, size: int, rows: int) -> _Pass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from paceline.costs import pipeline, transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Prediction, Profile, Way
-from paceline.parallel.pipeline.memory import MARGINS, Room
 from paceline.parallel.pipeline.stage_assignment import best_cuts
+from paceline.parallel.sharing.memory import MARGINS, Room
 
 MIN_GAIN = 0.05
 """More machines must save this share of a step, because they add ways to fail, and predictions have errors."""

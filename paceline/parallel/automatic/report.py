@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.parallel.automatic import prediction
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
-from paceline.parallel.pipeline.messages import INT8_SCALE
+from paceline.parallel.sharing.messages import INT8_SCALE
 
 HINT_GAIN = 1.2
 """A setting that changes the result is mentioned if it should be this many times as fast."""

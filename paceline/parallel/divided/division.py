@@ -17,9 +17,9 @@ from paceline.model import trees
 from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
-from paceline.parallel.pipeline import huggingface, probe, remote_outputs
-from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, count_rows, take_rows
-from paceline.parallel.pipeline.tracing import Dataflow
+from paceline.parallel.sharing import comparison, huggingface, outputs
+from paceline.parallel.sharing.dataflow import Dataflow
+from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.trials import trial_pass, undone
 
 Rule = int | Literal["mean", "sum", "same"]
@@ -106,19 +106,20 @@ def _verify(
     model: nn.Module, work: Workload, batched: list[int], ranges: Sequence[slice], device: torch.device
 ) -> Division:
     whole = _run(model, work, batched, slice(0, ranges[-1].stop), device)
-    norms = probe.weight_norms(model)  # A first pass may clamp or round them, as the real one will.
+    norms = comparison.weight_norms(model)  # A first pass may clamp or round them, as the real one will.
     parts = [_run(model, work, batched, rows, device) for rows in ranges]
-    probe.check_weights(model, norms)
-    is_coarse = probe.is_coarse(whole.flow, device)
+    comparison.check_weights(model, norms)
+    is_coarse = comparison.is_coarse(whole.flow, device)
     tolerances = [
-        probe.HALF_TOLERANCE if is_coarse else each for each in (probe.OUTPUT_TOLERANCE, probe.LOSS_TOLERANCE)
+        comparison.HALF_TOLERANCE if is_coarse else each
+        for each in (comparison.OUTPUT_TOLERANCE, comparison.LOSS_TOLERANCE)
     ]
     if not whole.flow.is_repeatable:
         raise ModelError("the forward pass draws random integers or a permutation, which may mix examples")
     if work.is_loss:
         losses, weights = [float(part.leaves[0]) for part in parts], [work.weigh(batched, rows) for rows in ranges]
-        probe.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
-        probe.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
+        comparison.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
+        comparison.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
         return Division(batched, [], whole.flow.is_random, whole.flow.drawn)
     if any(len(part.leaves) != len(whole.leaves) for part in parts):
         raise ModelError("the number of the model's outputs depends on the number of examples")
@@ -136,7 +137,7 @@ def _run(model: nn.Module, work: Workload, batched: list[int], rows: slice, devi
         flow.label_output([leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched])
         with flow, PassObserver() as observer:
             output = huggingface.without_caches(work.function(batch))
-        if not work.is_loss and not remote_outputs.can_send(output):
+        if not work.is_loss and not outputs.can_send(output):
             raise ModelError(f"the model returns a {type(output).__name__} with objects that cannot be sent or joined")
         terms = [observer.copied_terms(leaf) for leaf in trees.leaves(output)]
         leaves = trees.leaves(trees.map_tensors(Tensor.clone, output))
@@ -160,17 +161,17 @@ def _find_rule(whole: Any, parts: Sequence[Any], terms: Sequence[list[Term]], to
     if any(not isinstance(part, Tensor) or part.ndim != whole.ndim for part in parts):
         raise ModelError("the shape of the model's output changes for a single example, as it does after squeeze()")
     dims = [dim for dim, size in enumerate(whole.shape) if any(part.shape[dim] != size for part in parts)]
-    if len(dims) == 1 and probe.is_close(whole, torch.cat(tuple(parts), dims[0]), tolerance):
+    if len(dims) == 1 and comparison.is_close(whole, torch.cat(tuple(parts), dims[0]), tolerance):
         return dims[0]
     if dims:
         raise ModelError("the model's output for an example depends on the other examples of the batch")
     if terms[0] and len(set(map(len, terms))) == 1:
         mean = weighted_mean(*zip(*map(describe_terms, terms), strict=True))
-        if math.isfinite(float(whole)) and probe.is_close(whole, mean, exact):
+        if math.isfinite(float(whole)) and comparison.is_close(whole, mean, exact):
             return "mean"
     if all(part.equal(whole) for part in parts):
         return "same"
-    if probe.is_close(whole, sum(parts), exact):
+    if comparison.is_close(whole, sum(parts), exact):
         return "sum"
     raise ModelError(
         "the model returns a value of the whole batch, such as a loss, that is no sum, and no sum of means"

@@ -21,9 +21,9 @@ from paceline.parallel.divided.division import Division, Rule, describe_terms, m
 from paceline.parallel.divided.path_guard import PathGuard
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver, Term
-from paceline.parallel.pipeline import huggingface, micro_batches, plain_loop, probe, randomness, remote_outputs
-from paceline.parallel.pipeline.messages import LinkChannel
-from paceline.parallel.pipeline.micro_batches import Workload, take_rows
+from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness
+from paceline.parallel.sharing.messages import LinkChannel
+from paceline.parallel.sharing.micro_batches import Workload, take_rows
 
 LOSSES = "losses"
 """The topic on which the losses of `worker.backward` travel beside the gradients."""
@@ -56,7 +56,7 @@ def run_forward(
     guard: PathGuard,
     channel: LinkChannel,
     arguments: Any,
-    summed: plain_loop.GradientScope,
+    summed: outputs.GradientScope,
 ) -> Any:
     """Return the model's output for the whole batch. `work.parts` has each machine's rows.
 
@@ -75,7 +75,7 @@ def run_forward(
     tensors = {index: leaf for index, leaf in enumerate(leaves) if isinstance(leaf, Tensor)}
     terms = {index: observer.terms(leaf) for index, leaf in tensors.items()}
     own = [
-        (remote_outputs.small_or_placeholder(leaf), leaf.requires_grad, *describe_terms(terms[index]))
+        (outputs.small_or_placeholder(leaf), leaf.requires_grad, *describe_terms(terms[index]))
         for index, leaf in tensors.items()
     ]
     flags, by_rank = zip(*channel.all_gather((guard.is_new(observer) or len(leaves) != len(rules), own)), strict=True)
@@ -93,10 +93,10 @@ def run_forward(
             pairs = [
                 pair for each, gradient in zip(trained, gradients, strict=True) for pair in each.take_roots(gradient)
             ]
-            remote_outputs.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
+            outputs.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
         return [tensor.grad for tensor in inputs]
 
-    attached = plain_loop.attach(backward, [each.joined for each in trained], arguments, "a divided batch")
+    attached = outputs.attach(backward, [each.joined for each in trained], arguments, "a divided batch")
     joined = dict(zip(trained, attached, strict=True))
     values = {index: joined[each] if each in joined else each.joined() for index, each in parts.items()}
     return trees.with_leaves(output, [values.get(index, leaf) for index, leaf in enumerate(leaves)])
@@ -125,7 +125,7 @@ class _Output:
         if isinstance(rule, int):
             shape[rule] = sum(each.shape[rule] for each in self._sent)
         like = Placeholder(shape, own.dtype)
-        return remote_outputs.lazy_output(channel, like, lambda: _join(rule, channel.all_gather(own)))
+        return outputs.lazy_output(channel, like, lambda: _join(rule, channel.all_gather(own)))
 
     def take_roots(self, gradient: Tensor | None) -> list[tuple[Tensor, Tensor]]:
         """Return this machine's tensors with their gradients, and let go of their graphs."""
@@ -154,8 +154,10 @@ def _join(rule: Rule, parts: Sequence[Tensor]) -> Tensor:
 def _is_same(one: Tensor, other: Tensor) -> bool:
     """Unlike machines round differently, which may change an element near zero by more than its own size."""
     if not one.is_floating_point():
-        return torch.allclose(one, other, probe.OUTPUT_TOLERANCE)
-    return probe.is_close(one, other, probe.HALF_TOLERANCE if one.itemsize < 4 else probe.OUTPUT_TOLERANCE)
+        return torch.allclose(one, other, comparison.OUTPUT_TOLERANCE)
+    return comparison.is_close(
+        one, other, comparison.HALF_TOLERANCE if one.itemsize < 4 else comparison.OUTPUT_TOLERANCE
+    )
 
 
 def _changed_output_error() -> ModelError:
@@ -172,7 +174,7 @@ def run_loss(
     guard: PathGuard,
     channel: LinkChannel,
     count: int,
-    summed: plain_loop.GradientScope,
+    summed: outputs.GradientScope,
     scale: Callable[[Tensor], Tensor],
 ) -> Tensor:
     """Accumulate the gradient of a batch's mean loss in `count` passes on each machine, and return that loss.

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver
-from paceline.parallel.pipeline.micro_batches import Workload
+from paceline.parallel.sharing.micro_batches import Workload
 
 MAX_PATHS = 8
 

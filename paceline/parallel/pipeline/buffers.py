@@ -9,9 +9,9 @@ from torch import Tensor
 
 from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.pipeline.messages import Channel
-from paceline.parallel.pipeline.placement import Placement
 from paceline.parallel.pipeline.probe import check_buffers
+from paceline.parallel.sharing.messages import Channel
+from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.trials import is_updated
 
 SMALL_ELEMENTS = 2**16

@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 
 from paceline.model import trees
-from paceline.parallel.pipeline import randomness
-from paceline.parallel.pipeline.messages import LinkChannel
 from paceline.parallel.pipeline.schedule import Direction, Order, Task
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR, WeightGradients
+from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing.messages import LinkChannel
 
 
 @dataclass

@@ -18,25 +18,21 @@ from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline import (
-    huggingface,
-    micro_batches,
-    plain_loop,
-    randomness,
-    remote_outputs,
-    replicated,
-)
+from paceline.parallel.pipeline import plain_loop
 from paceline.parallel.pipeline.buffers import BufferCopies
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, Overlap
-from paceline.parallel.pipeline.memory import MemoryPlan
-from paceline.parallel.pipeline.messages import Channel, LinkChannel
-from paceline.parallel.pipeline.micro_batches import Workload
-from paceline.parallel.pipeline.placement import Placement
+from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import Probe
 from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_first_cuts
 from paceline.parallel.pipeline.stages import Span, StageRunner
-from paceline.parallel.pipeline.tracing import Interceptor, Invocation, Plan, outside_use_error
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
+from paceline.parallel.sharing import gradient_sums, huggingface, micro_batches, outputs, randomness
+from paceline.parallel.sharing.dataflow import outside_use_error
+from paceline.parallel.sharing.interception import Interceptor, Invocation
+from paceline.parallel.sharing.memory import MemoryPlan
+from paceline.parallel.sharing.messages import Channel, LinkChannel
+from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.whole.hooks import postponed_hooks
 from paceline.parallel.whole.scope import using_shards
@@ -95,7 +91,7 @@ class Pipeline:
             layers = {module: None for unit in placement.units.values() for module in unit.module.modules()}
             self._overlap = Overlap(WeightGradients(layers if may_defer else (), self._may_defer))
         self._interceptor = Interceptor(model, placement.units.values(), self._enter, is_shared)
-        can_send = remote_outputs.can_send if has_links else lambda _: False
+        can_send = outputs.can_send if has_links else lambda _: False
         self._probe = Probe(placement, self._interceptor, self._channel, can_send)
         self._assignment = StageAssignment(placement, self._interceptor, self._channel, parallel, memory)
         self._owned: set[Tensor] = set()
@@ -154,7 +150,7 @@ class Pipeline:
         """Make the gradients of replicated parameters bitwise identical on all stages. A second call does nothing."""
         if self._has_new_gradients:
             self._has_new_gradients = False
-            replicated.copy_from_first_stage(self._replicated_parameters(), self._channel)
+            gradient_sums.copy_from_first_stage(self._replicated_parameters(), self._channel)
 
     @using_shards()
     def backward(
@@ -225,10 +221,10 @@ class Pipeline:
             plan = self._prepare(work, module, is_divided=module not in self._placement.units)
         if not plan.calls:
             return forward(*args, **kwargs)
-        loop = remote_outputs if plan.has_self_contained_end else plain_loop
+        run = plain_loop.run_forward_on_last_stage if plan.has_self_contained_end else plain_loop.run_forward
         backward = functools.partial(self._plain_backward, work, module, plan)
         with self.buffers.planned_pass(plan.changed_buffers, len(work.parts)):
-            return loop.run_forward(self._runner(work, plan), (args, kwargs), backward)
+            return run(self._runner(work, plan), (args, kwargs), backward)
 
     def _runner(
         self, work: Workload, plan: Plan, objective: Callable[[int, Tensor], Tensor] | None = None
@@ -357,7 +353,7 @@ class Pipeline:
                 is_unsharded = self._mesh.size == self._mesh.parallel.pipeline
                 with (
                     postponed_hooks(self._placement.model.parameters() if is_unsharded else ()),
-                    replicated.summed_over_stages(leaves, self._channel, self._finish_weight_gradients, sends_early),
+                    gradient_sums.summed_over_stages(leaves, self._channel, self._finish_weight_gradients, sends_early),
                 ):
                     yield
         finally:

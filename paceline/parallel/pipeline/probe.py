@@ -11,51 +11,43 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
-from paceline.model.float32 import full_precision, has_full_precision
+from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
-from paceline.parallel.pipeline import huggingface
-from paceline.parallel.pipeline.messages import Channel, encode
-from paceline.parallel.pipeline.micro_batches import Workload, batched_choices, take_rows
-from paceline.parallel.pipeline.placement import Placement, Unit
-from paceline.parallel.pipeline.tracing import (
-    END,
-    WHOLE_BATCHES,
-    Call,
-    Dataflow,
-    Interceptor,
-    Invocation,
-    Plan,
-    Source,
-    StageFinished,
-    side_channel_error,
+from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Call, Plan, StageFinished
+from paceline.parallel.sharing import huggingface
+from paceline.parallel.sharing.comparison import (
+    HALF_TOLERANCE,
+    LOSS_TOLERANCE,
+    OUTPUT_TOLERANCE,
+    check_weights,
+    compare_counts,
+    compare_losses,
+    is_close,
+    is_coarse,
+    weight_norms,
 )
-from paceline.parallel.shards import to_local
+from paceline.parallel.sharing.dataflow import END, Dataflow, Source, side_channel_error
+from paceline.parallel.sharing.interception import Interceptor, Invocation
+from paceline.parallel.sharing.messages import Channel, encode
+from paceline.parallel.sharing.micro_batches import Workload, batched_choices, take_rows
+from paceline.parallel.sharing.placement import Placement, Unit
 from paceline.parallel.trials import Changes, trial_pass, undone
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
 
-WEIGHT_FIX = "return a mean, and pass weight= a function that counts its tokens"
 
 EMPTY_TENSOR = re.compile(r"tensor \w \(0\)|size 0\b|\[0\]")
 """How PyTorch's errors mention a tensor without elements."""
 
-WEIGHT_TOLERANCE = 1e-5
-"""Normalizing a weight a second time may change its norm by this share."""
 
 SAMPLE_ROWS = 2
 """The size of a trial micro-batch in the plain loop."""
-
-OUTPUT_TOLERANCE, LOSS_TOLERANCE, HALF_TOLERANCE = 1e-3, 2e-5, 5e-2
-"""Relative differences that rounding can explain. The last applies to half precision."""
-
-COUNT_TOLERANCE = 1e-2
-"""The share of a loss that may be weighted otherwise than in one process. Counts in bfloat16 are rounded by less."""
 
 
 class Probe:
@@ -144,7 +136,8 @@ class Probe:
     def _merge(self, flow: Dataflow, batched: list[int], must_share_draws: bool) -> Plan:
         """Combine the ranks' observations, because each sees only the inside of its own units."""
         self._consensus.check()
-        plan = Plan(flow.calls(), batched, is_random=False)
+        calls = [Call(unit, collected=keys) for unit, keys in zip(flow.units, flow.collected, strict=True)]
+        plan = Plan(calls, batched, is_random=False)
         reads: set[tuple[Source, int]] = set()
         own, kind = (flow.reads, flow.mutated, flow.is_random), tuple[set[tuple[Source, int]], set[int], bool]
         for seen, mutated, is_random in self._channel.mesh.all_gather("pipeline dataflow", own, kind):
@@ -302,24 +295,6 @@ class _Consensus:
             raise (ModelError(*min(filter(None, reports))[1:]) if any(reports) else changed_path_error()) from error
 
 
-def is_coarse(flow: Dataflow, device: torch.device) -> bool:
-    """Return whether a trial pass has computed with fewer bits than those of float32."""
-    return flow.has_half_precision or not has_full_precision(device)
-
-
-def weight_norms(model: nn.Module) -> dict[str, float]:
-    weights = {name: to_local(each.detach()) for name, each in model.named_parameters()}
-    return {name: float(each.norm()) for name, each in weights.items() if each.dtype in (torch.float32, torch.float64)}
-
-
-def check_weights(model: nn.Module, before: dict[str, float]) -> None:
-    """Raise ModelError if every pass changes a weight further, because trials and micro-batches are further passes."""
-    for name, norm in weight_norms(model).items():
-        if abs(norm - before[name]) > WEIGHT_TOLERANCE * norm:
-            what = f"every forward pass changes parameter {name}, and a split model makes more of them than one process"
-            raise ModelError(what, "change it in the training loop instead")
-
-
 def _versions(batch: Any) -> list[int]:
     return [tensor._version for tensor in trees.tensors(batch) if not tensor.is_inference()]
 
@@ -342,35 +317,6 @@ def _choose_samples(work: Workload, batched: list[int]) -> list[slice]:
     return [slice(0, sizes[0]), slice(sizes[0], sum(sizes))]
 
 
-def compare_losses(whole: float, losses: Sequence[float], weights: Sequence[float], tolerance: float) -> None:
-    terms = [loss * weight / sum(weights) for loss, weight in zip(losses, weights, strict=True) if weight]
-    if terms and abs(sum(terms) - whole) > tolerance * max(sum(map(abs, terms)), 0.1):
-        raise ModelError(
-            f"loss_fn returns {whole:.7g} for two micro-batches together, but their weighted mean is {sum(terms):.7g}",
-            f"{WEIGHT_FIX}. If the loss compares examples, as a contrastive loss does, use loss.backward()",
-        )
-
-
-def compare_counts(whole: Sequence[Term], parts: Sequence[Sequence[Term]], weights: Sequence[float]) -> None:
-    """Raise ModelError if the means in a loss have counted other things than the parts' weights have.
-
-    `compare_losses` misses that while all tokens have nearly the same loss, above all in half precision.
-    """
-    if not sum(weights) or any(len(terms) != len(whole) for terms in parts):
-        return
-    sizes = [abs(float(term.mean) * term.factor) for term in whole]
-    for term, size, *own in zip(whole, sizes, *parts, strict=True):
-        counts = [float(each.size) for each in own]
-        if not (size > 0 and term.size and math.isclose(sum(counts), term.size, rel_tol=COUNT_TOLERANCE)):
-            continue  # It does not count examples, as a penalty on weights does not.
-        shares = [weight / sum(weights) * each.factor / term.factor for weight, each in zip(weights, own, strict=True)]
-        error = sum(abs(share - count / sum(counts)) for share, count in zip(shares, counts, strict=True))
-        if error * size > COUNT_TOLERANCE * sum(sizes):
-            found, given = (" and ".join(f"{each:g}" for each in numbers) for numbers in (counts, weights))
-            what = f"loss_fn takes a mean over {found} elements in parts of the batch whose weights are {given}"
-            raise ModelError(f"{what}, so their weighted mean is not the batch's loss", WEIGHT_FIX)
-
-
 def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: float) -> None:
     """Find the batch dimensions of a call's output, and check the leaves that the end of the forward pass needs."""
     for index, (leaf, part) in enumerate(zip(trees.leaves(whole), trees.leaves(parts[0]), strict=True)):
@@ -385,13 +331,3 @@ def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: fl
                 f"the output of {call.unit.name} changes when the batch is divided into micro-batches",
                 f"give inputs the batch dimension first and keep examples independent, or {WHOLE_BATCHES}",
             )
-
-
-def is_close(expected: Any, found: Any, tolerance: float) -> bool:
-    if not isinstance(expected, Tensor):
-        return bool(expected == found)
-    if expected.shape != found.shape:
-        return False
-    dtype = torch.promote_types(expected.dtype, torch.float32)
-    expected, found = (tensor.to(dtype).nan_to_num(0, 0, 0) for tensor in (expected, found))
-    return not (expected - found).norm() > tolerance * expected.norm()

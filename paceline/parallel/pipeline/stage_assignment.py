@@ -19,14 +19,16 @@ from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import randomness
 from paceline.parallel.pipeline.link_stages import Overlap
-from paceline.parallel.pipeline.memory import MemoryPlan, Room, describe_machines, overflow_bytes, saved_bytes
-from paceline.parallel.pipeline.messages import Channel
-from paceline.parallel.pipeline.micro_batches import Workload, take_rows
-from paceline.parallel.pipeline.placement import Placement, sum_by_rank
-from paceline.parallel.pipeline.tracing import END, Interceptor, Invocation, Plan
-from paceline.parallel.trials import trial_pass, undone
+from paceline.parallel.pipeline.plan import Plan
+from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing.dataflow import END
+from paceline.parallel.sharing.interception import Interceptor, Invocation
+from paceline.parallel.sharing.memory import MemoryPlan, Room, describe_machines, overflow_bytes, saved_bytes
+from paceline.parallel.sharing.messages import Channel
+from paceline.parallel.sharing.micro_batches import Workload, take_rows
+from paceline.parallel.sharing.placement import Placement, sum_by_rank
+from paceline.parallel.trials import read_clock, trial_pass, undone
 
 logger = logging.getLogger(__name__)
 
@@ -286,13 +288,6 @@ class Balancer:
         ):
             work.function(take_rows(work.batch, plan.batched, rows))
             return int(rows.stop - rows.start), read_clock(device)
-
-
-def read_clock(device: torch.device) -> float:
-    """Return the time in seconds, after the device has finished its queued work."""
-    if device.type != "cpu":
-        torch.accelerator.synchronize(device)
-    return time.perf_counter()
 
 
 def best_cuts(

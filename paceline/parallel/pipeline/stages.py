@@ -19,12 +19,13 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.random_states import seed_python
-from paceline.parallel.pipeline import huggingface, randomness
-from paceline.parallel.pipeline.messages import Channel, TransferQueue
-from paceline.parallel.pipeline.micro_batches import Workload, take_rows
+from paceline.parallel.pipeline.plan import Call, Plan, StageFinished
 from paceline.parallel.pipeline.probe import changed_path_error
 from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
-from paceline.parallel.pipeline.tracing import Call, Interceptor, Invocation, Plan, StageFinished
+from paceline.parallel.sharing import huggingface, randomness
+from paceline.parallel.sharing.interception import Interceptor, Invocation
+from paceline.parallel.sharing.messages import Channel, TransferQueue
+from paceline.parallel.sharing.micro_batches import Workload, take_rows
 
 THREADED_DEVICES = ("cpu",)
 """NCCL overlaps transfers on its own streams, and can deadlock if two threads use its communicators."""

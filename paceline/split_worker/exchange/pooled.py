@@ -22,7 +22,7 @@ from paceline.model.serialization.model_checkpoint import ModelWriter, SavedMode
 from paceline.model.spec import FROZEN
 from paceline.parallel.automatic.ways import Way
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.messages import LinkChannel
+from paceline.parallel.sharing.messages import LinkChannel
 from paceline.protocol import messages as m
 from paceline.protocol.manifest import STAGE_PREFIX, stage_file
 from paceline.split_worker.exchange import checkpoints

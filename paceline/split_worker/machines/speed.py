@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from paceline.parallel.pipeline.stage_assignment import read_clock
+from paceline.parallel.trials import read_clock
 
 CPU_SIZE, ACCELERATOR_SIZE = 512, 2048
 MEASURE_S = 0.2

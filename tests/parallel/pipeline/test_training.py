@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import stage_assignment, stages
-from paceline.parallel.pipeline.messages import Channel, LinkChannel
+from paceline.parallel.sharing.messages import Channel, LinkChannel
 from tests.parallel.pipeline.models import (
     WIDTH,
     Block,

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._utils import _take_tensors
 
-from paceline.parallel.pipeline.messages import Channel, LinkChannel
+from paceline.parallel.sharing.messages import Channel, LinkChannel
 
 BUCKET_BYTES = 2**24
 

@@ -24,7 +24,7 @@ from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, flat, fr
 from paceline.model.trees import Placeholder
 from paceline.parallel.link_mesh import TENSORS, LinkMesh
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline.huggingface import MissingCache
+from paceline.parallel.sharing.huggingface import MissingCache
 from paceline.parallel.torch_mesh import TorchMesh
 
 FRAME_BYTES = 4096

@@ -14,7 +14,8 @@ from torch import nn
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import trees
-from paceline.parallel.pipeline.tracing import WITHOUT_STAGES, Invocation
+from paceline.parallel.sharing.dataflow import WITHOUT_STAGES
+from paceline.parallel.sharing.interception import Invocation
 
 INNER_FLAGS = ("output_attentions", "output_router_logits")
 """These ask for tensors from inside the blocks."""

@@ -26,7 +26,7 @@ from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.placement import Placement, Unit, sum_by_rank
+from paceline.parallel.sharing.placement import Placement, Unit, sum_by_rank
 
 MARGINS = (0.85, 1.0)
 """Placement first tries to use only this share of each machine's memory."""

@@ -6,9 +6,9 @@ such as the logits, is a `RemoteOutput`, which is sent when the script first use
 
 from __future__ import annotations
 
-import functools
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -20,9 +20,11 @@ from paceline.errors import ScriptError
 from paceline.log import notice
 from paceline.model import trees
 from paceline.model.trees import Placeholder
-from paceline.parallel.pipeline import huggingface, plain_loop, randomness
-from paceline.parallel.pipeline.messages import Channel, LinkChannel, decode, encode
-from paceline.parallel.pipeline.stages import StageRunner
+from paceline.parallel.sharing import huggingface
+from paceline.parallel.sharing.messages import Channel, LinkChannel, decode, encode
+
+GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
+Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
 
 EAGER_BYTES = 64 << 10
 """An output of up to this size is sent without being asked for."""
@@ -44,41 +46,6 @@ def can_send(output: Any) -> bool:
     return list(map(type, trees.leaves(rebuilt))) == list(map(type, trees.leaves(message)))
 
 
-def run_forward(runner: StageRunner, arguments: Any, summed_gradients: plain_loop.GradientScope) -> Any:
-    """Like `plain_loop.run_forward`, for a plan with a self-contained end."""
-    channel, owner = runner.channel, runner.stages[-1].rank
-    runner.run("forward")
-    layout, joined = plain_loop.gradient_layout(runner), plain_loop.join_results(runner)
-    output = message = None
-    if channel.rank == owner:
-        with randomness.preserved(channel.device):
-            output = huggingface.without_caches(runner.replay(runner.work.batch, 0, joined, None))
-        flags = [tensor.requires_grad for tensor in trees.tensors(output)]
-        message = trees.map_tensors(small_or_placeholder, output), flags
-    skeleton, flags = channel.broadcast(message, owner)
-    computed: Sequence[Tensor | None] = trees.tensors(output) if channel.rank == owner else [None] * len(flags)
-    sent = [leaf for leaf in trees.leaves(skeleton) if isinstance(leaf, Tensor | Placeholder)]
-    makers = [functools.partial(_make_output, channel, owner, *pair) for pair in zip(sent, computed, strict=True)]
-    roots = [tensor for tensor, flag in zip(computed, flags, strict=True) if flag]
-    leaves = trees.differentiable(joined)
-
-    def backward(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-        inputs = trees.differentiable(runner.work.batch)
-        with summed_gradients(inputs):
-            with torch.autocast(channel.device.type, enabled=False):
-                differentiate(roots, gradients)
-            plain_loop.set_gradients(runner, layout, [leaf.grad for leaf in leaves])
-            del roots[:], leaves[:]
-            runner.run("backward")
-        return [tensor.grad for tensor in inputs]
-
-    attached = iter(
-        plain_loop.attach(backward, [make for make, flag in zip(makers, flags, strict=True) if flag], arguments)
-    )
-    tensors = iter([next(attached) if flag else make() for make, flag in zip(makers, flags, strict=True)])
-    return trees.map_leaves(lambda leaf: next(tensors) if isinstance(leaf, Tensor | Placeholder) else leaf, skeleton)
-
-
 def differentiate(roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None]) -> None:
     pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
     torch.autograd.backward([root for root, _ in pairs], [gradient for _, gradient in pairs])
@@ -86,19 +53,6 @@ def differentiate(roots: Sequence[Tensor | None], gradients: Sequence[Tensor | N
 
 def small_or_placeholder(tensor: Tensor) -> Tensor | Placeholder:
     return tensor.detach() if tensor.nbytes <= EAGER_BYTES else Placeholder(tensor.shape, tensor.dtype)
-
-
-def _make_output(channel: Channel, owner: int, sent: Tensor | Placeholder, computed: Tensor | None) -> Tensor:
-    """Return a new tensor, which the script may change without affecting the backward pass."""
-    if isinstance(sent, Tensor):
-        return sent.detach().clone()
-    value = None if computed is None else computed.detach()
-
-    def collect() -> Tensor:
-        values: Tensor = channel.broadcast(value, owner)
-        return values.clone(memory_format=torch.contiguous_format) if values is value else values
-
-    return lazy_output(channel, sent, collect)
 
 
 def lazy_output(channel: Channel, like: Placeholder, collect: Callable[[], Tensor]) -> Tensor:
@@ -201,3 +155,32 @@ class RemoteOutput(Tensor):
 
     def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return repr(self._plain())
+
+
+def attach(
+    backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any, way: str = "a pipeline"
+) -> Sequence[Tensor]:
+    """Return the tensors that `makers` create, with a graph that calls `backward` and continues into `arguments`."""
+    anchor = torch.empty(0, requires_grad=True, device="cpu")
+    return _SharedBackward.apply(backward, makers, way, anchor, *trees.differentiable(arguments)) if makers else ()
+
+
+class _SharedBackward(torch.autograd.Function):
+    """Represents all stages in the script's graph. `anchor` makes the outputs differentiable."""
+
+    @staticmethod
+    def forward(ctx: Any, backward: Any, makers: Any, way: str, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
+        ctx.run_backward, ctx.way = backward, way
+        ctx.set_materialize_grads(False)
+        return tuple(make() for make in makers)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
+        if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
+            what = f"{ctx.way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
+            raise ScriptError(what, f"call loss.backward(), or train without {ctx.way}")
+        if ctx.run_backward is None:
+            what = f"{ctx.way} cannot run backward twice for one forward pass, even with retain_graph=True"
+            raise ScriptError(what, "add the losses and call backward() once")
+        backward, ctx.run_backward = ctx.run_backward, None
+        return None, None, None, None, *backward(gradients)

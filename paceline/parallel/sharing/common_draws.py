@@ -26,7 +26,7 @@ from paceline.model.device_identity import device_name
 from paceline.model.random_states import RNG_LOCK, torch_preserved
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline import randomness
+from paceline.parallel.sharing import randomness
 
 OPERATORS = (
     "normal_", "uniform_", "random_", "random_.from", "random_.to", "bernoulli_.float", "bernoulli_.Tensor",

@@ -1,15 +1,10 @@
-"""Trace a model's forward pass: intercept the calls of its units, and follow the tensors between them.
-
-`Interceptor` routes each call to the pass that is running. `Dataflow` finds the unit outputs that each later call
-depends on, and a `Plan` records the result.
-"""
+"""Follow the tensors of a trial pass, and find the unit outputs that each later call depends on."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, NoReturn
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,207 +14,17 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.errors import ModelError
 from paceline.model import trees
-from paceline.model.trees import Placeholder
-from paceline.parallel.blocks import has_forward
-from paceline.parallel.forward_wrapper import ForwardWrapper
-from paceline.parallel.pipeline.placement import Unit
-from paceline.parallel.state_dicts import COPY_FIX
+from paceline.parallel.sharing.placement import Unit
 from paceline.parallel.trials import written_tensors
-from paceline.parallel.whole.scope import using_shards
-
-Entry = Callable[[nn.Module, Callable[..., Any], tuple[Any, ...], dict[str, Any]], Any]
 
 END = 2**31
 """Stands for the outer code after the last call, where a call's index is expected."""
 
 WITHOUT_STAGES = "use `fsdp` on one host, or `machines` without `pipeline`"
-WHOLE_BATCHES = f"set parallel.micro_batches = 1, or {WITHOUT_STAGES}"
 
 CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
 
 RECURRENT_LAYERS = frozenset({torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu})
-
-
-class StageFinished(Exception):
-    """Leaves the model's forward pass after a stage's last unit."""
-
-
-@dataclass
-class Invocation:
-    """An intercepted call of a unit. `compute` runs the real module, with its hooks."""
-
-    unit: Unit
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-    compute: Callable[[], Any]
-
-
-class Interceptor:
-    """Patches the units and the modules that contain them.
-
-    Args:
-        enter: Handles the script's outermost call into the model. It gets the module, the function and its arguments.
-        enters_roots: Whether to handle calls of the outermost callable modules even if they contain no unit.
-    """
-
-    def __init__(self, model: nn.Module, units: Iterable[Unit], enter: Entry, enters_roots: bool = False) -> None:
-        self.is_bypassed = False
-        self._classes: dict[nn.Module, tuple[type, type]] = {}
-        self.enter: Entry = torch.compiler.disable(enter)
-        self.handler: Callable[[Invocation], Any] | None = None
-        owned = set()
-        for unit in units:
-            self._patch(unit)
-            if unit.rank is not None:
-                owned.add(unit.module)
-        roots = set(_callable_roots(model)) if enters_roots else set()
-        for module in model.modules():
-            if has_forward(module) and module not in owned and (module in roots or owned & set(module.modules())):
-                _EntryPoint(module, self)
-
-    def bypass(self) -> None:
-        """Let all further calls run as they are, which `torch.compile` can trace."""
-        self.is_bypassed = True
-        for module, (original, patched) in self._classes.items():
-            if type(module) is patched:
-                module.__class__ = original
-
-    @contextlib.contextmanager
-    def routed_to(self, handler: Callable[[Invocation], Any]) -> Iterator[None]:
-        previous, self.handler = self.handler, handler
-        try:
-            yield
-        finally:
-            self.handler = previous
-
-    def __reduce__(self) -> NoReturn:
-        raise ModelError(
-            "a pipelined model cannot be copied or pickled, because each rank holds only its own stages",
-            COPY_FIX,
-        )
-
-    def _patch(self, unit: Unit) -> None:
-        """Override `__call__`, so that a skipped unit also skips its hooks, FSDP and activation checkpointing."""
-        original = type(unit.module)
-
-        def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-            def compute() -> Any:
-                with self.routed_to(lambda nested: nested.compute()):
-                    return original.__call__(module, *args, **kwargs)
-
-            if module is not unit.module or unit.is_dissolved or self.is_bypassed:  # A slice has the same class.
-                return original.__call__(module, *args, **kwargs)
-            if self.handler is not None:
-                return self.handler(Invocation(unit, args, kwargs, compute))
-            return compute() if unit.rank is None else self.enter(module, module, args, kwargs)
-
-        members = {
-            "__call__": torch.compiler.disable(call),
-            "__module__": original.__module__,
-            "__reduce__": self.__reduce__,
-        }
-        unit.module.__class__ = type(original.__name__, (original,), members)
-        self._classes[unit.module] = original, type(unit.module)
-
-
-def _callable_roots(module: nn.Module) -> Iterator[nn.Module]:
-    if has_forward(module):
-        yield module
-    else:
-        for child in module.children():
-            yield from _callable_roots(child)
-
-
-class _EntryPoint(ForwardWrapper):
-    def __init__(self, module: nn.Module, interceptor: Interceptor) -> None:
-        super().__init__(module)
-        self._interceptor = interceptor
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if self._interceptor.is_bypassed and not torch.compiler.is_compiling():
-            with using_shards():
-                return self.__wrapped__(*args, **kwargs)
-        if self._interceptor.handler is not None or self._interceptor.is_bypassed:
-            return self.__wrapped__(*args, **kwargs)
-        return self._interceptor.enter(self.module, self.__wrapped__, args, kwargs)
-
-
-@dataclass
-class Call:
-    """One call of a unit. The dicts are keyed by position among the leaves of its output."""
-
-    unit: Unit
-    last_readers: dict[int, int] = field(default_factory=dict)
-    """The index of the last call that depends on each leaf through outer code alone."""
-    batch_dims: dict[int, int] = field(default_factory=dict)
-    """The dimension that grows with the batch, for the leaves that have one."""
-    is_mutated: bool = False
-    """Whether later code changes the output in place."""
-    collected: frozenset[str] = frozenset()
-    """The kinds of outputs that a Transformers model collects meanwhile."""
-
-    def prune(self, output: Any, reader: int) -> Any:
-        """Replace the activations that no call from `reader` on needs by placeholders."""
-        leaves = trees.leaves(output)
-        for index, leaf in enumerate(leaves):
-            if isinstance(leaf, Tensor) and leaf.is_floating_point() and self.last_readers.get(index, -1) < reader:
-                leaves[index] = Placeholder(leaf.shape, leaf.dtype)
-        return trees.with_leaves(output, leaves)
-
-    def join(self, outputs: Sequence[Any]) -> Any:
-        """Return the output for the whole batch, given those of its micro-batches."""
-        if len(outputs) == 1:
-            return outputs[0]
-        columns = enumerate(zip(*map(trees.leaves, outputs), strict=True))
-        return trees.with_leaves(outputs[0], [self._join_leaf(parts, self.batch_dims.get(i)) for i, parts in columns])
-
-    def _join_leaf(self, parts: Sequence[Any], dim: int | None) -> Any:
-        first = parts[0]
-        if isinstance(first, Placeholder):
-            shape = list(first.shape)
-            if dim is not None:
-                shape[dim] = sum(part.shape[dim] for part in parts)
-            return Placeholder(shape, first.dtype)
-        if dim is not None:
-            return torch.cat(tuple(parts), dim)
-        if all(first.equal(part) if isinstance(first, Tensor) else first == part for part in parts):
-            return first
-        raise ModelError(
-            f"{self.unit.name} returns a value without a batch dimension, such as an auxiliary loss, and it differs "
-            "between micro-batches",
-            f"return one value per example, or {WHOLE_BATCHES}",
-        )
-
-
-class Stage(NamedTuple):
-    """The calls from `start` up to `end`, which run on one rank."""
-
-    rank: int
-    start: int
-    end: int
-    cost: float
-
-
-@dataclass
-class Plan:
-    """How to pipeline one way of calling the model."""
-
-    calls: list[Call]
-    batched: list[int]
-    """The leaves of the input that are divided into micro-batches."""
-    is_random: bool
-    has_self_contained_end: bool = False
-    """Whether the code after the last unit only computes the returned value, so that one rank alone can run it."""
-    changed_buffers: tuple[str, ...] = ()
-
-    def stages(self) -> list[Stage]:
-        stages: list[Stage] = []
-        for index, call in enumerate(self.calls):
-            if stages and call.unit.rank in (None, stages[-1].rank):
-                stages[-1] = stages[-1]._replace(end=index + 1, cost=stages[-1].cost + call.unit.cost)
-            else:
-                stages.append(Stage(call.unit.rank or 0, index, index + 1, call.unit.cost))
-        return stages
 
 
 class Source(NamedTuple):
@@ -284,9 +89,6 @@ class Dataflow(TorchDispatchMode):
             yield
         finally:
             self._call, self._allowed = None, set()
-
-    def calls(self) -> list[Call]:
-        return [Call(unit, collected=keys) for unit, keys in zip(self.units, self.collected, strict=True)]
 
     def label_output(self, output: Any) -> None:
         """Mark the latest call's output, whose tensors must have their own storages."""
