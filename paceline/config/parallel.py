@@ -19,8 +19,11 @@ DIMENSIONS = ("pipeline", "fsdp", "tensor")
 MICRO_BATCHES_PER_RANK = 4
 """The default, which keeps the bubble below a fifth of a step."""
 
-SPLIT_KEYS = ("shares", "cuts", "micro_batches", "schedule")
+SPLIT_KEYS = ("shares", "turns", "cuts", "micro_batches", "schedule")
 """The keys that describe a split of `machines`, which then do not choose one."""
+
+WHOLE_MODEL_KEYS = ("shares", "turns")
+"""With these, each machine holds the whole model."""
 
 MAX_RANKS = 65_536
 SYNONYMS = {"pp": "pipeline", "tp": "tensor", "tp_plan": "tensor_plan"}
@@ -58,12 +61,14 @@ class Parallel:
     shares: tuple[float, ...] = ()
     """With `machines`, each one holds the whole model in place of a stage, and computes this share of each batch."""
     automatic: bool = False
-    """Whether `machines` measure themselves, and choose a divided batch, a pipeline or fewer machines. It is their
-    default if no other key but `blocks` or `replicate` is given."""
+    """Whether `machines` measure themselves, and choose turns, a divided batch, a pipeline or fewer machines. It is
+    their default if no other key but `blocks` or `replicate` is given."""
+    turns: tuple[float, ...] = ()
+    """With `machines`, each one holds the whole model, and computes this share of a step's accumulated passes."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
-        for key in ("blocks", "cuts", "replicate", "shares"):
+        for key in ("blocks", "cuts", "replicate", "shares", "turns"):
             if isinstance(fields[key], str | int):
                 fields[key] = str(fields[key]).replace(",", " ").split()
         fields["tensor_plan"] = tensor_styles.parse_table(fields["tensor_plan"])
@@ -78,13 +83,17 @@ class Parallel:
             raise JobError(f"parallel.micro_batches = {self.micro_batches}", "give 1 or more, or 0 for the default")
         if self.cuts:
             self._check_cuts()
-        if self.shares and not all(0 < share < math.inf for share in self.shares):
-            raise JobError(
-                f"parallel.shares = {list(self.shares)}", "give a positive number for each machine, such as 3,1"
-            )
+        for key in WHOLE_MODEL_KEYS:
+            if not all(0 < share < math.inf for share in fields[key]):
+                fix = "give a positive number for each machine, such as 3,1"
+                raise JobError(f"parallel.{key} = {list(fields[key])}", fix)
         given = [key for key in SPLIT_KEYS if fields[key] not in ((), 0, "auto")]
         if self.automatic and given:
             raise JobError(f"parallel.automatic with parallel.{given[0]}, which it chooses", "leave one of them out")
+        if self.turns and (other := [key for key in given if key != "turns"]):
+            raise JobError(
+                f"parallel.turns computes whole passes, so it excludes parallel.{other[0]}", "leave one of them out"
+            )
         if self.shares and (self.cuts or self.schedule != "auto"):
             raise JobError("parallel.shares with a pipeline's cuts or schedule", "leave one of them out")
 
@@ -110,7 +119,7 @@ class Parallel:
         """Return the settings that differ from their defaults, as plain values."""
         defaults = vars(Parallel())
         changed = {key: value for key, value in dataclasses.asdict(self).items() if value != defaults[key]}
-        if self.automatic or self.shares:  # `machines` implies them.
+        if self.automatic or self.shares or self.turns:  # `machines` implies them.
             changed = {key: value for key, value in changed.items() if key not in ("pipeline", "automatic")}
         return {key: list(value) if isinstance(value, tuple) else value for key, value in changed.items()}
 
@@ -163,6 +172,8 @@ def parse(value: Any, machines: int = 1) -> Parallel:
     given = given_settings(value)
     if given.get("shares") and "pipeline" in given:
         raise JobError("parallel.shares divides the batch, and parallel.pipeline the model", "leave one of them out")
+    if given.get("turns") and "pipeline" in given:
+        raise JobError("parallel.turns shares the passes, and parallel.pipeline the model", "leave one of them out")
     if 1 < machines <= MAX_RANKS and all(str(given.get(key, 1)) == "1" for key in DIMENSIONS):
         return Parallel(**{"automatic": given.keys().isdisjoint(SPLIT_KEYS), **given, "pipeline": machines})
     return Parallel(**given)

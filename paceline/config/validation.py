@@ -53,10 +53,11 @@ def _check_ranges(job: Any) -> None:
         raise JobError(f"name = {job.name[:40]!r}... is too long", f"use at most {MAX_NAME_BYTES} bytes")
     if job.shards > MAX_SERVERS:
         raise JobError(f"the job has {job.shards} servers", f"use at most {MAX_SERVERS:,}")
-    if shares := job.parallel.shares:
-        what = f"parallel.shares = {list(shares)}"
+    if shares := job.parallel.shares or job.parallel.turns:
+        key = "shares" if job.parallel.shares else "turns"
+        what = f"parallel.{key} = {list(shares)}"
         if len(shares) != job.machines or job.machines == 1:
-            fix = "give one share for each machine, as in machines = 2 with shares = 3,1"
+            fix = f"give one share for each machine, as in machines = 2 with {key} = 3,1"
             raise JobError(f"{what} with machines = {job.machines}", fix)
         if job.max_workers > 1 or job.codec != "none":
             other = f"workers = {job.max_workers}" if job.max_workers > 1 else f'codec = "{job.codec}"'

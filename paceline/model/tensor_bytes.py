@@ -96,8 +96,12 @@ class _GradientHook(functools.partial[None]):
     """Marks a hook as paceline's."""
 
 
+def own_hook(hook: Callable[[Tensor], None]) -> Callable[[Tensor], None]:
+    return _GradientHook(hook)
+
+
 def is_own_hook(hook: object) -> bool:
-    """Return whether `on_gradient` has registered this hook."""
+    """Return whether `own_hook` or `on_gradient` has made this hook."""
     return isinstance(hook, _GradientHook)
 
 

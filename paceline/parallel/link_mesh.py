@@ -54,6 +54,7 @@ class LinkMesh(RankMesh):
         waited_s: The time that this rank has waited for messages.
         machines: The number under which the links and the user know each rank. It is the rank until `keep`.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
+        may_differentiate: Is asked at `torch.autograd.grad` for weights, which needs passes that are computed whole.
     """
 
     def __init__(
@@ -71,10 +72,11 @@ class LinkMesh(RankMesh):
         self.has_tunnel = False
         self.machines, self.waited_s = list(range(self.size)), 0.0
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
+        self.may_differentiate: Callable[[], bool] = lambda: False
         self._is_closed = False
         self.peers = [peer for peer in range(self.size) if peer != rank]
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
-        self._changed = threading.Condition()
+        self._changed, self._news = threading.Condition(), 0
         self._unconfirmed: dict[int, deque[str]] = {peer: deque() for peer in self.peers}
         """The names of the operations that this rank has started, and that a peer has not announced yet."""
         self._latest: dict[int, msgspec.Raw] = {}
@@ -84,7 +86,7 @@ class LinkMesh(RankMesh):
         """Accept a message. Any thread may call this."""
         with self._changed:
             self._inbox[machine, topic].append(payload)
-            self._changed.notify_all()
+            self._notify()
 
     def post(self, peer: int, topic: str, payload: Bytes, waits_for_room: bool = False) -> None:
         """Queue a message for another rank. The payload must never change."""
@@ -116,22 +118,24 @@ class LinkMesh(RankMesh):
 
     def take(self, peer: int, topic: str) -> Bytes:
         """Wait for the next message of this topic from `peer`, and return it."""
-        self.wait(lambda: self.has_message(peer, topic))
+        self.wait(lambda: self.has_message(peer, topic), works=peer >= 0)
         with self._changed:
             payload = (queue := self._inbox[self._machine(peer), topic]).popleft()
             if not queue:
                 del self._inbox[self._machine(peer), topic]
         return payload
 
-    def wait(self, find: Callable[[], Found | None]) -> Found:
+    def wait(self, find: Callable[[], Found | None], works: bool = True) -> Found:
         """Return the first true result of `find`, which is called after each message.
+
+        If the rank `works`, it spends the time on its `backlog`.
 
         Raises:
             ScriptError: Another rank has announced a different operation.
             PacelineError: The worker has failed.
         """
-        with self._changed:
-            while True:
+        while True:
+            with self._changed:
                 self._confirm()
                 if found := find():
                     return found
@@ -140,14 +144,19 @@ class LinkMesh(RankMesh):
                 if self._is_closed:
                     what = "the model is used after its machines have left the run, and each holds only its stages"
                     raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
+                news = self._news
+            if works and self.backlog.work():
+                continue
+            with self._changed:
                 began_s = time.perf_counter()
-                has_news = self._changed.wait(CONTROL_TIMEOUT_S)
+                has_news = self._news != news or self._changed.wait(CONTROL_TIMEOUT_S)
                 self.waited_s += time.perf_counter() - began_s
-                if not has_news:
-                    raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
+            if not has_news:
+                raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
 
     def _notify(self) -> None:
         with self._changed:
+            self._news += 1
             self._changed.notify_all()
 
     def _confirm(self) -> None:

@@ -25,6 +25,26 @@ SAME_CALLS = (
 )
 
 
+class Backlog:
+    """The work that `backward()` has left for later. This base class has none.
+
+    Attributes:
+        is_accumulating: Whether the script has made such a backward pass since it last used or reset the gradients.
+    """
+
+    is_accumulating = False
+
+    def work(self) -> bool:
+        """Do a small part of it if any is ready, and return whether that was so."""
+        return False
+
+    def drain(self) -> None:
+        """Finish this rank's backward passes, which need the weights as they are. One rank may call this alone."""
+
+    def settle(self) -> None:
+        """Also add what other ranks have computed, so that `.grad` is complete."""
+
+
 class RankMesh(ABC):
     """Connects the ranks of one worker. All must call its collectives in the same order, from one thread at a time.
 
@@ -44,6 +64,7 @@ class RankMesh(ABC):
         self.device = device
         self.spans_hosts = False
         """Whether some ranks are on other hosts, so that sending weights is slow."""
+        self.backlog = Backlog()
         self.calls, self.last_call = 0, ""
         """The number of control operations that this rank has started, and the name of the latest."""
 

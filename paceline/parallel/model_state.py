@@ -13,6 +13,7 @@ import random
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, zip_longest
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
@@ -68,7 +69,12 @@ class ModelState:
         self._setters: list[Callable[[], object]] = []
         self._copies: dict[int, tuple[Any, Any]] = {}
         """By id, the tensors and arrays whose values belong to this state, each with a copy."""
-        self._search(list(model.modules()))
+        self._variables: list[tuple[Callable[[], Any], Any]] = []
+        """Each global or enclosing variable, as a function that reads it, with its value."""
+        self._generators: list[tuple[Any, Any]] = []
+        self._flat: tuple[list[Any], list[Any], list[int]] | None = None
+        self.modules = list(model.modules())
+        self._search(self.modules)
         self._setters += [
             functools.partial(random.setstate, random.getstate()),
             functools.partial(np.random.set_state, np.random.get_state(legacy=False)),
@@ -84,10 +90,10 @@ class ModelState:
         values += [item for value in values if isinstance(value, tuple) for item in value[:MAX_ITEMS]]
         return list({id(each): each for each in values if is_plain(each)}.values())
 
-    def copy_values(self, large_buffers: bool = False) -> ModelState:
+    def copy_values(self, large_buffers: bool = False, max_elements: int = SMALL_ELEMENTS) -> ModelState:
         """Let the state outlast writes into small buffers, tensors and arrays. Return it."""
         for value in self._writable():
-            if large_buffers or math.prod(value.shape) <= SMALL_ELEMENTS:
+            if large_buffers or math.prod(value.shape) <= max_elements:
                 self._copies[id(value)] = value, _copy(value)
         return self
 
@@ -127,6 +133,30 @@ class ModelState:
             elif value.flags.writeable:
                 value[...] = copied
         self._load({})
+
+    def changed_values(self) -> list[Any]:
+        """Return what attributes, containers and variables have received since, or [None] if they only lost items."""
+        found = [now for read, value in self._variables if not _is_same(now := read(), value)]
+        found += [each for each, state in self._generators if _generator_state(each) != state]
+        if self._flat is None:  # A large model has thousands of containers, and each pass compares them.
+            live = [each.values() if isinstance(each, dict) else each for each, _ in self._containers]
+            saved = [_items(each) for _, each in self._containers]
+            self._flat = live, list(chain.from_iterable(saved)), [len(each) for _, each in self._containers]
+        live, items, lengths = self._flat
+        found += [item for container in filter(None, self._empty) for item in _items(container)]
+        if list(map(len, live)) == lengths and all(map(operator.is_, chain.from_iterable(live), items)):
+            return found
+        for container, before in self._containers:
+            if not _has_items(container, before):
+                pairs = zip_longest(_items(container), _items(before))
+                found += [now for now, then in pairs if not _is_same(now, then)] or [None] * (
+                    len(container) != len(before)
+                )
+        return found
+
+    def written(self) -> list[Any]:
+        """Return the copied buffers, tensors and arrays whose values have changed in place."""
+        return [now for now, copied in self._copies.values() if not _has_values(now, copied)]
 
     def changed_floats(self) -> list[str]:
         """Name the attributes to which a module has since assigned another float, such as a running statistic."""
@@ -185,6 +215,7 @@ class ModelState:
                 pending += () if self._functions is None else self._keep_variables(value)
             elif (setter := _generator_setter(value)) is not None:
                 self._setters.append(setter)
+                self._generators.append((value, _generator_state(value)))
             elif _is_entered(value, packages):
                 pending += self._keep_attributes(value)
 
@@ -221,11 +252,13 @@ class ModelState:
         scope = function.__globals__
         named = {name: scope[name] for name in function.__code__.co_names if name in scope}
         self._setters.append(functools.partial(scope.update, named))
+        self._variables += [(functools.partial(scope.get, name), value) for name, value in named.items()]
         values = [*named.values(), function.__defaults__]
         for cell in function.__closure__ or ():
             with contextlib.suppress(ValueError):  # The variable has no value yet.
                 values.append(cell.cell_contents)
                 self._setters.append(functools.partial(CellType.__setattr__, cell, "cell_contents", values[-1]))
+                self._variables.append((functools.partial(getattr, cell, "cell_contents", None), values[-1]))
         return values
 
 
@@ -242,6 +275,22 @@ def overwrite(tensor: Tensor, values: Tensor) -> None:
 def is_plain(value: Any) -> bool:
     """Return whether this is a tensor or parameter with one ordinary storage."""
     return type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided and not value.is_nested
+
+
+def is_script_class(kind: type) -> bool:
+    return _is_script(kind.__module__)
+
+
+def _is_same(now: Any, before: Any) -> bool:
+    return now is before or (type(now) is type(before) and type(now) in _ATOMS | {torch.Size} and bool(now == before))
+
+
+def _has_values(now: Any, copied: Any) -> bool:
+    if not isinstance(now, Tensor):
+        return bool(now.shape == copied.shape and now.tobytes() == copied.tobytes())
+    if now.layout is not torch.strided or now.is_meta or now.equal(copied):
+        return True
+    return now.shape == copied.shape and now.allclose(copied, rtol=0, atol=0, equal_nan=True)
 
 
 def _copy(value: Any) -> Any:
@@ -299,6 +348,19 @@ def _generator_setter(value: object) -> Callable[[], object] | None:
     if isinstance(value, np.random.Generator):
         return functools.partial(setattr, value.bit_generator, "state", value.bit_generator.state)
     return None
+
+
+def numpy_state(state: Any) -> object:
+    """Make the state of a legacy NumPy generator comparable."""
+    return (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else str(state)
+
+
+def _generator_state(generator: Any) -> object:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, np.random.RandomState):
+        return numpy_state(generator.get_state())
+    return generator.getstate() if isinstance(generator, random.Random) else str(generator.bit_generator.state)
 
 
 def _is_entered(value: object, packages: set[str]) -> bool:

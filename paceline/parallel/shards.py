@@ -146,6 +146,7 @@ class TensorShard:
 
     def load(self, whole: Tensor) -> None:
         """Copy this rank's elements from a whole tensor, without communication unless that is a `WholeTensor`."""
+        self.mesh.backlog.drain()
         whole = whole.clone() if hasattr(whole, "to_local") else whole
         if self.region is not None:
             self.value.copy_(self.region.take(whole.detach()))

@@ -20,7 +20,7 @@ from paceline.model.sparse.embedding import find_embeddings
 from paceline.model.spec import FROZEN, BufferSpec, ModelSpec, TensorSpec, difference
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.automatic.adaptive_model import AdaptiveModel
+from paceline.parallel.automatic.adaptive_model import AdaptiveModel, starts_whole
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.link_mesh import LinkMesh
@@ -32,6 +32,7 @@ from paceline.parallel.recompute import apply_recompute
 from paceline.parallel.region import Region
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
 from paceline.parallel.sharing.memory import MemoryPlan
+from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.state_dicts import WholeStateDicts
 from paceline.parallel.tensor import apply_tensor_parallel
@@ -53,7 +54,8 @@ class SplitModel:
         shards: One for each of `spec.tensors`, whether or not this rank holds any of it.
         buffers: One for each of `spec.buffers`.
         whole: Makes the script's parameter objects behave like whole tensors.
-        adaptive: The `pipeline`, if joined machines may also divide the batch or leave machines out.
+        shared: Handles the script's calls into a pipeline, or into a model on joined machines.
+        adaptive: Changes between the `pipeline` and the other ways of joined machines.
         averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
 
     Raises:
@@ -90,15 +92,15 @@ class SplitModel:
         for optimizer in optimizers:
             split_state(optimizer, self._by_id)
         self.whole = WholeParameters(model, self.shards, mesh, self._fsdp, self._tensor_splits)
-        if self.pipeline is not None:
-            self.pipeline.after_backward.append(self.whole.forget_gradients)
+        if self.shared is not None:
+            self.shared.gradients.after_backward.append(self.whole.forget_gradients)
         WholeStateDicts(model, self._by_name(), mesh, self.spares)
 
     @property
     def spares(self) -> SpareWeights | None:
         """This rank's lasting copies of other stages' weights, if it is a pipeline's alone and spans hosts."""
         is_only_pipeline = self.mesh.parallel.pipeline == self.mesh.size
-        return self.pipeline.spares if self.pipeline and is_only_pipeline and self.pipeline.spares.are_lasting else None
+        return self.shared.spares if self.shared and is_only_pipeline and self.shared.spares.are_lasting else None
 
     def check_same_model(self, model: nn.Module) -> None:
         """Raise ModelError unless `model` has exactly the parameters that were split."""
@@ -140,8 +142,10 @@ class SplitModel:
         if self._fsdp is not None:
             with self.averaging_buffers():
                 self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
-        if self.pipeline is not None:
-            self.pipeline.finish_gradients()
+        if self.adaptive is not None:
+            self.adaptive.finish_gradients()
+        elif self.shared is not None:
+            self.shared.finish_gradients()
 
     def gradient_norm(self, shards: Iterable[ParameterShard] | None = None, norm_type: float = 2.0) -> float:
         """Return the norm of the finished gradients, counting each element once. All ranks get the same number."""
@@ -171,19 +175,20 @@ class SplitModel:
                 slot.materialize(mesh.device)
         apply_recompute(model, job.recompute, parallel.blocks)
 
+        self.shared: SharedModel | None = None
         self.pipeline: Pipeline | None = None
         self.adaptive: AdaptiveModel | None = None
         local_blocks = blocks
-        if isinstance(mesh, LinkMesh) and self._memory is not None and (job.chooses_split or parallel.shares):
-            self.pipeline = self.adaptive = AdaptiveModel(
-                model, list(blocks.values()), self.optimizers, mesh, job, self._memory
-            )
+        is_adaptive = isinstance(mesh, LinkMesh) and bool(job.chooses_split or parallel.shares or parallel.turns)
+        if parallel.pipeline > 1:
+            is_whole = is_adaptive and self._memory is not None and starts_whole(len(blocks), parallel, self._memory)
+            shared = SharedModel(model, list(blocks.values()), mesh, parallel, job.codec == "int8", is_whole)
+            shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.is_pooled and job.precision != "fp16"
+            self.shared, self.pipeline = shared, Pipeline(shared, parallel, self._memory, job.precision != "fp16")
             self.pipeline.enable_balancing(self._update_regions)
-            self.pipeline.disable_balancing()
-        elif parallel.pipeline > 1:
-            options = self._memory, job.codec == "int8", job.precision != "fp16"
-            self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
-            self.pipeline.enable_balancing(self._update_regions)
+        if self.pipeline is not None and self._memory is not None and is_adaptive:
+            self.adaptive = AdaptiveModel(self.pipeline, self.optimizers, job, self._memory)
+        elif self.pipeline is not None:
             local_blocks = {name: block for name, block in blocks.items() if block in self.pipeline.local_blocks}
         for name, buffer in model.named_buffers():
             is_mapped = not buffer.is_sparse and not buffer.untyped_storage().resizable()
@@ -196,8 +201,8 @@ class SplitModel:
             held = [slot for slot in slots if self._is_held(slot.name, mesh.rank)]
             self._fsdp = ShardedModel(model, local_blocks, held, mesh, weight)
             self._sharded.update(*mesh.all_gather("prepare()", self._fsdp.sharded))
-            if self.pipeline is not None:
-                self.pipeline.after_backward.append(self._fsdp.end_pipelined_backward)
+            if self.shared is not None:
+                self.shared.gradients.after_backward.append(self._fsdp.end_pipelined_backward)
         for slot in slots:
             slot.materialize(mesh.device)
         apply_autocast(model, job.precision, list(blocks.values()))

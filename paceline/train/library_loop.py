@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
+
+from torch import Tensor
 
 from paceline.errors import Stopped
 from paceline.train.context import WorkerContext
@@ -56,6 +59,18 @@ class LibraryLoop:
     def record_unweighted(self, examples: int) -> None:
         """Weigh the next step by its examples, as in a plain loop, because the library has not seen its loss."""
 
+    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
+        """Say how many backward passes a step has, with their `batches` if it begins now. This only saves time."""
+
+    def compute_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
+        """Return `function(batch)`, the library's own scalar loss. One of a worker's machines may call it alone."""
+        return function(batch)
+
+    @property
+    def has_deferred_gradients(self) -> bool:
+        """Whether gradients exist that should not be read before the step, because machines would then sum them."""
+        return False
+
 
 class RunLoop(LibraryLoop):
     """The loop of a distributed run's worker. Checkpoints save its position through `state` and `loops`."""
@@ -91,3 +106,13 @@ class RunLoop(LibraryLoop):
     def record_unweighted(self, examples: int) -> None:
         self._in_flight.add_weight(examples)
         self._in_flight.add_examples(examples)
+
+    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
+        self._stepper.expect_passes(count, batches)
+
+    def compute_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
+        return self._stepper.library_loss(function, batch)
+
+    @property
+    def has_deferred_gradients(self) -> bool:
+        return self._stepper.has_deferred_gradients

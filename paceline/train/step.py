@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -332,6 +332,18 @@ class Stepper:
         self.kept_check.after_backward()
         if self.gradient_check.is_active and self.shares_steps:
             self.gradient_check.after_backward()
+
+    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
+        """See `LibraryLoop.expect_passes`."""
+
+    def library_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
+        """See `LibraryLoop.compute_loss`."""
+        return function(batch)
+
+    @property
+    def has_deferred_gradients(self) -> bool:
+        """Whether machines have backward passes whose gradients they would have to sum if `.grad` were read."""
+        return False
 
     def on_zero_grad(self, optimizer_index: int) -> None:
         self._in_flight.forget(optimizer_index)

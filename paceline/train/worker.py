@@ -291,10 +291,7 @@ class Worker(BaseWorker):
     def log(self, **values: Any) -> None:
         if not self._context.state.is_replaying:
             plain = {key: float(v.detach() if isinstance(v, torch.Tensor) else v) for key, v in values.items()}
-            self._write_log(self._stepper.count, max(self._context.epoch, 0), plain)
-
-    def _write_log(self, step: int, epoch: int, values: dict[str, float]) -> None:
-        self._context.log.write("log", step=step, epoch=epoch, values=values)
+            self._context.log.write("log", step=self._stepper.count, epoch=max(self._context.epoch, 0), values=plain)
 
     def stop(self) -> None:
         self._context.prepared_model("stop", "return from the train function instead")

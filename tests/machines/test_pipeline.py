@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from paceline.errors import ModelError
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
-from paceline.parallel.sharing import outputs
+from paceline.parallel.sharing import deliveries
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.messages import BLOCK, quantize
 from tests.machines import script
@@ -42,10 +42,10 @@ def test_timing_does_not_change_a_bit(explicit):
             model, ids = language_model()
             pipeline = split(model, mesh, micro_batches=8)
             if explicit:
-                pipeline.backward(lambda micro, model=model: model(micro).loss, ids)
+                pipeline.shared.backward(lambda micro, model=model: model(micro).loss, ids)
             else:
                 model(ids).loss.backward()
-            pipeline.finish_gradients()
+            pipeline.shared.finish_gradients()
             found.append(gradients(model))
         for other in found[1:]:
             torch.testing.assert_close(other, found[0], atol=0, rtol=0)
@@ -57,7 +57,10 @@ def test_the_unchanged_loop_sends_no_logits_and_waits_for_one_control_message():
     def measure(mesh):
         model, ids = language_model()
         pipeline, sent = split(model, mesh), []
-        for step in (lambda: model(ids).loss.backward(), lambda: pipeline.backward(lambda x: model(x).loss, ids)):
+        for step in (
+            lambda: model(ids).loss.backward(),
+            lambda: pipeline.shared.backward(lambda x: model(x).loss, ids),
+        ):
             step()
             before, waits = mesh.links.sent_bytes, mesh.waits
             step()
@@ -86,7 +89,7 @@ def test_a_script_that_reads_the_logits_is_right_and_is_told_once():
     def check(mesh):
         model, ids = language_model()
         reference, notices = copy.deepcopy(model), []
-        outputs.notice = notices.append
+        deliveries.notice = notices.append
         split(model, mesh)
         assert model(ids).logits.shape == (*ids.shape, script.VOCABULARY)
         assert not notices
@@ -145,7 +148,7 @@ def test_weight_gradients_are_deferred_only_where_that_is_exact(block, change, i
         pipeline = split(model, mesh)
         for each in model, reference:
             square(each, x).backward()
-        pipeline.finish_gradients()
+        pipeline.shared.finish_gradients()
         own = gradients(model)
         torch.testing.assert_close(own, {name: gradients(reference)[name] for name in own}, atol=1e-12, rtol=0)
         assert sum("blocks" in name for name in own) == 4

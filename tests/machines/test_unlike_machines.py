@@ -145,7 +145,7 @@ def test_all_stages_of_a_pipeline_see_one_noise(loss_of):
         for block in model.blocks:
             nn.init.eye_(block.weight), nn.init.zeros_(block.bias)
         pipeline = split(model, mesh, cuts=(1,))
-        run_pass = functools.partial(pipeline.backward, functools.partial(loss_of, model), torch.zeros(6, 4))
+        run_pass = functools.partial(pipeline.shared.backward, functools.partial(loss_of, model), torch.zeros(6, 4))
         with drawing_alike(mesh):
             common = float(run_pass())
         return common, float(run_pass())

@@ -6,7 +6,7 @@ from paceline.parallel.automatic.ways import Way
 EVERY_WAY = [
     Way("divided", (0, 1), shares=(2, 1)),
     Way("pipeline", (0, 1), cuts=(1,), micro_batches=2),
-    Way("divided", (0, 1), shares=(1, 3)),
+    Way("turns", (0, 1), shares=(1, 1)),
     Way("pipeline", (1,)),
     Way("alone"),
 ]

@@ -19,7 +19,7 @@ def observations(folder):
 def one_process(setting, idioms, folder):
     """Return the final weights and the observations of the script without paceline."""
     folder.mkdir()
-    worker = OneProcess({"idioms": list(idioms), "folder": str(folder)})
+    worker = OneProcess(setting.arguments(idioms, folder))
     if worker.device.type == "fake" and setting.loop != "plain":  # By itself, no library finds the test device.
         worker.device = torch.device("cpu")
     setting.train(worker)
@@ -40,9 +40,7 @@ def _to_host(values):
 def differences(setting, idioms, folder, expected, **job):
     """Run the script under a setting, and describe each way in which it differs from `expected`."""
     folder.mkdir()
-    weights = setting.start(
-        setting.train, folder, {"idioms": list(idioms), "folder": str(folder)}, **setting.job, **job
-    )
+    weights = setting.start(setting.train, folder, setting.arguments(idioms, folder), **setting.job, **job)
     weights = {name.removeprefix("model."): value for name, value in weights.items()}
     expected_weights, expected_observations = expected
     seen = list(observations(folder))

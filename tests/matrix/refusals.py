@@ -25,9 +25,11 @@ class Refusal:
 PLAIN_WORKERS = "servers allreduce resume"
 WORKERS = f"{PLAIN_WORKERS} accelerate trainer lightning trainer_resume"
 FSDP = "fsdp split_resume"
-PIPELINES = "pipeline machines machines_resume trainer_machines"
+DIVIDED, TURNS = "divided divided_passes", "turns trainer_turns"
+PIPELINES = "pipeline machines machines_passes machines_resume trainer_machines"
 CHOSEN = "automatic automatic_resume trainer_automatic"
-SPLITS = f"{FSDP} {PIPELINES} {CHOSEN} divided tensor"
+PLAIN_MACHINES = f"machines machines_passes machines_resume {DIVIDED} turns automatic automatic_resume"
+SPLITS = f"{FSDP} {PIPELINES} {CHOSEN} {DIVIDED} {TURNS} tensor"
 
 AVERAGE_FIRST = "Call `worker.average_gradients()` after `backward()`."
 MASK_FIRST = "Call `prune.identity` before `prepare`, and keep the mask."
@@ -38,7 +40,7 @@ REFUSALS = [
     Refusal("ClipOneBlock", WORKERS, ModelError, "average_gradients() before clipping", AVERAGE_FIRST),
     Refusal(
         "AddParameterGroup",
-        f"{PLAIN_WORKERS} {FSDP} pipeline machines machines_resume tensor divided automatic automatic_resume",
+        f"{PLAIN_WORKERS} {FSDP} pipeline tensor {PLAIN_MACHINES}",
         OptimizerError,
         "add_param_group() cannot continue the epochs",
         "Call `prepare` again, or start with all groups and give the late ones `lr = 0`.",
@@ -57,7 +59,7 @@ REFUSALS = [
     Refusal("RemovePruning", SPLITS, ModelError, "after the model was split", IN_NEW_MODEL),
     Refusal(
         "RemoveParametrization",
-        f"{FSDP} {PIPELINES} {CHOSEN} divided",
+        f"{FSDP} {PIPELINES} {CHOSEN} {DIVIDED}",
         ModelError,
         "after the model was split",
         IN_NEW_MODEL,
@@ -78,10 +80,10 @@ REFUSALS = [
         FREEZE_OBSERVERS,
         in_pairs="ObserveLater CalibrateAfterTraining",
     ),
-    Refusal("ObserveActivations", "divided", ModelError, "updates the buffer", "Leave `shares` out."),
+    Refusal("ObserveActivations", DIVIDED, ModelError, "updates the buffer", "Leave `shares` out."),
     Refusal(
         "FrozenObservers ObserveWeights ObserveLater CalibrateAfterTraining",
-        "divided",
+        DIVIDED,
         ModelError,
         "a hook or an attribute",
         "Leave `shares` out.",
@@ -111,7 +113,7 @@ REFUSALS = [
     Refusal("SaveWholeModule", SPLITS, ModelError, "cannot be copied or pickled", "Save `model.state_dict()`."),
     Refusal(
         "GradientsFromAutograd",
-        "fsdp split_resume pipeline machines machines_resume divided automatic automatic_resume",
+        f"{FSDP} pipeline {PLAIN_MACHINES}",
         ModelError,
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",
@@ -119,21 +121,21 @@ REFUSALS = [
     Refusal("RoundInForward", FSDP, ModelError, "the forward pass changes", "Compute with a rounded copy."),
     Refusal(
         "ShrinkInForward",
-        f"{FSDP} {PIPELINES} {CHOSEN} divided",
+        f"{FSDP} {PIPELINES} {CHOSEN} {DIVIDED}",
         ModelError,
         "forward pass changes",
         "Change it in the loop.",
     ),
     Refusal(
         "RoundInForward",
-        f"{PIPELINES} {CHOSEN} divided",
+        f"{PIPELINES} {CHOSEN} {DIVIDED}",
         ModelError,
         "forward() stores a tensor",
         "Compute with a rounded copy.",
     ),
     Refusal(
         "TwoBackwardPasses",
-        f"{PIPELINES} {CHOSEN} divided",
+        f"{PIPELINES} {CHOSEN} {DIVIDED}",
         ScriptError,
         "backward twice",
         "Add the losses, and call `backward` once.",
@@ -153,8 +155,8 @@ REFUSALS = [
     Refusal(
         "ClipThenDrop", WORKERS, ScriptError, "after clipping", AVERAGE_FIRST, warns=True, in_pairs="ClipNorm ClipValue"
     ),
-    Refusal("FeatureFromHook", "divided", ModelError, "a hook or an attribute", "Leave `shares` out."),
-    Refusal("SumInBuffer", "divided", ModelError, "updates the buffer", "Leave `shares` out."),
+    Refusal("FeatureFromHook", DIVIDED, ModelError, "a hook or an attribute", "Leave `shares` out."),
+    Refusal("SumInBuffer", DIVIDED, ModelError, "updates the buffer", "Leave `shares` out."),
     Refusal("SumInBuffer", PIPELINES, ModelError, "updates the buffer", "Set `micro_batches = 1`."),
     Refusal(
         "SumInBuffer",

@@ -106,7 +106,8 @@ class Idiom:
 
     def update(self, run, batch):
         """Train on one batch. An idiom that overrides it calls `run.apply_gradients()` where it steps."""
-        run.backward(run.loss(batch))
+        for tokens, labels in zip(*(each.chunk(run.passes) for each in run.unpack(batch)), strict=True):
+            run.backward(run.ask("loss", tokens, labels) / run.passes)
         run.apply_gradients()
 
     def after_backward(self, run):
@@ -131,7 +132,7 @@ def runnable_idioms():
 class Script:
     """The state of one process's script, which the hooks receive as `run`. A module of `loops/` drives it."""
 
-    def __init__(self, worker):
+    def __init__(self, worker, accumulates_batches=False):
         self.worker, self.folder = worker, Path(worker.args["folder"])
         logging.getLogger("paceline").setLevel(logging.WARNING)  # Every line that remains must be declared.
         if worker.args.get("tour"):
@@ -139,7 +140,8 @@ class Script:
         self.idioms = [IDIOMS[name]() for name in worker.args["idioms"]]
         self.step = self.epoch = self.index = 0
         self.is_done = self._has_ended = False
-        self.batch_size = GLOBAL_BATCH // worker.data_world
+        self.passes = worker.args.get("passes", 1)
+        self.batch_size = GLOBAL_BATCH // worker.data_world // (self.passes if accumulates_batches else 1)
         tokens, labels = examples(EXAMPLES, seed=1)
         self.device = worker.device
         self.data, self.held_out = StackDataset(tokens=tokens, labels=labels), self.to_device(examples(12, seed=2))

@@ -49,6 +49,11 @@ class Setting:
     loop: str = "plain"
     owns: tuple[str, ...] = ()
     """The hooks that the library does not leave to a script."""
+    passes: int = 1
+    """The backward passes that each step accumulates."""
+
+    def arguments(self, idioms, folder):
+        return {"idioms": list(idioms), "folder": str(folder), "passes": self.passes}
 
     @property
     def train(self):
@@ -67,6 +72,7 @@ class Setting:
 
 TWO, ONE, LOOP = {"workers": 2}, {"workers": 1}, ("update", "epochs")
 MACHINES, STAGES = {"machines": 2}, {"machines": 2, "pipeline": 2}
+SHARES, TURNS = MACHINES | {"shares": [2, 1]}, MACHINES | {"turns": [1, 1]}
 SETTINGS = {
     "servers": Setting("two workers with parameter servers", TWO | {"via": "servers"}),
     "allreduce": Setting("two workers with all-reduce", TWO | {"via": "allreduce"}),
@@ -74,7 +80,10 @@ SETTINGS = {
     "pipeline": Setting("one worker with `pipeline = 2`", ONE | {"pipeline": 2}),
     "tensor": Setting("one worker with `tensor = 2`", ONE | {"tensor": 2}),
     "machines": Setting("two `machines` as a pipeline", STAGES),
-    "divided": Setting("two `machines` with `shares = [2, 1]`", MACHINES | {"shares": [2, 1]}),
+    "divided": Setting("two `machines` with `shares = [2, 1]`", SHARES),
+    "turns": Setting("two `machines` with `turns = [1, 1]`, and four passes in a step", TURNS, passes=4),
+    "machines_passes": Setting("two `machines` as a pipeline, with four passes in a step", STAGES, passes=4),
+    "divided_passes": Setting("two `machines` with `shares = [2, 1]`, and two passes in a step", SHARES, passes=2),
     "automatic": Setting("two `machines` that change between all their ways as they train", MACHINES, touring),
     "resume": Setting(
         "two workers that are killed, and resume within an epoch", TWO | {"save_every": 5}, kill_and_resume
@@ -90,15 +99,23 @@ SETTINGS = {
         kill_and_resume,
     ),
     "automatic_resume": Setting(
-        "two `machines` that change their way, are killed, and resume within an epoch",
+        "two `machines` that change their way with two passes in a step, are killed, and resume within an epoch",
         MACHINES | {"save_every": 5},
         touring_and_resume,
+        passes=2,
     ),
     "federation": Setting("one round of a federation with one client", {}, federate),
     "accelerate": Setting("two workers in an accelerate loop", TWO, loop="with_accelerate"),
     "trainer": Setting("two workers under Hugging Face's Trainer", TWO, loop="with_trainer", owns=LOOP),
     "lightning": Setting("two workers under Lightning", TWO, loop="with_lightning", owns=LOOP),
     "trainer_machines": Setting("Trainer on two `machines` as a pipeline", STAGES, loop="with_trainer", owns=LOOP),
+    "trainer_turns": Setting(
+        "Trainer on two `machines` with `turns = [1, 1]`, and four passes in a step",
+        TURNS,
+        loop="with_trainer",
+        owns=LOOP,
+        passes=4,
+    ),
     "trainer_automatic": Setting(
         "Trainer on two `machines` that change between all their ways", MACHINES, touring, "with_trainer", LOOP
     ),

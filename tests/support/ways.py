@@ -20,7 +20,7 @@ from tests.support.ranks import run_ranks
 T = TypeVar("T")
 
 ON_ONE_HOST = {"pipeline on one host": {"pipeline": 2}, "fsdp": {"fsdp": 2}, "tensor": {"tensor": 2}}
-GIVEN = {"pipeline": {"pipeline": 2}, "shares": {"shares": [2, 1]}}
+GIVEN = {"pipeline": {"pipeline": 2}, "shares": {"shares": [2, 1]}, "turns": {"turns": [1, 1]}}
 CHOSEN = {
     "chosen pipeline": Way("pipeline", (0, 1), cuts=(1,), micro_batches=2),
     "alone": Way("alone"),

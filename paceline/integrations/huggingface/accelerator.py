@@ -124,7 +124,13 @@ class Accelerator(WorkerAccelerator):
             self._watch_schedulers()
             self.start_training(models, wrappers)
             wrappers[0].optimizer.register_step_pre_hook(self._before_step)
+            self._expect_passes()
         return prepared
+
+    def _expect_passes(self) -> None:
+        """Without accelerate's accumulation, the script may still have its own."""
+        if self.gradient_accumulation_steps > 1:
+            self._lockstep.loop.expect_passes(self.gradient_accumulation_steps)
 
     def _watch_schedulers(self) -> None:
         """Check the schedulers that exist once both the optimizers and the training loader are prepared."""
@@ -181,6 +187,7 @@ class Accelerator(WorkerAccelerator):
             self._training_loader.begin_backward()
         self._has_run_backward = True
         accumulation = self.gradient_accumulation_steps
+        self._expect_passes()
         factor, _ = self._lockstep.weigh(loss, accumulation if accumulation > 1 else None)
         super().backward(loss * factor, **kwargs)
         if factor and self.sync_gradients:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import numbers
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar, cast
 
+import torch
 import transformers
 from torch import Tensor
 from transformers.trainer_pt_utils import BatchRebalanceSampler
@@ -19,7 +21,7 @@ from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
 from paceline.integrations.huggingface.trainer_files import TrainerFiles
 from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount
-from paceline.integrations.huggingface.trl_metrics import DeferredMetrics
+from paceline.integrations.huggingface.trl_metrics import DeferredMetrics, has_library_loss
 from paceline.integrations.workers import lockstep_for
 from paceline.libraries import TRL
 from paceline.log import notice
@@ -70,14 +72,16 @@ class TrainerAccelerator(WorkerAccelerator):
     """Weights each loss. Every `training_step`, also a subclass's, calls `backward`."""
 
     weigh: Callable[[Tensor], float]
-    gathers_alone = False
+    gather_alone: Callable[[Any], Any] | None = None
     """Set by `DeferredMetrics`, which combines the workers' results later."""
 
     def gather(self, tensor: Any) -> Any:
-        return tensor if self.gathers_alone else super().gather(tensor)
+        return super().gather(tensor) if self.gather_alone is None else self.gather_alone(tensor)
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        return input_data if self.gathers_alone else super().gather_for_metrics(input_data, use_gather_object)
+        if self.gather_alone is not None:
+            return self.gather_alone(input_data)
+        return super().gather_for_metrics(input_data, use_gather_object)
 
     def backward(self, loss: Tensor, **kwargs: Any) -> None:
         super().backward(loss * self.weigh(loss), **kwargs)
@@ -121,6 +125,7 @@ class DistributedTrainer(TrainerFiles):
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self))
         self._deferred = DeferredMetrics(self, self._lockstep)
+        self._has_library_loss = self.worker.job.is_pooled and has_library_loss(self)
         if self.worker.job.parallel.pipeline > 1 and not self._lockstep.is_prepared:
             fused_head.call_head(self.model)
         if getattr(self.args, "sync_ref_model", False) and any(self.worker.job.saves):
@@ -192,9 +197,12 @@ class DistributedTrainer(TrainerFiles):
             _, tokens = super().get_batch_samples(iter(real), len(real), device)
         is_token_mean = tokens is not None and self.loss_is_scaled_for_ga is not False
         self._window_tokens = float(tokens) * bool(real) if is_token_mean else None
-        is_custom = self.compute_loss_func or type(self).compute_loss is not transformers.Trainer.compute_loss
+        inherited = super().compute_loss.__func__
+        is_overridden = type(self).compute_loss is not DistributedTrainer.compute_loss
+        is_custom = self.compute_loss_func or is_overridden or inherited is not transformers.Trainer.compute_loss
         is_observed = is_custom and self._lockstep.world > 1 and isinstance(tokens, Tensor)
         ObservedCount.was_used = not is_observed
+        self._lockstep.loop.expect_passes(len(batches), batches)
         self.next_batch()
         return batches, tokens.as_subclass(ObservedCount) if is_observed else tokens
 
@@ -207,7 +215,18 @@ class DistributedTrainer(TrainerFiles):
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         with self._deferred.of_batch("train", inputs, self._lockstep.batch.examples):
-            return super().training_step(model, inputs, *args, **kwargs)
+            loss = super().training_step(model, inputs, *args, **kwargs)
+        # Trainer would wait for the value, to add it to a total that `log` replaces.
+        is_unused = getattr(loss, "is_pending", False) and type(self).training_step is DistributedTrainer.training_step
+        return torch.zeros_like(loss) if is_unused else loss
+
+    def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Let one of a worker's machines compute the loss alone, if none of the script's code takes part."""
+        inherited = super().compute_loss
+        if args or kwargs.get("return_outputs") or not (self._has_library_loss and torch.is_grad_enabled()):
+            return inherited(model, inputs, *args, **kwargs)
+        # TRL adds keys to the inputs.
+        return self._lockstep.loop.compute_loss(lambda batch: inherited(model, copy.copy(batch), **kwargs), inputs)
 
     def floating_point_ops(self, inputs: Any) -> int:
         """Leave out a filler, which repeats another worker's batch."""

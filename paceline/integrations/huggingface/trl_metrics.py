@@ -3,6 +3,8 @@
 `SFTTrainer` gathers four sums in each micro-batch, and `DPOTrainer` fifteen, which only feed their logs. Between
 distant machines those round trips take longer than the step, also during local steps. Each worker therefore computes
 the metrics of its own batch. Their mean, weighted by what TRL divides by, is the value that TRL would have gathered.
+
+Of the machines that form one worker, only one that has computed a batch's loss keeps its metrics, so none waits for it.
 """
 
 from __future__ import annotations
@@ -12,6 +14,8 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+
+import torch
 
 from paceline.model.trees import IGNORE_INDEX
 from paceline.train.lockstep import Lockstep
@@ -42,7 +46,7 @@ class DeferredMetrics:
 
     def __init__(self, trainer: Any, lockstep: Lockstep) -> None:
         self._trainer, self._lockstep = trainer, lockstep
-        self._counts = _counts_of(trainer) if lockstep.world > 1 else None
+        self._counts = _counts_of(trainer) if lockstep.world > 1 or lockstep.worker.job.is_pooled else None
         self._held: dict[str, list[dict[str, list[float]]]] = {"train": [], "eval": []}
         """The value and the weight of each metric, for each batch. A filler has none."""
 
@@ -55,21 +59,32 @@ class DeferredMetrics:
         trainer, own, counts = self._trainer, defaultdict[str, list[float]](list), {}
         with contextlib.suppress(KeyError):  # TRL reports a batch that lacks these keys.
             counts = self._counts(batch)
-        kept = trainer._metrics[mode], trainer._total_train_tokens
-        trainer._metrics[mode], trainer._total_train_tokens, trainer.accelerator.gathers_alone = own, 0, True
+        kept, is_elsewhere = (trainer._metrics[mode], trainer._total_train_tokens), False
+
+        def gather(value: Any) -> Any:
+            nonlocal is_elsewhere
+            if mode == "train" and getattr(value, "is_pending", False) and not value.elements.is_fetched:
+                is_elsewhere = True
+                return torch.zeros_like(value)
+            return value
+
+        trainer._metrics[mode], trainer._total_train_tokens, trainer.accelerator.gather_alone = own, 0, gather
         try:
             yield
         finally:
-            (trainer._metrics[mode], trainer._total_train_tokens), trainer.accelerator.gathers_alone = kept, False
+            (trainer._metrics[mode], trainer._total_train_tokens), trainer.accelerator.gather_alone = kept, None
         found = {name: [values[-1], float(counts.get(name, examples))] for name, values in own.items() if examples}
-        self._held[mode].append(found)
+        self._held[mode].append({} if is_elsewhere else found)
 
     def flush(self, mode: str) -> None:
         """Hand the metrics of all workers to TRL. All must call this together."""
         if not self._held[mode]:
             return
-        trainer, by_worker = self._trainer, self._lockstep.gather_state("TRL's metrics", self._held[mode]).values()
-        self._held[mode] = []
+        trainer, held, self._held[mode] = self._trainer, self._held[mode], []
+        if self._lockstep.worker.job.machines > 1:
+            held = [next(filter(None, own), {}) for own in zip(*self._lockstep.loop.from_all_ranks(held), strict=True)]
+        is_alone = self._lockstep.world == 1
+        by_worker = [held] if is_alone else self._lockstep.gather_state("TRL's metrics", held).values()
         # In training, the workers' batches together are one process's. In an evaluation, each of them is.
         groups = zip(*by_worker, strict=True) if mode == "train" else zip(itertools.chain(*by_worker))
         for group in groups:
@@ -83,13 +98,23 @@ class DeferredMetrics:
                     trainer._metrics[mode][name].append(total / (sum(weights) or 1))
 
 
+def has_library_loss(trainer: Any) -> bool:
+    """Return whether the loss is computed by code whose only other effects are the metrics that are deferred here."""
+    return _loss_module(trainer) is not None
+
+
 def _counts_of(trainer: Any) -> Callable[[Mapping[str, Any]], dict[str, Any]] | None:
-    """Return a trainer's entry in `COUNTS`, unless code of the script takes part in its loss."""
+    return COUNTS.get(_loss_module(trainer) or "")
+
+
+def _loss_module(trainer: Any) -> str | None:
+    """Return the module of the class that computes the loss, unless it is unknown, or code of the script takes part."""
     if trainer.compute_loss_func is not None:
         return None
     for owner in (trainer, *type(trainer).__mro__):
-        if owner is not trainer and owner.__module__ in COUNTS:
-            return COUNTS[owner.__module__]
-        if LOSS_METHODS & vars(owner).keys() and (owner is trainer or not owner.__module__.startswith("paceline.")):
+        if owner is not trainer and owner.__module__ in (*COUNTS, "transformers.trainer"):
+            return str(owner.__module__)
+        is_known = owner is not trainer and owner.__module__.startswith(("paceline.", "transformers.trainer_seq2seq"))
+        if LOSS_METHODS & vars(owner).keys() and not is_known:
             return None
     return None

@@ -277,6 +277,8 @@ class LockstepCallback(Reporter):
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
         self._lockstep.begin_batch(trainer.train_dataloader.pending.popleft())
+        if module.automatic_optimization:
+            self._lockstep.loop.expect_passes(trainer.accumulate_grad_batches)
         super().on_train_batch_start(trainer, module, batch, batch_idx)
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:

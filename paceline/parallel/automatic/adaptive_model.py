@@ -1,20 +1,18 @@
-"""Handle the script's calls into a model on joined machines, under whichever way they have chosen."""
+"""Pass the script's calls into a model on joined machines to the way that they have chosen, and change that way."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import time
-import weakref
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from msgspec.structs import replace
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
-from paceline.config.parallel import MICRO_BATCHES_PER_RANK
+from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.model import trees
@@ -22,75 +20,68 @@ from paceline.parallel.automatic.chooser import Chooser
 from paceline.parallel.automatic.measurement import Profiler
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
-from paceline.parallel.divided import passes
-from paceline.parallel.divided.division import Division, find_division
-from paceline.parallel.divided.path_guard import PathChanged, PathGuard
+from paceline.parallel.divided.divided_batch import DividedBatch
+from paceline.parallel.divided.path_guard import PathChanged
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.pipeline import Pipeline, caller_of
-from paceline.parallel.pipeline.plan import Plan
-from paceline.parallel.pipeline.stages import StageRunner
+from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
-from paceline.parallel.sharing import gradient_sums, huggingface, micro_batches, randomness
-from paceline.parallel.sharing.interception import Invocation
+from paceline.parallel.sharing.interception import Resumable, Steps
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
-from paceline.parallel.sharing.messages import INT8_SCALE, LinkChannel
+from paceline.parallel.sharing.messages import INT8_SCALE
 from paceline.parallel.sharing.micro_batches import Workload
-from paceline.parallel.sharing.outputs import NOTICE_BYTES
+from paceline.parallel.sharing.shared_model import Call, Scale, WayRunner
+from paceline.parallel.turns.passes import PassesInTurn
 from paceline.parallel.whole.scope import using_shards, using_stand_ins
 
+DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
+REPEATS_BACKWARD = "the script runs backward twice for one forward pass"
 
-class AdaptiveModel(Pipeline):
-    """A pipeline whose machines may instead all hold the whole model, and divide each batch, or leave it to the leader.
 
-    It starts with the whole model on every machine if that fits, so that any first choice only drops weights.
+def starts_whole(blocks: int, parallel: Parallel, memory: MemoryPlan) -> bool:
+    """Return whether every machine keeps the whole model at first, so that any first choice only drops weights."""
+    return bool(parallel.shares or parallel.turns) or blocks < parallel.pipeline or memory.fits_whole()
+
+
+class AdaptiveModel(WayRunner):
+    """Takes over the calls from a `pipeline`, which becomes one of several ways.
 
     Attributes:
         way: The current way. Before the first choice, every machine computes every call, or they form a pipeline.
-        chooser: It is None if the job gives `shares`.
+        chooser: It is None if the job gives `shares` or `turns`.
         is_representative: Returns whether a training pass that starts now is one of the training loop's.
         on_rearranged: Named functions that all ranks call after weights have moved. The argument says whether
             the ranks have only been renumbered.
     """
 
-    _mesh: LinkMesh
-    _channel: LinkChannel
-
-    def __init__(
-        self,
-        model: nn.Module,
-        blocks: Sequence[nn.Module],
-        optimizers: Sequence[Optimizer],
-        mesh: LinkMesh,
-        job: Job,
-        memory: MemoryPlan,
-    ) -> None:
-        ranks, shares = tuple(range(mesh.size)), job.parallel.shares
-        self._recomputable = {} if job.recompute else choose_blocks(model, 1, job.parallel.blocks)
-        is_shared = bool(shares) or len(blocks) < mesh.size or memory.fits_whole()
-        super().__init__(
-            model, blocks, mesh, job.parallel, memory, job.codec == "int8", job.precision != "fp16", is_shared
-        )
-        self.way = Way("divided", ranks, shares, micro_batches=job.parallel.micro_batches or 1)
-        if not is_shared:
-            self.way = Way("pipeline", ranks, cuts=self.cuts, micro_batches=MICRO_BATCHES_PER_RANK * mesh.size)
-        self.chooser = None if shares else Chooser(self, mesh)
+    def __init__(self, pipeline: Pipeline, optimizers: Sequence[Optimizer], job: Job, memory: MemoryPlan) -> None:
+        shared, parallel = pipeline.shared, job.parallel
+        mesh = shared.mesh
+        assert isinstance(mesh, LinkMesh)
+        self._shared, self._mesh, self._placement, self._job, self._memory = shared, mesh, shared.placement, job, memory
+        is_given, ranks = bool(parallel.shares or parallel.turns), tuple(range(mesh.size))
+        self._pipeline, self._turns = pipeline, PassesInTurn(shared)
+        self._divided = DividedBatch(shared, job.seed, is_required=is_given)
+        self._recomputable = {} if job.recompute else choose_blocks(shared.model, 1, parallel.blocks)
+        self.chooser = None if is_given else Chooser(self, mesh)
         self.is_representative: Callable[[], bool] = lambda: True
         self.on_rearranged: dict[str, Callable[[bool], object]] = {}
-        self._job, self._memory = job, memory
-        self._profiler = Profiler(self._placement, self._interceptor, mesh, memory, optimizers)
-        self._divisions: dict[Hashable, tuple[Division, PathGuard] | None] = {}
-        """By kind of call. None computes it whole on every machine."""
-        self._failures: dict[Hashable, ModelError] = {}
-        self._drawn: set[str] = set()
-        """The random tensors that the model has built in a pass which every machine has computed whole."""
-        self._open: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The passes whose backward pass may still need the other machines."""
-        self._evaluation: tuple[Hashable, float] | None = None
-        """The kind of the latest call if it was divided without gradients, and the bytes fetched before it."""
-        self._undivided_gradients: set[str] = set()
-        self._steps, self._is_between_steps = 0, True
-        self._model_s, self._passes, self._marks = 0.0, 0, self._read_marks()
-        if shares and memory.fits_whole(MARGINS[0] / 2):
+        self._profiler = Profiler(shared.placement, shared.interceptor, mesh, memory, optimizers)
+        self._steps, self._is_between_steps, self._passes = 0, True, 0
+        self._stated_passes = 0
+        self._sizes: Sequence[int] = ()
+        """Those of the current step's passes, if the library has named them."""
+        self._is_in_library_loss = False
+        self._marks = self._read_marks()
+        pipeline.disable_balancing()
+        shared.route_to(self)
+        mesh.may_differentiate = self._may_differentiate
+        if not shared.placement.sharers:
+            self._use(Way("pipeline", ranks, cuts=pipeline.cuts, micro_batches=MICRO_BATCHES_PER_RANK * mesh.size))
+        elif parallel.turns:
+            self._use(Way("turns", ranks, parallel.turns))
+        else:
+            self._use(Way("divided", ranks, parallel.shares, micro_batches=parallel.micro_batches or 1))
+        if is_given and memory.fits_whole(MARGINS[0] / 2):
             mesh.on_ample_memory()
 
     @property
@@ -98,65 +89,85 @@ class AdaptiveModel(Pipeline):
         """The current way, with the machines' original numbers as its ranks."""
         return replace(self.way, ranks=tuple(self._mesh.machines[rank] for rank in self.way.ranks))
 
+    def _use(self, way: Way) -> None:
+        """Hand all further calls to this way, whose weights are in place."""
+        shared, runners = self._shared, {"pipeline": self._pipeline, "turns": self._turns}
+        self.way, self._runner = way, runners.get(way.kind, self._divided)
+        self._pipeline.micro_batches = self._divided.micro_batches = way.micro_batches
+        self._divided.shares = way.shares
+        assert self._pipeline.queue is not None
+        shared.gradients.queue = self._turns.queue if way.kind == "turns" else self._pipeline.queue
+        shared.interceptor.intercept_units(way.kind != "turns")
+        if way.kind == "turns":
+            self._turns.rotation.shares = list(way.shares)
+            self._turns.rotation.plan(self._sizes)
+
     # Choosing ---------------------------------------------------------------------------------------------------------
 
     def measure(self, work: Workload) -> Profile:
-        profile = self._profiler.measure(work)
-        profile.can_recompute, profile.passes = bool(self._recomputable), self._job.accumulate
+        self._shared.interceptor.intercept_units(True)
+        profile, can_wait = self._profiler.measure(work), self._shared.gradients.can_wait
+        profile.can_recompute = bool(self._recomputable)
         profile.activation_scale = INT8_SCALE if self._job.codec == "int8" else 1.0
+        profile.passes = self._job.accumulate * (self._stated_passes or 1)
+        profile.passes_per_sum = (self._stated_passes or 1) if can_wait else 1
+        profile.may_accumulate = can_wait and not self._stated_passes and self._job.accumulate == 1
+        profile.is_library_loss = self._is_in_library_loss
+        if trees.differentiable(work.batch):
+            profile.obstacles["turns"] = "an input of the model needs its gradient"
         return profile
 
     def try_way(self, way: Way, work: Workload, caller: object) -> None:
         """Without a `caller`, only place the weights. A way that needs no trial leaves that to `adopt`."""
+        self._shared.interceptor.intercept_units(way.kind != "turns")
         if way.kind == "pipeline" or caller is None:
             self._place(way)
         if caller is not None and way.kind == "pipeline":
-            self._plan(work, caller, caller not in self._placement.units)
+            self._pipeline.find_plan(work, caller)
         elif caller is not None and (way.kind == "divided" or way.micro_batches > 1):
             self._place(Way("divided", tuple(range(self._mesh.size))))
-            self._divisions[self._kind(work, caller)] = self._find_division(work, caller)
+            self._divided.find_division(work, caller)
 
     def adopt(self, chosen: Prediction) -> None:
-        way, mesh = chosen.way, self._mesh
+        way, mesh, queue = chosen.way, self._mesh, self._pipeline.queue
         if way.recomputes:
             recompute_blocks(self._placement.model, self._recomputable)
             self._recomputable = {}
         self._placement.keeps_spares = mesh.rank in way.members
-        self._assignment.is_settled = True
+        self._pipeline.assignment.is_settled = True
         if mesh.rank in way.ranks and way.kind == "pipeline":
             need = chosen.memory_bytes[way.ranks.index(mesh.rank)]
             spare = max(0.0, MARGINS[0] * self._memory.limits[mesh.rank] - need)
-            assert self._overlap is not None
+            assert queue is not None
             held = sum(each.nbytes for each in self._placement.model.parameters())
-            self._overlap.spend(spare, max(0.0, need - held) / way.micro_batches, held)
+            queue.spend(spare, max(0.0, need - held) / way.micro_batches, held)
         self._arrange(way)
 
     def _arrange(self, way: Way) -> None:
-        mesh = self._mesh
+        mesh, shared = self._mesh, self._shared
         self._place(way)
         with using_stand_ins():
             for callback in self.on_rearranged.values():
                 callback(False)
         if len(members := way.members) < mesh.size:
             mesh.keep(members)
-            way, self._channel.rank, self._placement.size = way.among_members(), mesh.rank, mesh.size
+            way, shared.channel.rank, self._placement.size = way.among_members(), mesh.rank, mesh.size
             self._memory.limits = [self._memory.limits[rank] for rank in members]
             self._assign(way)
-            self._assignment.on_moved()
+            self._pipeline.assignment.on_moved()
             for callback in self.on_rearranged.values():
                 callback(True)
         if mesh.size == 1:
-            self._interceptor.bypass()
-            for handle in list(self._guarded.values()):
-                handle.remove()
-        self.way = way
+            shared.interceptor.bypass()
+            shared.gradients.leave_alone()
+        self._use(way)
 
     def _place(self, way: Way) -> None:
         placement, is_pipeline = self._placement, way.kind == "pipeline"
         now = (placement.sharers, placement.stage_ranks, placement.cuts) if is_pipeline else placement.sharers
         if now != (((), way.ranks, way.cuts) if is_pipeline else way.ranks):
-            self._assignment.move(functools.partial(self._assign, way))
-        self._micro_batches = way.micro_batches
+            self._pipeline.assignment.move(functools.partial(self._assign, way))
+        self._pipeline.micro_batches = way.micro_batches
 
     def _assign(self, way: Way) -> None:
         if way.kind == "pipeline":
@@ -176,243 +187,150 @@ class AdaptiveModel(Pipeline):
         if way is None or max(way.ranks) >= self._mesh.size or max(way.cuts, default=-1) >= blocks:
             return
         if way.kind == "alone" and self._memory.fits_whole(ranks=[0]):
-            self.way = Way("pipeline")
+            self._use(Way("pipeline"))
         elif is_on_same_machines and (way.kind == "pipeline" or len(way.shares) == self._mesh.size):
-            self.way, chooser.keeps_way = way, len(way.members) == self._mesh.size
+            self._use(way)
+            chooser.keeps_way = len(way.members) == self._mesh.size
         self._place(self.way)
 
-    def _decide(self, work: Workload, caller: object) -> None:
-        chooser, is_first, self._is_between_steps = self.chooser, self._is_between_steps, False
-        if chooser is None or not chooser.is_due:
+    def _before_pass(self, work: Workload, caller: object) -> None:
+        """Choose if that is due, and leave a way that cannot run this kind of call."""
+        chooser, gradients, is_first, self._is_between_steps = (
+            self.chooser,
+            self._shared.gradients,
+            self._is_between_steps,
+            False,
+        )
+        self._passes += 1
+        gradients.before_forward()
+        if chooser is None:
             return
-        if (is_first if chooser.has_chosen else self._steps or self.is_representative()) and self._is_idle():
+        if (
+            chooser.is_due
+            and (is_first if chooser.has_chosen else self._steps or self.is_representative())
+            and self._is_idle()
+        ):
             chooser.has_trained |= self._steps > 0
+            gradients.settle()
             chooser.decide(work, caller)
+            gradients.before_forward()
+        if not chooser.has_chosen or self._mesh.size == 1:
+            return
+        try:
+            self._runner.check(work, caller)
+        except ModelError as error:
+            if self._is_idle():
+                self._shared.finish_gradients()
+                chooser.exclude(error, work, caller)
+                gradients.before_forward()
+            elif self._runner is self._pipeline:
+                raise
 
     def _is_idle(self) -> bool:
         """Return whether no machine has a pass that awaits its backward pass."""
         is_chosen = self.chooser is not None and self.chooser.has_chosen
-        return not is_chosen or not any(self._mesh.all_gather("choosing again", bool(self._open)))
+        return not is_chosen or not any(self._mesh.all_gather("choosing again", bool(self._shared.open_passes)))
+
+    # The first step, while the machines only watch it -----------------------------------------------------------------
+
+    @property
+    def _is_watched(self) -> bool:
+        return self.chooser is not None and self.chooser.awaits_step
+
+    def _may_differentiate(self) -> bool:
+        if self._is_watched:
+            self._rule_out(DIFFERENTIATES, "turns", "divided", "pipeline")
+        return self._is_watched
+
+    def _rule_out(self, reason: str, *kinds: str) -> None:
+        assert self.chooser is not None
+        self.chooser.obstacles.update(dict.fromkeys(kinds, reason))
+
+    def _watched(self, steps: Steps) -> Steps:
+        """Find out whether the script differentiates a pass in a way that only one machine can."""
+        output, tasks = (yield from steps), set[int]()
+
+        def on_gradient(_: Tensor) -> None:
+            tasks.add(torch._C._current_graph_task_id())
+            if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
+                self._rule_out(DIFFERENTIATES, "turns", "divided", "pipeline")
+            elif len(tasks) > 1:
+                self._rule_out(REPEATS_BACKWARD, "divided", "pipeline")
+
+        for tensor in trees.differentiable(output):
+            if tensor.grad_fn is not None:
+                tensor.register_hook(on_gradient)
+        return output
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
-    def _read_marks(self) -> tuple[float, float, float]:
-        return time.perf_counter(), self._mesh.waited_s, self._channel.fetched_bytes
+    def expect_passes(self, count: int, sizes: Sequence[int] = ()) -> None:
+        """Take the number of passes in the library's steps, and any `sizes` of those that begin now."""
+        self._stated_passes = max(self._stated_passes, count)
+        if sizes:
+            self._sizes = sizes
+            self._turns.rotation.plan(sizes)
+
+    def finish_gradients(self) -> None:
+        self._shared.finish_gradients()
+        if self._turns.rotation.taken:
+            self._sizes = ()
+            self._turns.rotation.restart()
+
+    def _read_marks(self) -> tuple[float, ...]:
+        gradients, deliveries = self._shared.gradients, self._shared.deliveries
+        times_s = time.perf_counter(), gradients.model_s, self._mesh.waited_s
+        return *times_s, self._passes, deliveries.fetched_bytes, gradients.sums, deliveries.waits
 
     def take_times(self) -> StepTimes | None:
         """Return this machine's times since the previous call, if they are wanted."""
         if self.chooser is None or not self.chooser.is_watching:
             return None
         before, self._marks = self._marks, self._read_marks()
-        step_s, waited_s, fetched = (now - then for now, then in zip(self._marks, before, strict=True))
-        times, self._model_s, self._passes = StepTimes(step_s, self._model_s, waited_s, self._passes, fetched), 0.0, 0
-        return times
+        return StepTimes(*(now - then for now, then in zip(self._marks, before, strict=True)))
 
     @using_shards()
     def after_step(self, times: Sequence[Sequence[float]]) -> None:
         """Take each machine's `take_times`, at a moment when no optimizer has accumulated gradients."""
         assert self.chooser is not None
-        self._steps, self._is_between_steps = self._steps + 1, True
+        self._steps, self._is_between_steps, self._sizes = self._steps + 1, True, ()
         self.chooser.on_step([StepTimes(*each) for each in times])
-        if self._steps == 2 and not self.chooser.has_chosen and self._placement.sharers:
+        if self._steps == 2 and not (self.chooser.has_chosen or self.chooser.has_measured) and self._placement.sharers:
             self.chooser.leave_to_leader()
             self._arrange(Way("alone"))
 
-    @contextlib.contextmanager
-    def _timed(self) -> Iterator[None]:
-        began_s, waited_s = time.perf_counter(), self._mesh.waited_s
-        try:
-            yield
-        finally:
-            self._model_s += time.perf_counter() - began_s - (self._mesh.waited_s - waited_s)
-
     # The script's calls -----------------------------------------------------------------------------------------------
 
-    @using_shards()
-    def _enter(
-        self, module: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
-        is_recomputation = torch._C._current_graph_task_id() != -1
-        is_training = torch.is_grad_enabled() and not is_recomputation
-        has_cache = bool(huggingface.find_caches((args, kwargs)) or (kwargs.get("use_cache") and not is_training))
-        work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach((args, kwargs)))
-        if is_training and not has_cache:
-            self._before_pass(work, module)
+    def forward(self, call: Call) -> Any:
+        if call.is_training and not call.has_cache:
+            self._before_pass(call.work, call.module)
         try:
-            return self._forward(work, module, forward, (args, kwargs), is_training, is_recomputation or has_cache)
+            result = self._runner.forward(call)
         except PathChanged:
-            self._passes -= is_training
-            return self._enter(module, forward, args, kwargs)
+            self._passes -= call.is_training
+            return self.forward(Call(call.module, call.forward, *call.arguments))
+        if self._is_watched and call.is_training and isinstance(result, Resumable):
+            return result._replace(steps=self._watched(result.steps))
+        return result
 
-    def _forward(
-        self,
-        work: Workload,
-        module: nn.Module,
-        forward: Callable[..., Any],
-        arguments: Any,
-        is_training: bool,
-        is_whole: bool,
-    ) -> Any:
-        args, kwargs = arguments
-        with self._timed() if is_training else contextlib.nullcontext():
-            if not self._placement.sharers:
-                return super()._enter(module, forward, args, kwargs)
-            with self._interceptor.routed_to(_compute):
-                if is_whole or (found := self._divide(work, module)) is None:
-                    with randomness.kept_in_step(self._mesh.device):
-                        return forward(*args, **kwargs)
-                summed = functools.partial(self._summed, work)
-                output = passes.run_forward(self._placement.model, work, *found, self._channel, arguments, summed)
-        if is_training:
-            self._open.add(work)
-        else:
-            self._evaluation = self._kind(work, module), self._channel.fetched_bytes
-        return output
-
-    @using_shards()
-    def backward(
-        self,
-        loss_fn: Callable[[Any], Tensor],
-        batch: Any,
-        weight: Callable[[Any], Any] | None = None,
-        scale: Callable[[Tensor], Tensor] | None = None,
-    ) -> Tensor:
-        work, caller = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight), caller_of(loss_fn)
-        scale = scale or (lambda loss: loss)
+    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)
-        with self._timed():
-            if not self._placement.sharers:
-                return super().backward(loss_fn, batch, weight, scale)
-            with self._interceptor.routed_to(_compute):
-                if (found := self._divide(work, caller)) is None:
-                    with randomness.kept_in_step(self._mesh.device):
-                        torch.autograd.backward(scale(loss := loss_fn(batch)))
-                    return loss.detach()
-                summed = functools.partial(self._summed_gradients, sends_early=self.way.micro_batches == 1)
-                mean = None
-                with contextlib.suppress(PathChanged):
-                    mean = passes.run_loss(
-                        self._placement.model, work, *found, self._channel, self.way.micro_batches, summed, scale
-                    )
-        if mean is None:
-            self._passes -= 1
-            return self.backward(loss_fn, batch, weight, scale)
-        self._end_backward()
-        micro_batches.continue_backward(batch, work.batch)
-        return mean
-
-    def _before_pass(self, work: Workload, caller: object) -> None:
-        """Choose if that is due, and leave a way that cannot run this kind of call."""
-        self._passes += 1
-        self._decide(work, caller)
-        chooser, kind = self.chooser, self._kind(work, caller)
-        if self._mesh.size > 1:
-            self._guard_parameters()
-        if chooser is None or not chooser.has_chosen or self._mesh.size == 1:
-            return
         try:
-            if not self._placement.sharers and kind not in self._plans:
-                self._plan(work, caller, caller not in self._placement.units)
-            elif self._placement.sharers and kind not in self._divisions and self._has_enough_rows(work):
-                self._divisions[kind] = None
-                self._divisions[kind] = self._find_division(work, caller)
-        except ModelError as error:
-            if self._is_idle():
-                chooser.exclude(error, work, caller)
-            elif not self._placement.sharers:
-                raise
+            return self._runner.backward(work, caller, scale)
+        except PathChanged:
+            self._passes -= 1
+            return self.backward(work, caller, scale)
 
-    def _has_enough_rows(self, work: Workload) -> bool:
-        return micro_batches.count_rows(work.batch) >= max(2, self._mesh.size)
+    def library_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
+        """Return `function(batch)`, which is a scalar, and which only one machine needs to call.
 
-    def _find_division(self, work: Workload, caller: object, parts: Sequence[slice] = ()) -> tuple[Division, PathGuard]:
-        """Raises ModelError, also for a kind of call whose division has failed before."""
-        if (kind := self._kind(work, caller)) in self._failures:
-            raise self._failures[kind]
-
-        def verify(work: Workload) -> bool:
-            try:  # Small parts expose a selection among examples, and the real ones a path that depends on the data.
-                found = self._find_division(work, caller)
-                found = self._find_division(work, caller, work.parts) if len(work.parts) > 1 else found
-            except ModelError as error:
-                self._failures[kind] = error
-                del self._divisions[kind]
-                return False
-            is_same = (found[0].batched, found[0].rules) == (division.batched, division.rules)
-            if not (holds := is_same and self._drawn.issuperset(found[0].drawn)):
-                self._divisions[kind] = found
-            division.is_random |= found[0].is_random
-            return holds
-
-        with self._interceptor.routed_to(_compute):
-            division = find_division(self._placement.model, work, self._mesh, parts)
-        return division, PathGuard(verify)
-
-    def _divide(self, work: Workload, caller: object) -> tuple[Division, PathGuard] | None:
-        """Set the workload's parts and seed, and return its division. Return None to compute it whole."""
-        mesh, way, rows = self._mesh, self.way, micro_batches.count_rows(work.batch)
-        evaluation, self._evaluation = self._evaluation, None
-        if evaluation is not None and self._channel.fetched_bytes - evaluation[1] > NOTICE_BYTES:
-            self._divisions[evaluation[0]] = None  # The script reads its large outputs, so compute them everywhere.
-        is_accumulated = work.is_loss and way.micro_batches > 1
-        if not (way.shares or is_accumulated) or not self._has_enough_rows(work):
-            return None
-        mesh.check_in(f"a pass over {rows} rows")
-        if (kind := self._kind(work, caller)) not in self._divisions:
-            try:
-                self._divisions[kind] = self._find_division(work, caller)
-            except ModelError:
-                if torch.is_grad_enabled() and self.chooser is None:
-                    raise
-                self._divisions[kind] = None
-        found = self._divisions[kind]
-        if found is None or not set(micro_batches.batched_leaves(work.batch)).issuperset(found[0].batched):
-            return None
-        if not self._drawn.issuperset(found[0].drawn):
-            self._drawn.update(found[0].drawn)
-            return None
-        work.parts = passes.divide_rows(rows, way.shares or [1])
-        self._micro_batches_run += mesh.size
-        work.seed = randomness.draw_seed() if found[0].is_random else self._job.seed + self._micro_batches_run
-        return found
-
-    @contextlib.contextmanager
-    def _summed(self, work: Workload, inputs: list[Tensor]) -> Iterator[None]:
-        self._mesh.check_in("a backward pass")
-        self._await_end_of_backward(has_own_gradients=False)
-        with self._timed(), self._interceptor.routed_to(_compute), self._summed_gradients(inputs, sends_early=True):
-            yield
-        self._open.discard(work)
-
-    def _runner(
-        self, work: Workload, plan: Plan, objective: Callable[[int, Tensor], Tensor] | None = None
-    ) -> StageRunner:
-        if torch.is_grad_enabled() and objective is None:
-            self._open.add(work)
-        return super()._runner(work, plan, objective)
-
-    @contextlib.contextmanager
-    def _plain_backward(self, work: Workload, module: nn.Module, plan: Plan, inputs: list[Tensor]) -> Iterator[None]:
-        with self._timed(), super()._plain_backward(work, module, plan, inputs):
-            yield
-        self._open.discard(work)
-
-    def _on_gradient(self, name: str, gradient: Tensor | None) -> None:
-        if not self._is_in_backward:
-            self._undivided_gradients.add(name)
-        super()._on_gradient(name, gradient)
-
-    @using_shards()
-    def finish_gradients(self) -> None:
-        """Only gradients that every machine has computed for itself can differ in their last bits."""
-        names, self._undivided_gradients = self._undivided_gradients, set()
-        if not self._placement.sharers:
-            super().finish_gradients()
-        elif names and self._mesh.size > 1:
-            self._has_new_gradients = False
-            parameters = self._placement.model.named_parameters()
-            gradient_sums.copy_from_first_stage([each for name, each in parameters if name in names], self._channel)
-
-
-def _compute(invocation: Invocation) -> Any:
-    return invocation.compute()
+        Passes in turn then cover all its calls of the models, and need not know the shapes of their outputs.
+        """
+        if self._runner is self._turns and not (self.chooser is not None and self.chooser.is_due):
+            self._passes, self._is_between_steps = self._passes + 1, False
+            return self._turns.loss(function, batch, "the library's loss")
+        self._is_in_library_loss = True
+        try:
+            return function(batch)
+        finally:
+            self._is_in_library_loss = False

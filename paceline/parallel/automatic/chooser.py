@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -23,6 +24,10 @@ logger = logging.getLogger(__name__)
 
 MIN_HORIZON_S = 300.0
 """Moving weights must pay within this time, or within as long again as the run has trained."""
+
+
+MANY_PASSES, MAX_WATCHED_SLOWDOWN, MAX_WATCHED_MODULES = 16, 5.0, 4
+"""The machines watch the first step if so many passes would use more of them, and if none is so much slower."""
 
 
 class Arrangeable(Protocol):
@@ -46,6 +51,7 @@ class Chooser:
         on_event: Receives the fields of an `arrangement` event on the leader.
         keeps_way: Whether the first choice is the current way, as that of a checkpoint is.
         has_trained: Whether moving a trained weight means sending it.
+        obstacles: Those that the script has shown while the machines watched its first step.
     """
 
     def __init__(self, model: Arrangeable, mesh: LinkMesh) -> None:
@@ -57,15 +63,32 @@ class Chooser:
         self._predicted_s: float | None = None
         """The prediction for the current way, until a measurement has been reported."""
         self._count, self._steps = mesh.size, 0
+        self.obstacles: dict[str, str] = {}
+        self._measured: dict[object, Profile] = {}
+        """By caller, the passes of the step that the machines watch before they choose."""
+        self._calls, self._watched_step, self._measuring_s = Counter[object](), -1, 0.0
+        self._recount: Profile | None = None
+        """The profile, if the first step has had other passes than the first choice assumed."""
 
     @property
     def has_chosen(self) -> bool:
         return self._profile is not None
 
     @property
+    def has_measured(self) -> bool:
+        return bool(self._measured)
+
+    @property
+    def awaits_step(self) -> bool:
+        """Whether every machine computes the current step whole, because the choice depends on all of its passes."""
+        return self._profile is None and self._watched_step == self._steps
+
+    @property
     def is_due(self) -> bool:
         """Whether the next training pass should call `decide`."""
-        return self._mesh.size > 1 and (self._profile is None or self._observed is not None)
+        return self._mesh.size > 1 and (
+            self._profile is None or self._observed is not None or self._recount is not None
+        )
 
     @property
     def is_watching(self) -> bool:
@@ -74,6 +97,10 @@ class Chooser:
 
     def on_step(self, by_rank: Sequence[StepTimes]) -> None:
         self._steps += 1
+        if (profile := self._profile) is not None and profile.may_accumulate:
+            profile.may_accumulate = False
+            if (recounted := step_watch.recounted(profile, by_rank)).passes_per_sum > 1 and self._mesh.size > 1:
+                self._profile = self._recount = recounted
         if self._profile is None or (observed := self._watch.add(by_rank)) is None:
             return
         if self._predicted_s is not None:
@@ -83,13 +110,19 @@ class Chooser:
     def decide(self, work: Workload, caller: object) -> None:
         """Choose or review the way. Raises ModelError if no way fits in the machines' memory."""
         began_s = time.monotonic()
-        if self._profile is None:
-            self._profile = self._model.measure(work)
-            if self.keeps_way and (kept := prediction.predict(self._profile, self._model.way)).load <= 1:
-                self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
-                self._adopt(kept, began_s)
-            else:
-                self._choose(work, caller, began_s)
+        if self.awaits_step:
+            self._calls[caller] += 1
+            if caller not in self._measured and len(self._measured) < MAX_WATCHED_MODULES:
+                self._measured[caller] = self._model.measure(work)
+        elif self._profile is None and self._measured:
+            self._profile = _whole_step(self._measured, self._calls, self.obstacles)
+            self._choose(work, caller, began_s - self._measuring_s)
+        elif self._profile is None:
+            self._choose_first(self._model.measure(work), work, caller, began_s)
+        elif self._recount is not None:
+            self._recount, step_s = None, prediction.predict(self._profile, self._model.way).step_s
+            self._predicted_s = step_s
+            self._improve(step_s, work, caller, began_s, f"a step of {self._profile.passes:g} passes")
         elif (observed := self._observed) is not None:
             self._observed = None
             self._review(observed, work, caller, began_s)
@@ -105,6 +138,19 @@ class Chooser:
         """Explain that there is nothing to choose."""
         self._say("the script never calls the model, so its work cannot be divided; machine 0 trains alone")
         self._event(Way("alone"))
+
+    def _choose_first(self, profile: Profile, work: Workload, caller: object, began_s: float) -> None:
+        if self.keeps_way and (kept := prediction.predict(profile, self._model.way)).load <= 1:
+            self._profile, profile.may_accumulate = profile, False
+            self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
+            self._adopt(kept, began_s)
+        elif self._model.way.kind == "divided" and _depends_on_step(profile):
+            self._measured[caller], self._calls[caller], self._watched_step = profile, 1, self._steps
+            self._measuring_s = time.monotonic() - began_s
+            self._say("every machine computes the first step, because the choice depends on all of its passes")
+        else:
+            self._profile = profile
+            self._choose(work, caller, began_s)
 
     def _choose(self, work: Workload, caller: object, began_s: float) -> None:
         def ranking(profile: Profile) -> list[Prediction]:
@@ -122,13 +168,19 @@ class Chooser:
         way, step_s = self._model.way, observed[0].step_s
         profile = step_watch.corrected(self._profile, way, observed)
         self._profile = with_links(profile, measure_links(self._mesh)) if self._watch.has_changed else profile
+        self._improve(step_s, work, caller, began_s, f"steps of {Seconds(step_s)}")
+
+    def _improve(self, step_s: float, work: Workload, caller: object, began_s: float, cause: str) -> None:
+        """Leave the current way, whose steps take `step_s`, if another is clearly faster."""
+        assert self._profile is not None
+        way = self._model.way
 
         def ranking(profile: Profile) -> list[Prediction]:
             return [
                 each for each in step_watch.improvements(profile, way, step_s) if self._with_moving_s(each) < step_s
             ]
 
-        if not self._switch(ranking, work, caller, began_s, f"steps of {Seconds(step_s)}"):
+        if not self._switch(ranking, work, caller, began_s, cause):
             self._model.try_way(way, work, None)  # A rejected way may have moved the weights.
             if step_watch.improvements(self._profile, way, step_s):  # Moving may pay after a longer time.
                 self._watch.insist()
@@ -176,11 +228,10 @@ class Chooser:
         assert self._predicted_s is not None
         way, step_s = self._model.way, observed[0].step_s
         assert self._profile is not None
-        # A library may accumulate several passes in a step, which the first choice could not know.
-        passes = observed[0].passes or self._profile.passes
+        # The script may accumulate other passes in a step than the choice has assumed.
         predicted_s, self._predicted_s = self._predicted_s, None
-        if passes != self._profile.passes:
-            predicted_s = prediction.predict(replace(self._profile, passes=passes), way).step_s
+        if observed[0].passes not in (0, self._profile.passes):
+            predicted_s = prediction.predict(step_watch.recounted(self._profile, observed), way).step_s
         profile = step_watch.corrected(self._profile, way, observed)
         alone_s = min(prediction.predict(profile.of_ranks([rank]), Way("alone")).step_s for rank in way.ranks)
         self._event(way, predicted_s=predicted_s, measured_s=step_s)
@@ -202,6 +253,53 @@ class Chooser:
     def _say(self, *lines: str) -> None:
         for line in lines if self._mesh.is_leader else ():
             logger.info(line)
+
+
+def _depends_on_step(profile: Profile) -> bool:
+    """Return whether one pass would leave machines idle for good, but the whole step might use them.
+
+    The step shows how many passes it has, which other models they call, and how the script differentiates them.
+    """
+    passes_s = [each.pass_s(profile.rows) for each in profile.machines]
+    everywhere = Way("turns", tuple(range(len(passes_s))), (1,) * len(passes_s))
+    if max(passes_s) > MAX_WATCHED_SLOWDOWN * min(passes_s) or prediction.predict(profile, everywhere).load > 1:
+        return False
+    if profile.is_library_loss and profile.called_share > 0.5:
+        return False
+    single = replace(profile, passes=profile.passes / profile.passes_per_sum, passes_per_sum=1)
+    most = replace(profile, passes=MANY_PASSES, passes_per_sum=MANY_PASSES) if profile.may_accumulate else profile
+    if profile.called_share <= 0.5:
+        most = replace(most, machines=[each.scaled(1 / profile.called_share) for each in most.machines])
+    return len(prediction.candidates(single)[0].way.ranks) < len(prediction.candidates(most)[0].way.ranks)
+
+
+def _whole_step(measured: Mapping[object, Profile], calls: Mapping[object, int], obstacles: dict[str, str]) -> Profile:
+    """Return the profile of the call that takes most of a step, with the time and the gradients of all calls."""
+
+    def total_s(caller: object, rank: int) -> float:
+        return calls[caller] * measured[caller].machines[rank].pass_s(measured[caller].rows)
+
+    main = max(measured, key=lambda caller: total_s(caller, 0))
+    profile, passes = measured[main], sum(calls.values())
+    machines = [
+        machine.scaled(sum(total_s(each, rank) for each in measured) / (passes * machine.pass_s(profile.rows)))
+        for rank, machine in enumerate(profile.machines)
+    ]
+    others = sum(sum(layer.trained_bytes for layer in each.layers) for each in measured.values() if each is not profile)
+    outer = replace(profile.outer, trained_bytes=profile.outer.trained_bytes + others)
+    obstacles = profile.obstacles | obstacles
+    if len(calls) > 1:
+        obstacles = {"pipeline": "the script calls several models"} | obstacles
+    per_sum = passes if profile.may_accumulate else profile.passes_per_sum
+    return replace(
+        profile,
+        machines=machines,
+        outer=outer,
+        obstacles=obstacles,
+        passes=passes,
+        passes_per_sum=per_sum,
+        may_accumulate=False,
+    )
 
 
 def _blamed(way: Way) -> str:

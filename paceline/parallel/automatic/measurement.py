@@ -189,9 +189,12 @@ class Profiler:
             layer = Layer(self._place(unit), forward, backward, held.pop(unit, 0.0), trained.pop(unit, 0.0))
             layers.append(replace(layer, kept_bytes=size.kept_bytes, output_bytes=size.output_bytes))
         outer = layers.pop()
+        called = outer.held_bytes + sum(layer.held_bytes for layer in layers)
         outer.held_bytes += sum(held.values())
         is_complete = set(sized.units).issuperset(placement.blocks)
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
+        profile.called_share = called / (profile.total("held_bytes") or 1) or 1.0
+        profile.is_serial = bool(sized.changes.buffers or sized.changes.floats)
         if problem := state_problem(sized.changes.buffers, sized.changes.floats):
             profile.obstacles = dict.fromkeys(("divided", "micro-batches"), problem)
         elif rows > 1 and not sized.batched:

@@ -16,9 +16,13 @@ from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Prediction, Profile, Way
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.sharing.memory import MARGINS, Room
+from paceline.parallel.turns.rotation import Rotation
 
 MIN_GAIN = 0.05
 """More machines must save this share of a step, because they add ways to fail, and predictions have errors."""
+
+EXACT_GAIN = 0.02
+"""A way that rests on trials must save this share more than passes in turn, which need none."""
 
 ALONE_S, TOGETHER_S, TASK_S = 0.005, 0.01, 0.001
 """paceline's own work in a step on one machine and on several, and in one pass of a micro-batch through a stage."""
@@ -31,6 +35,9 @@ STEP_LATENCIES = 2
 
 MAX_MICRO_BATCHES_PER_STAGE = 4
 
+BLOCKING = 0.3
+"""A forward pass waits for this share of the stages' backward tasks, because a running one is not interrupted."""
+
 FULLY_TRAINED = 0.15
 """With Adam, gradients are a quarter of a trained layer's bytes. An adapter's are far less."""
 
@@ -42,6 +49,8 @@ def candidates(profile: Profile) -> list[Prediction]:
     families = [_unsplit_ways(profile, (0,))]
     if "divided" not in profile.obstacles:
         families += [_unsplit_ways(profile, ranks) for ranks in groups if len(ranks) <= profile.rows]
+    if "turns" not in profile.obstacles:
+        families += [_turns(profile, ranks) for ranks in groups if len(ranks) <= profile.passes_per_sum]
     if "pipeline" not in profile.obstacles:
         faster = [(rank,) for rank in by_speed[:1] if _is_faster(profile, rank)]
         families += [_pipelines(profile, ranks) for ranks in (*faster, *groups) if len(ranks) <= profile.blocks]
@@ -53,21 +62,22 @@ def preference(prediction: Prediction) -> tuple[int, float]:
     misses = sum(prediction.load > margin for margin in MARGINS)
     if misses == len(MARGINS):
         return misses, prediction.load
-    return misses, prediction.step_s * (1 - MIN_GAIN if prediction.way.kind == "alone" else 1)
+    return misses, prediction.step_s * (1 - {"alone": MIN_GAIN, "turns": EXACT_GAIN}.get(prediction.way.kind, 0))
 
 
 def predict(profile: Profile, way: Way) -> Prediction:
     """Return a way's step time and memory."""
-    passes_s, busy_s, memory = (_pipelined if way.kind == "pipeline" else _unsplit)(profile, way)
+    passes_s, busy_s, memory = {"pipeline": _pipelined, "turns": _in_turns}.get(way.kind, _unsplit)(profile, way)
+    sums = profile.passes / profile.passes_per_sum
     machines = [profile.machines[rank] for rank in way.ranks]
     trained = trained_shares(profile, way)
     rest_s = [each.optimizer_s * share + each.other_s for each, share in zip(machines, trained, strict=True)]
-    step_s = profile.passes * passes_s + max(*rest_s, profile.machines[0].other_s) + ALONE_S
+    step_s = sums * passes_s + max(*rest_s, profile.machines[0].other_s) + ALONE_S
     if len(way.members) > 1:
         fetched = profile.fetched_bytes * (1 - min(way.shares) / sum(way.shares) if way.shares else 1)
         step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, STEP_LATENCIES + bool(fetched))
     load = max(need / each.memory_bytes for need, each in zip(memory, machines, strict=True))
-    return Prediction(way, step_s, [profile.passes * each for each in busy_s], memory, load)
+    return Prediction(way, step_s, [sums * each for each in busy_s], memory, load)
 
 
 def trained_shares(profile: Profile, way: Way) -> list[float]:
@@ -152,24 +162,69 @@ def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
 
 
 def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
-    """Return the time of a pass, and by rank its time in the model and its memory."""
+    """Return the time of the passes up to a sum of the gradients, and by rank its time in the model and its memory."""
     rows = [round(profile.rows * share / sum(way.shares)) or 1 for share in way.shares] or [profile.rows]
     counts = [min(way.micro_batches, each) for each in rows]
     machines = [profile.machines[rank] for rank in way.ranks]
     whole_s = [count * each.pass_s(own / count) for each, own, count in zip(machines, rows, counts, strict=True)]
-    work = profile.total("forward") + sum(_backward(each, way.recomputes) for each in (*profile.layers, profile.outer))
-    peers = len(way.ranks) - 1
+    work, peers, earlier = _work(profile, way), len(way.ranks) - 1, profile.passes_per_sum - 1
     busy_s = [each * work + peers * profile.total("trained_bytes") * SEND_S_PER_BYTE for each in whole_s]
     passes_s = max(busy_s)
     if peers:  # Each gradient is sent as soon as it exists, and the machines meet once before the backward pass.
-        scale_s = max(whole_s) / max(counts)
-        ready_s = sent_s = passes_s - scale_s * sum(_backward(layer, way.recomputes) for layer in profile.layers)
-        byte_s = _send_s(profile, way, peers, 0)
-        for layer in reversed(profile.layers):
-            ready_s += scale_s * _backward(layer, way.recomputes)
-            sent_s = max(sent_s, ready_s) + layer.trained_bytes * byte_s
-        passes_s = sent_s + _send_s(profile, way, peers * profile.outer.trained_bytes, 1 if profile.is_loss else 2)
+        passes_s = _sent_s(profile, way, passes_s, max(whole_s) / max(counts))
+        passes_s += _send_s(profile, way, 0, 1 if profile.is_loss else 2)
+    passes_s += earlier * (max(whole_s) * work + _send_s(profile, way, 0, 2 if profile.is_loss else 1))
+    busy_s = [last + earlier * each * work for last, each in zip(busy_s, whole_s, strict=True)]
     return passes_s, busy_s, [_unsplit_bytes(profile, way, each) for each in rows]
+
+
+def _work(profile: Profile, way: Way) -> float:
+    """Return the time of a pass, relative to the measured one."""
+    return profile.total("forward") + sum(_backward(each, way.recomputes) for each in (*profile.layers, profile.outer))
+
+
+def _sent_s(profile: Profile, way: Way, end_s: float, pass_s: float) -> float:
+    """Return when a machine has sent its gradients. It sends them during its last pass, which ends at `end_s`."""
+    ready_s = sent_s = end_s - pass_s * sum(_backward(layer, way.recomputes) for layer in profile.layers)
+    byte_s = _send_s(profile, way, len(way.ranks) - 1, 0)
+    for layer in reversed(profile.layers):
+        ready_s += pass_s * _backward(layer, way.recomputes)
+        sent_s = max(sent_s, ready_s) + layer.trained_bytes * byte_s
+    return sent_s + profile.outer.trained_bytes * byte_s
+
+
+def _turns(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
+    """Give each machine one pass, and each further one to the machine that would finish it first.
+
+    The last one may just as well go to another machine, which leaves the slower one time to send its gradients.
+    """
+    passes_s, shares = [profile.machines[rank].pass_s(profile.rows) for rank in ranks], [1] * len(ranks)
+    options = [tuple(shares)]
+    for _ in range(round(profile.passes_per_sum) - len(ranks)):
+        by_end = sorted(range(len(ranks)), key=lambda index: (shares[index] + 1) * passes_s[index])
+        options = [tuple(share + (index == chosen) for index, share in enumerate(shares)) for chosen in by_end[:2]]
+        shares = list(options[0])
+    for recomputes in _recompute_options(profile):
+        yield from (Way("turns", ranks, each, recomputes=recomputes) for each in options)
+
+
+def _in_turns(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
+    """See `_unsplit`."""
+    whole_s, work = [profile.machines[rank].pass_s(profile.rows) for rank in way.ranks], _work(profile, way)
+    sending_s = (len(way.ranks) - 1) * profile.total("trained_bytes") * SEND_S_PER_BYTE
+    rotation, free_s, busy_s, script_s = Rotation(way.shares), [0.0] * len(whole_s), [sending_s] * len(whole_s), 0.0
+    for _ in range(round(profile.passes_per_sum)):
+        start_s = max(script_s, free_s[index := rotation.take(1)])
+        free_s[index] = start_s + whole_s[index] * work + TASK_S
+        busy_s[index] += whole_s[index] * work
+        if profile.is_serial:
+            script_s = start_s + whole_s[index] * profile.total("forward") + _send_s(profile, way, 0, 1)
+    ends_s = [_sent_s(profile, way, end_s + sending_s, each) for end_s, each in zip(free_s, whole_s, strict=True)]
+    return (
+        max(ends_s) + _send_s(profile, way, 0, 2),
+        busy_s,
+        [_unsplit_bytes(profile, way, profile.rows)] * len(whole_s),
+    )
 
 
 # Pipelines ------------------------------------------------------------------------------------------------------------
@@ -224,7 +279,7 @@ def _cuts(profile: Profile, way: Way, blocks: list[list[Layer]]) -> tuple[int, .
     ends = [[each for each in profile.layers if each.place == {0: FIRST, last: LAST}.get(i)] for i in range(last + 1)]
     with_loss = 0 if profile.layers[-1].place == FIRST else last
     slowdowns = [each.pass_s(profile.rows / way.micro_batches) for each in machines]
-    loss = cost([profile.outer]) if profile.is_loss else 0.0
+    loss = cost([profile.outer]) if profile.is_loss or profile.passes_per_sum > 1 else 0.0
     fixed = [(cost(ends[i]) + loss * (i == with_loss)) * slowdown for i, slowdown in enumerate(slowdowns)]
     sizes = [[_stage_bytes(profile, way, index, block) for block in blocks] for index in range(last + 1)]
     used = [
@@ -277,4 +332,17 @@ def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[flo
         _stage_bytes(profile, way, index, own) + _outer_bytes(profile, way, index == indices[-1])
         for index, own in enumerate(stages)
     ]
-    return passes_s, [count * each for each in busy_s], memory
+    # Further passes overlap, if the stages have room for their activations. A tied head makes the first stage wait.
+    period_s = count * max(*busy_s, *links_s, 0.0)
+    if profile.is_serial or (hops and indices[-1] == indices[0]):
+        forward_loss_s = loss_s * outer.forward / (outer.forward + outer.backward or 1)
+        chain_s = through(forward_s, links_s) + forward_loss_s + _send_s(profile, way, 0, max(2, len(hops)))
+        blocked_s = sum(whole - deferred for whole, deferred in zip(backward_s, deferred_s, strict=True)) * BLOCKING
+        period_s = max(period_s, chain_s + blocked_s * bool(hops))
+    held = [sum(layer.held_bytes for layer in own) + outer.held_bytes for own in stages]
+    if any(
+        2 * need - own > MARGINS[0] * each.memory_bytes for need, own, each in zip(memory, held, machines, strict=True)
+    ):
+        period_s = passes_s
+    passes_s += (profile.passes_per_sum - 1) * min(period_s, passes_s)
+    return passes_s, [profile.passes_per_sum * count * each for each in busy_s], memory

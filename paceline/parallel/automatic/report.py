@@ -17,7 +17,12 @@ HINT_GAIN = 1.2
 LONGEST_INTERVAL = 64
 """Local steps are mentioned only if they hide the link within this many steps."""
 
-KINDS = {"divided": "a divided batch", "micro-batches": "micro-batches", "pipeline": "a pipeline"}
+KINDS = {
+    "turns": "passes in turn",
+    "divided": "a divided batch",
+    "micro-batches": "micro-batches",
+    "pipeline": "a pipeline",
+}
 
 
 def describe(way: Way, machines: Sequence[int]) -> str:
@@ -29,6 +34,8 @@ def describe(way: Way, machines: Sequence[int]) -> str:
     names = listed([machines[rank] for rank in way.ranks])
     if len(way.ranks) == 1:
         text = f"machine {names} alone"
+    elif way.kind == "turns":
+        text = f"machines {names} in turn, with {listed(way.shares)} passes of each step"
     elif way.kind == "divided":
         text = f"machines {names} with {listed(way.shares)} rows of each batch"
     else:
@@ -46,7 +53,7 @@ def machine_lines(profile: Profile, machines: Sequence[int]) -> list[str]:
     """Return each machine's speed, memory and link."""
     lines = []
     for number, each in zip(machines, profile.machines, strict=True):
-        facts = [f"{Seconds(each.pass_s(profile.rows))} for a pass over {profile.rows} rows"]
+        facts = [f"{Seconds(each.pass_s(profile.rows))} for a pass over {profile.rows} row{'s' * (profile.rows > 1)}"]
         facts += [f"{Bytes(each.memory_bytes)} of memory"] if each.memory_bytes < float("inf") else []
         facts += [f"{BitsPerSecond(each.bits_per_s)} and {Seconds(each.latency_s)} from machine 0"] if number else []
         lines.append(f"machine {number}: {', '.join(facts)}")
@@ -63,8 +70,9 @@ def candidate_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> l
         )
     widths = [max(len(row[column]) for row in rows) for column in range(3)]
     lines = [f"{mark:1} {step:>{widths[1]}}  {memory:<{widths[2]}}  {name}" for mark, step, memory, name in rows]
-    for reason in dict.fromkeys(profile.obstacles.values()):
-        kinds = " or ".join(KINDS[kind] for kind, own in profile.obstacles.items() if own == reason)
+    obstacles = {kind: why for kind, why in profile.obstacles.items() if kind != "turns" or profile.passes_per_sum > 1}
+    for reason in dict.fromkeys(obstacles.values()):
+        kinds = " or ".join(KINDS[kind] for kind, own in obstacles.items() if own == reason)
         lines.append(f"not considered: {kinds}, because {reason}")
     return lines
 

@@ -25,13 +25,18 @@ MIN_SWITCH_GAIN = 0.08
 
 
 class StepTimes(NamedTuple):
-    """One machine's view of a step. `model_s` and `waited_s` are disjoint parts of `step_s`."""
+    """One machine's view of a step. `model_s` and `waited_s` are disjoint parts of `step_s`.
+
+    `sums` counts the sums of the gradients, and `early_reads` the passes whose output the script has waited for.
+    """
 
     step_s: float
     model_s: float
     waited_s: float
     passes: float
     fetched_bytes: float
+    sums: float = 0.0
+    early_reads: float = 0.0
 
 
 class StepWatch:
@@ -79,15 +84,24 @@ def _has_changed(before: Sequence[StepTimes], now: Sequence[StepTimes]) -> bool:
     return any(max(pair) > CHANGE * min(pair) and max(pair) - min(pair) > 0.1 * now[0].step_s for pair in pairs)
 
 
+def recounted(profile: Profile, observed: Sequence[StepTimes]) -> Profile:
+    """Return the profile with the passes, sums and reads that the script was observed to make."""
+    times, passes = observed[0], observed[0].passes or 1.0
+    is_serial = profile.is_serial or (passes > 2 and sum(each.early_reads for each in observed) > 0.75 * passes)
+    per_sum = max(1.0, passes / (times.sums or passes / profile.passes_per_sum))
+    return replace(
+        profile, passes=passes, passes_per_sum=per_sum, is_serial=is_serial, fetched_bytes=times.fetched_bytes
+    )
+
+
 def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Profile:
     """Return the profile under which each machine would need the times that it was observed to need."""
-    profile = replace(profile, passes=observed[0].passes or 1.0, fetched_bytes=observed[0].fetched_bytes)
+    profile = recounted(profile, observed)
     machines, busy_s = list(profile.machines), prediction.predict(profile, way).busy_s
     optimizer_shares = dict(zip(way.ranks, prediction.trained_shares(profile, way), strict=True))
     for rank, expected_s in zip(way.ranks, busy_s, strict=True):
         if expected_s and observed[rank].model_s:
-            scale = observed[rank].model_s / expected_s
-            machines[rank] = replace(machines[rank], passes_s=[(n, s * scale) for n, s in machines[rank].passes_s])
+            machines[rank] = machines[rank].scaled(observed[rank].model_s / expected_s)
     for rank, times in enumerate(observed):
         rest_s = max(0.0, times.step_s - times.model_s - times.waited_s - prediction.TOGETHER_S)
         share = optimizer_shares.get(rank, 0.0)

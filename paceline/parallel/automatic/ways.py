@@ -9,7 +9,7 @@ from typing import Literal
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-Kind = Literal["alone", "divided", "pipeline"]
+Kind = Literal["alone", "turns", "divided", "pipeline"]
 
 FIRST, LAST, PREVIOUS = -1, -2, -3
 """Where a layer outside the blocks runs: on the first stage, on the last, or with the layer before it."""
@@ -21,7 +21,8 @@ class Way(Struct, frozen=True):
     Attributes:
         kind: Only the leader computes "alone". Another machine does so as a "pipeline" of one stage.
         ranks: The machines that compute, in the order of their stages.
-        shares: The rows of a divided batch that each of them takes. Other batches are divided in proportion.
+        shares: The passes of a step, or the rows of a divided batch, that each of them takes. Other steps and batches
+            are shared in proportion.
         cuts: The first block of each stage after the first.
         micro_batches: The parts of a pipeline's batch, or of each machine's rows under `worker.backward`.
     """
@@ -50,7 +51,8 @@ class Way(Struct, frozen=True):
         '--machines 2 --shares 13,3'
         """
         flags = [f"--machines {len(self.ranks)}" if len(self.ranks) > 1 else "--workers 1"]
-        flags += [f"--shares {','.join(format(each, 'g') for each in self.shares)}"] if self.shares else []
+        key = "turns" if self.kind == "turns" else "shares"
+        flags += [f"--{key} {','.join(format(each, 'g') for each in self.shares)}"] if self.shares else []
         flags += [f"--cuts {','.join(map(str, self.cuts))}"] if self.cuts else []
         flags += [f"--micro-batches {self.micro_batches}"] if self.cuts or self.micro_batches > 1 else []
         return " ".join([*flags, *(["--recompute 1"] if self.recomputes else [])])
@@ -108,6 +110,10 @@ class Machine(Struct):
         found_s = low_s + (high_s - low_s) * (rows - low) / (high - low)
         return found_s if rows >= low else min(max(found_s, low_s * rows / low), low_s)
 
+    def scaled(self, factor: float) -> Machine:
+        """Return this machine with passes that take `factor` times as long."""
+        return replace(self, passes_s=[(rows, seconds * factor) for rows, seconds in self.passes_s])
+
     def extended(self, other: Machine) -> Machine:
         """Add the larger passes that only a faster machine of this kind had the time for, at this one's speed.
 
@@ -130,6 +136,11 @@ class Profile(Struct):
         can_recompute: Whether recomputation is possible and not already counted.
         is_recomputed: Whether an earlier way has turned it on, which is for good.
         passes: The passes in each step.
+        passes_per_sum: Those among them whose gradients are summed together, because nothing reads them earlier.
+        may_accumulate: Whether a step may turn out to have more passes, because no library has stated their number.
+        is_library_loss: Whether the pass is part of a library's own loss, which differentiates it in the usual way.
+        is_serial: Whether each forward pass must end before the next starts, as when the script reads each loss.
+        called_share: The share of the model's weights that belong to the called module.
         fetched_bytes: The large outputs that the script reads in each step.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
         obstacles: By kind, why a way would not keep one process's result.
@@ -144,6 +155,11 @@ class Profile(Struct):
     can_recompute: bool = True
     is_recomputed: bool = False
     passes: float = 1.0
+    passes_per_sum: float = 1.0
+    may_accumulate: bool = False
+    is_library_loss: bool = False
+    is_serial: bool = False
+    called_share: float = 1.0
     fetched_bytes: float = 0.0
     activation_scale: float = 1.0
     obstacles: dict[str, str] = field(default_factory=dict)

@@ -16,12 +16,13 @@ from torch import Tensor, nn
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.random_states import torch_preserved
-from paceline.model.trees import Placeholder
 from paceline.parallel.divided.division import Division, Rule, describe_terms, mean_shares, weighted_mean
 from paceline.parallel.divided.path_guard import PathGuard
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness
+from paceline.parallel.sharing.deliveries import Deliveries
+from paceline.parallel.sharing.lazy_tensor import LazyTensor, meta
 from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
 
@@ -54,7 +55,7 @@ def run_forward(
     work: Workload,
     division: Division,
     guard: PathGuard,
-    channel: LinkChannel,
+    deliveries: Deliveries,
     arguments: Any,
     summed: outputs.GradientScope,
 ) -> Any:
@@ -67,6 +68,7 @@ def run_forward(
     Raises:
         PathChanged: The division does not hold for this pass.
     """
+    channel = deliveries.channel
     rank, rules, before = channel.rank, division.rules, ModelState(model).copy_values()
     batch = take_rows(work.batch, division.batched, work.parts[rank])
     with _own_stream(work.seed + rank, channel.device), PassObserver() as observer:
@@ -82,7 +84,7 @@ def run_forward(
     if any(flags):
         guard.check(work, before)
     parts = {
-        index: _Output(channel, rules[index], tensors[index], terms[index], column)
+        index: _Output(deliveries, rules[index], tensors[index], terms[index], column)
         for index, column in zip(tensors, zip(*by_rank, strict=True), strict=True)
     }
     trained = [each for each in parts.values() if each.requires_grad]
@@ -106,13 +108,14 @@ class _Output:
     """One tensor of the model's output. `by_rank` has what each machine has sent about its part."""
 
     def __init__(
-        self, channel: LinkChannel, rule: Rule, own: Tensor, terms: list[Term], by_rank: Sequence[Any]
+        self, deliveries: Deliveries, rule: Rule, own: Tensor, terms: list[Term], by_rank: Sequence[Any]
     ) -> None:
         self._sent, have_graphs, self._values, self._counts = zip(*by_rank, strict=True)
         if rule == "mean" and (not terms or len(set(map(len, self._counts))) > 1):
             raise _changed_output_error()
         self.requires_grad = any(have_graphs)
-        self._channel, self._rule, self._own, self._terms = channel, rule, own, terms
+        self._deliveries, self._channel = deliveries, deliveries.channel
+        self._rule, self._own, self._terms = rule, own, terms
 
     def joined(self) -> Tensor:
         """Return a new tensor without a graph. A large one is sent when the script first uses it."""
@@ -124,8 +127,8 @@ class _Output:
         shape = list(own.shape)
         if isinstance(rule, int):
             shape[rule] = sum(each.shape[rule] for each in self._sent)
-        like = Placeholder(shape, own.dtype)
-        return outputs.lazy_output(channel, like, lambda: _join(rule, channel.all_gather(own)))
+        values = self._deliveries.fetched(lambda: _join(rule, channel.all_gather(own)))
+        return LazyTensor(values, meta(shape, own.dtype), channel.device)
 
     def take_roots(self, gradient: Tensor | None) -> list[tuple[Tensor, Tensor]]:
         """Return this machine's tensors with their gradients, and let go of their graphs."""

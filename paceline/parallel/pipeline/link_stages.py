@@ -1,7 +1,10 @@
 """Run the stages of joined machines: each rank runs whichever task is ready, so latency only deepens the queues.
 
-The order of tasks therefore varies, but the order of additions does not. A stage takes its micro-batches in order, and
-stages of one rank that share a tensor add to separate gradients, which are summed at the end.
+Forward tasks run inside the script's call. Backward tasks wait in a queue, and fill the time in which the rank would
+otherwise wait, also during later passes.
+
+The order of tasks therefore varies, but the order of additions does not. A stage takes its passes and micro-batches in
+order, and stages of one rank that share a tensor add to separate gradients, which are summed at the end.
 """
 
 from __future__ import annotations
@@ -9,98 +12,160 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from paceline.model import trees
+from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.schedule import Direction, Order, Task
-from paceline.parallel.pipeline.stages import Span, StageRunner
+from paceline.parallel.pipeline.stages import StageRunner
 from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR, WeightGradients
 from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing.gradient_sums import add_gradients
+from paceline.parallel.sharing.gradients import BackwardQueue, SharedGradients
 from paceline.parallel.sharing.messages import LinkChannel
+from paceline.parallel.sharing.snapshots import Snapshot
 
 
-@dataclass
-class Overlap:
-    """How a rank hides the link, from one pass to the next.
+class StageQueue(BackwardQueue):
+    """The backward passes that this rank's stages have yet to run, and how the rank hides the link.
+
+    Args:
+        record: Receives the time that was spent on weight gradients, as its start and its end.
 
     Attributes:
+        runners: The passes whose backward pass the script has started, oldest first.
+        separate: By stage, the gradients of the tensors that it shares with a later stage of this rank.
+        plan: That of the passes since the last sum.
         extra_in_flight: By stage, the micro-batches beyond 1F1B's that it holds. A stage adds one whenever it would
             otherwise wait, so the number settles at what the link's latency and bandwidth require.
-        max_extra: The limit that memory sets on that number.
+        max_extra: The limit that memory sets on that number, and on the micro-batches of queued passes.
     """
 
-    weights: WeightGradients
-    extra_in_flight: Counter[int] = field(default_factory=Counter)
-    max_extra: float = float("inf")
+    def __init__(self, weights: WeightGradients, record: Callable[[float, float], None]) -> None:
+        self.weights, self._record = weights, record
+        self.runners: list[LinkStageRunner] = []
+        self.separate: dict[int, dict[Tensor, Tensor | None]] = {}
+        self.plan: Plan | None = None
+        self.extra_in_flight, self.max_extra = Counter[int](), float("inf")
 
     def spend(self, spare_bytes: float, micro_batch_bytes: float, weight_bytes: float) -> None:
         """Divide spare memory equally among deferred gradients, further micro-batches and packed weights."""
         self.weights.limit_bytes, self.max_extra = spare_bytes / 3, spare_bytes / 3 / (micro_batch_bytes or 1)
         self.weights.layouts.is_enabled = spare_bytes / 3 > MEMORY_FACTOR * weight_bytes
 
+    def __len__(self) -> int:
+        return len(self.runners)
+
+    def has_room(self, stages: int, micro_batches: int) -> bool:
+        """Return whether a further pass may start. More than one for each stage would hide no more waiting."""
+        return len(self.runners) <= min(stages, self.max_extra / micro_batches)
+
+    def next_task(self) -> tuple[LinkStageRunner, int] | None:
+        """Return the ready task of the latest stage, because other ranks wait for it."""
+        oldest = {stage: runner for runner in reversed(self.runners) for stage in runner.unfinished_stages()}
+        ready = (stage for stage in sorted(oldest, reverse=True) if oldest[stage].is_ready("backward", stage))
+        return next(((oldest[stage], stage) for stage in ready), None)
+
+    def work(self) -> bool:
+        if (found := self.next_task()) is not None:
+            found[0].run_backward(found[1])
+            self.runners = [each for each in self.runners if each.unfinished_stages()]
+            return True
+        if has_work := self.weights.has_work:
+            start_s = time.time()
+            with torch.inference_mode(False):
+                self.weights.compute_one()
+            self._record(start_s, time.time())
+        return has_work
+
+    def end_passes(self) -> None:
+        for stage in sorted(self.separate):
+            for tensor, gradient in self.separate.pop(stage).items():
+                if gradient is not None:
+                    self.weights.before_gradient(tensor)
+                    tensor.grad = gradient if tensor.grad is None else add_gradients(tensor.grad, gradient)
+
+    def end_gradients(self) -> None:
+        start_s, self.plan = time.time(), None
+        self.weights.finish()
+        self.weights.layouts.clear()
+        self._record(start_s, time.time())
+
+    def discard(self) -> None:
+        self.runners, self.separate, self.plan = [], {}, None
+        self.weights.discard()
+        self.weights.layouts.clear()
+
+    def before_gradient(self, weight: Tensor) -> None:
+        self.weights.before_gradient(weight)
+
 
 class LinkStageRunner(StageRunner):
-    """`replicated` are the parameters that every stage holds. The other arguments are those of `StageRunner`."""
+    """The further arguments are those of `StageRunner`.
+
+    Attributes:
+        snapshot: The model's state in the forward pass, if the backward pass may stay in the queue.
+    """
 
     channel: LinkChannel
 
-    def __init__(self, overlap: Overlap, replicated: list[Tensor], *args: Any) -> None:
+    def __init__(self, queue: StageQueue, gradients: SharedGradients, *args: Any) -> None:
         super().__init__(*args)
-        self._overlap, self._is_training = overlap, torch.is_grad_enabled()
+        self.snapshot: Snapshot | None = None
+        self._queue, self._gradients, self._is_training = queue, gradients, torch.is_grad_enabled()
         self._own = [index for index, stage in enumerate(self.stages) if stage.rank == self.channel.rank]
-        self._shared = self._find_shared(replicated) if len(self._own) > 1 and self._is_training else set()
-        self._earlier_gradients: dict[int, dict[Tensor, Tensor | None]] = {}
+        self._shared = self._find_shared() if len(self._own) > 1 and self._is_training else set()
         self._done: dict[Direction, Counter[int]] = {"forward": Counter(), "backward": Counter()}
+        self._order: Order = "forward"
+        self._number = 0
 
     def run(self, order: Order) -> None:
-        """Run the passes. Weight gradients may remain for `WeightGradients.finish`."""
-        directions = 2 if order in ("gpipe", "1f1b") else 1
-        with randomness.preserved(self.channel.device), contextlib.ExitStack() as stack:
-            stack.callback(self._overlap.weights.layouts.clear)
-            for _ in range(directions * len(self._own) * len(self.work.parts)):
-                self._run_task(self._wait_for_task(order))
-        for stage in sorted(self._earlier_gradients):
-            for tensor, gradient in self._earlier_gradients.pop(stage).items():
-                if gradient is not None:
-                    tensor.grad = gradient if tensor.grad is None else _dense_first(tensor.grad, gradient)
+        """Run the forward tasks, and queue the backward tasks."""
+        queue, mesh, self._order = self._queue, self.channel.mesh, order
+        if order != "backward" and self._is_training:
+            mesh.wait(lambda: queue.has_room(len(self.stages), len(self.work.parts)))
+        if order != "forward":
+            self._number = self._gradients.passes
+            queue.runners += [self] if self._own else []
+        with randomness.preserved(self.channel.device):
+            for _ in range(0 if order == "backward" else len(self._own) * len(self.work.parts)):
+                self._run_task(mesh.wait(self._next_forward))
+        if queue.plan is None:  # The weights may change before the next pass.
+            queue.weights.layouts.clear()
 
-    def _wait_for_task(self, order: Order) -> Task:
-        weights, start_s = self._overlap.weights, time.time()
-        if (task := self._next_task(order)) is None and weights.has_work:
-            while (task := self._next_task(order)) is None and weights.has_work:
-                weights.compute_one()
-            self._record(Span(self.channel.rank, self._own[0], -1, "weights", start_s, time.time()))
-        return task or self.channel.mesh.wait(lambda: self._next_task(order))
+    def run_backward(self, stage: int) -> None:
+        with self._gradients.queued_task(self._number, self.snapshot), randomness.preserved(self.channel.device):
+            self._run_task(Task("backward", stage, self._done["backward"][stage]))
 
-    def _next_task(self, order: Order) -> Task | None:
-        """Return the most urgent ready task. Forward passes and later stages' backward passes feed other ranks."""
-        forward = [stage for stage in self._own if order != "backward" and self._is_ready("forward", stage, order)]
-        backward = [stage for stage in self._own if order != "forward" and self._is_ready("backward", stage, order)]
-        admitted = [stage for stage in forward if order != "1f1b" or self._has_room(stage)]
-        extra, limit = self._overlap.extra_in_flight, self._overlap.max_extra
-        if not (admitted or backward) and (admitted := [stage for stage in forward if extra[stage] + 1 <= limit][:1]):
+    def unfinished_stages(self) -> list[int]:
+        return [stage for stage in self._own if self._done["backward"][stage] < len(self.work.parts)]
+
+    def _next_forward(self) -> Task | None:
+        """Return the most urgent forward task that is ready. It feeds other ranks, so it precedes backward tasks."""
+        ready = [stage for stage in self._own if self.is_ready("forward", stage)]
+        admitted = [stage for stage in ready if self._order != "1f1b" or self._has_room(stage)]
+        extra, limit = self._queue.extra_in_flight, self._queue.max_extra
+        is_idle = not admitted and self._queue.next_task() is None
+        if is_idle and (admitted := [stage for stage in ready if extra[stage] + 1 <= limit][:1]):
             extra[admitted[0]] += 1
-        if admitted:
-            return Task("forward", admitted[0], self._done["forward"][admitted[0]])
-        return Task("backward", backward[-1], self._done["backward"][backward[-1]]) if backward else None
+        return Task("forward", admitted[0], self._done["forward"][admitted[0]]) if admitted else None
 
     def _has_room(self, stage: int) -> bool:
         in_flight = self._done["forward"][stage] - self._done["backward"][stage]
-        return in_flight < len(self.stages) - stage + self._overlap.extra_in_flight[stage]
+        return in_flight < len(self.stages) - stage + self._queue.extra_in_flight[stage]
 
-    def _is_ready(self, direction: Direction, stage: int, order: Order) -> bool:
+    def is_ready(self, direction: Direction, stage: int) -> bool:
         count, forwards = len(self.work.parts), self._done["forward"][stage]
         if self._done[direction][stage] == count:
             return False
         if (source := self._neighbour(stage, -1 if direction == "forward" else 1)) is not None:
             return self.channel.mesh.has_message(source, f"{direction} {stage}")
         return direction == "forward" or (
-            forwards > self._done[direction][stage] if order == "1f1b" else forwards == count
+            forwards > self._done[direction][stage] if self._order == "1f1b" else forwards == count
         )
 
     def _neighbour(self, stage: int, step: int) -> int | None:
@@ -111,28 +176,29 @@ class LinkStageRunner(StageRunner):
         step = 1 if direction == "forward" else -1
         source, target = self._neighbour(stage, -step), self._neighbour(stage, step)
         received = None if source is None else self.channel.receive(source, f"{direction} {stage}")
-        is_separate = direction == "backward" and stage != self._own[-1]
+        is_separate, weights = direction == "backward" and stage != self._own[-1], self._queue.weights
         with (
             self._separate_gradients(stage) if is_separate else contextlib.nullcontext(),
-            self._overlap.weights.deferring(direction == "backward", self._shared if is_separate else ()),
+            weights.deferring(direction == "backward", self._shared if is_separate else ()),
         ):
             message = self._compute(task, received)
         self._done[direction][stage] += 1
         if target is not None:
             self.channel.post(message, target, f"{direction} {stage + step}", is_exact=not self._is_training)
 
-    def _find_shared(self, replicated: list[Tensor]) -> set[Tensor]:
+    def _find_shared(self) -> set[Tensor]:
         """Return the tensors to which several stages of this rank may add gradients."""
         users: Counter[Tensor] = Counter()
         for stage in (self.stages[index] for index in self._own):
             calls = self.plan.calls[stage.start : stage.end]
             users.update({parameter for call in calls for parameter in call.unit.module.parameters()})
         shared = [tensor for tensor, count in users.items() if count > 1]
-        return {*shared, *replicated, *trees.differentiable(self.work.batch)}
+        return {*shared, *self._gradients.replicated.values(), *trees.differentiable(self.work.batch)}
 
     @contextlib.contextmanager
     def _separate_gradients(self, stage: int) -> Iterator[None]:
-        own = self._earlier_gradients.setdefault(stage, dict.fromkeys(self._shared))
+        own = self._queue.separate.setdefault(stage, {})
+        own.update({tensor: None for tensor in self._shared if tensor not in own})
 
         def swap() -> None:
             for tensor, gradient in own.items():
@@ -143,8 +209,3 @@ class LinkStageRunner(StageRunner):
             yield
         finally:
             swap()
-
-
-def _dense_first(total: Tensor, term: Tensor) -> Tensor:
-    """Add in place where that is possible, which it is not for a sparse total and a dense term."""
-    return term.add_(total) if total.is_sparse and not term.is_sparse else total.add_(term)

@@ -6,19 +6,18 @@ whole batch with the joined outputs. The loss is thus computed once on the whole
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from paceline.model import trees
-from paceline.model.trees import Placeholder
 from paceline.parallel.pipeline.stages import StageRunner
-from paceline.parallel.sharing import huggingface, randomness
-from paceline.parallel.sharing.messages import Channel
-from paceline.parallel.sharing.outputs import GradientScope, attach, differentiate, lazy_output, small_or_placeholder
+from paceline.parallel.sharing import huggingface, outputs, randomness
+from paceline.parallel.sharing.outputs import Forecast, GradientScope, Handover, Summary, attach
+from paceline.parallel.sharing.shared_model import Call, SharedModel
 
 Layout = list[tuple[int | None, list[int]]]
 
@@ -50,56 +49,58 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientS
     return output
 
 
-def run_forward_on_last_stage(runner: StageRunner, arguments: Any, summed_gradients: GradientScope) -> Any:
-    """Like `run_forward`, for a plan with a self-contained end."""
-    channel, owner = runner.channel, runner.stages[-1].rank
+def run_forward_on_last_stage(
+    shared: SharedModel, runner: StageRunner, call: Call, forecast: Forecast, summed_gradients: GradientScope
+) -> Any:
+    """Like `run_forward`, for a plan with a self-contained end. The other ranks need not wait for that end."""
+    channel, owner, state = runner.channel, runner.stages[-1].rank, forecast.state
+    inputs, shapes = trees.differentiable(runner.work.batch), outputs.shapes_of(call.arguments)
     runner.run("forward")
     layout, joined = gradient_layout(runner), join_results(runner)
-    output = message = None
-    if channel.rank == owner:
-        with randomness.preserved(channel.device):
-            output = huggingface.without_caches(runner.replay(runner.work.batch, 0, joined, None))
-        flags = [tensor.requires_grad for tensor in trees.tensors(output)]
-        message = trees.map_tensors(small_or_placeholder, output), flags
-    skeleton, flags = channel.broadcast(message, owner)
-    computed: Sequence[Tensor | None] = trees.tensors(output) if channel.rank == owner else [None] * len(flags)
-    sent = [leaf for leaf in trees.leaves(skeleton) if isinstance(leaf, Tensor | Placeholder)]
-    makers = [functools.partial(_make_output, channel, owner, *pair) for pair in zip(sent, computed, strict=True)]
-    roots = [tensor for tensor, flag in zip(computed, flags, strict=True) if flag]
-    leaves = trees.differentiable(joined)
+    roots: list[Tensor] = []
+    leaves: list[Tensor] | None = trees.differentiable(joined)
 
-    def backward(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-        inputs = trees.differentiable(runner.work.batch)
+    def backward(gradients: dict[int, Tensor], *_: Any) -> list[Tensor | None]:
+        nonlocal leaves
+        if (own := leaves) is None:
+            raise outputs.second_backward_error("a pipeline")
+        pairs, leaves = [(roots[index], outputs.plain(each)) for index, each in gradients.items() if roots], None
         with summed_gradients(inputs):
-            with torch.autocast(channel.device.type, enabled=False):
-                differentiate(roots, gradients)
-            set_gradients(runner, layout, [leaf.grad for leaf in leaves])
-            del roots[:], leaves[:]
+            with shared.gradients.computing(), torch.autocast(channel.device.type, enabled=False):
+                outputs.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
+            set_gradients(runner, layout, [leaf.grad for leaf in own])
+            del roots[:], own[:], pairs[:]
             runner.run("backward")
         return [tensor.grad for tensor in inputs]
 
-    attached = iter(attach(backward, [make for make, flag in zip(makers, flags, strict=True) if flag], arguments))
-    tensors = iter([next(attached) if flag else make() for make, flag in zip(makers, flags, strict=True)])
-    return trees.map_leaves(lambda leaf: next(tensors) if isinstance(leaf, Tensor | Placeholder) else leaf, skeleton)
+    def attach_to_inputs(makers: Sequence[Callable[[], Tensor]], indices: Sequence[int]) -> Sequence[Tensor]:
+        def on_gradients(found: Sequence[Tensor | None]) -> list[Tensor | None]:
+            return backward({index: each for index, each in zip(indices, found, strict=True) if each is not None})
 
+        return attach(on_gradients, makers, call.arguments)
 
-def _make_output(channel: Channel, owner: int, sent: Tensor | Placeholder, computed: Tensor | None) -> Tensor:
-    """Return a new tensor, which the script may change without affecting the backward pass."""
-    if isinstance(sent, Tensor):
-        return sent.detach().clone()
-    value = None if computed is None else computed.detach()
+    def learn(summary: Summary) -> Summary:
+        forecast.learn(state, shapes, summary)
+        return summary
 
-    def collect() -> Tensor:
-        values: Tensor = channel.broadcast(value, owner)
-        return values.clone(memory_format=torch.contiguous_format) if values is value else values
-
-    return lazy_output(channel, sent, collect)
+    graph = attach_to_inputs if inputs else shared.collector.for_call(backward, forecast, "a pipeline")
+    handover = Handover(shared.deliveries, owner, graph)
+    if channel.rank == owner:
+        with randomness.preserved(channel.device), (observer := forecast.observer()) or contextlib.nullcontext():
+            output = runner.replay(runner.work.batch, 0, joined, None)
+        roots += trees.tensors(output)
+        shared.deliveries.send(summary := learn(Summary.of(output, observer is None or not observer.has_read)))
+        return handover.build(summary, output)
+    if inputs or not call.is_training or (expected := forecast.predict(shapes)) is None:
+        return handover.build(shared.deliveries.expect(owner, learn).result())
+    delivery = shared.deliveries.expect(owner, lambda summary: outputs.check_foreseen(*expected, learn(summary)))
+    return handover.build_ahead(*expected, delivery)
 
 
 def join_results(runner: StageRunner) -> list[Any]:
     """Take the units' outputs for the whole batch, as leaves of a new graph. Only the last stage has any."""
     columns = zip(runner.plan.calls, zip(*runner.results, strict=True), strict=False)
-    joined: list[Any] = trees.detach([call.join(outputs) for call, outputs in columns])
+    joined: list[Any] = trees.detach([call.join(parts) for call, parts in columns])
     runner.results.clear()
     return joined
 
@@ -113,8 +114,8 @@ def set_gradients(runner: StageRunner, layout: Layout, gradients: Sequence[Tenso
 def gradient_layout(runner: StageRunner) -> Layout:
     """Return each differentiable result's batch dimension and sizes. Only the last stage has results."""
     layout = []
-    for call, outputs in zip(runner.plan.calls, zip(*runner.results, strict=True), strict=False):
-        for index, parts in enumerate(zip(*map(trees.leaves, outputs), strict=True)):
+    for call, results in zip(runner.plan.calls, zip(*runner.results, strict=True), strict=False):
+        for index, parts in enumerate(zip(*map(trees.leaves, results), strict=True)):
             if trees.differentiable(parts):
                 dim = call.batch_dims.get(index)
                 layout.append((dim, [0 if dim is None else part.shape[dim] for part in parts]))

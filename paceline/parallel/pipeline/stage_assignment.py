@@ -19,7 +19,7 @@ from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline.link_stages import Overlap
+from paceline.parallel.pipeline.link_stages import StageQueue
 from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.dataflow import END
@@ -157,13 +157,13 @@ class StageAssignment:
         placement.spares.release()
         return True
 
-    def spend_spare_memory(self, overlap: Overlap, mesh: LinkMesh) -> None:
+    def spend_spare_memory(self, queue: StageQueue, mesh: LinkMesh) -> None:
         """Divide what the stages leave free among the ways of hiding the link, and describe the machines."""
         if (memory := self._memory) is None:
             return
         placement = self._placement
         spare_bytes, held_bytes = memory.spare_bytes(placement), sum(p.nbytes for p in placement.model.parameters())
-        overlap.spend(spare_bytes, memory.micro_batch_bytes(), held_bytes)
+        queue.spend(spare_bytes, memory.micro_batch_bytes(), held_bytes)
         if spare_bytes > memory.needs(placement, placement.cuts)[mesh.rank]:
             mesh.on_ample_memory()
         for line in describe_machines(placement, memory, self._balancer.slowdowns, mesh):

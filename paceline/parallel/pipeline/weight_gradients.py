@@ -103,8 +103,10 @@ class WeightGradients:
         term = Term(weight, left, right, (left._version, right._version))
         self._products.setdefault(weight, deque()).append(term)
         self._bytes += term.nbytes
-        while self._bytes > self.limit_bytes:
-            self.compute_one()
+        while self._bytes > self.limit_bytes and (
+            due := [each for each in self._products if each not in self.excluded]
+        ):
+            self.compute_one(due[0])
 
     def add_lookup(self, weight: Tensor, rows: Tensor, gradients: Tensor) -> None:
         """These terms are small, and come last, so that an embedding may share its weight with a later stage."""
@@ -257,7 +259,7 @@ def _is_stage_backward(gradients: WeightGradients) -> bool:
 
 
 class WeightLayouts:
-    """Rearranges each weight once per pass, so that a CPU multiplies small micro-batches as fast as a whole batch.
+    """Rearranges each weight once per step, so that a CPU multiplies small micro-batches as fast as a whole batch.
 
     MKL otherwise packs a weight anew for every product, and is slow on rows whose length is a multiple of a memory
     page. A layout is used only where a trial has given the same bits as the plain product, so it never changes a

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import nn
@@ -30,18 +30,63 @@ class Invocation:
     compute: Callable[[], Any]
 
 
+Steps = Generator[tuple[tuple[Any, ...], dict[str, Any]], Any, Any]
+
+
+class Resumable(NamedTuple):
+    """A call whose `steps` yield the arguments for which `function` must run, receive its result, and return theirs.
+
+    `run` calls the function outside paceline's own code, so that an enclosing `torch.compile` still applies to it.
+    """
+
+    steps: Steps
+    function: Callable[..., Any]
+
+
+@torch.compiler.disable
+def _resume(call: Resumable, output: Any, error: BaseException | None) -> tuple[bool, Any]:
+    try:
+        return False, call.steps.send(output) if error is None else call.steps.throw(error)
+    except StopIteration as end:
+        return True, end.value
+
+
+def _traced(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Give `torch.compile` a frame to start at. It would skip the `forward` of PyTorch's own modules."""
+    return function(*args, **kwargs)
+
+
+@torch.compiler.disable(recursive=False)
+def run(call: Any) -> Any:
+    """Return the result of a `Resumable`, and any other value as it is."""
+    if not isinstance(call, Resumable):
+        return call
+    is_done, value = _resume(call, None, None)
+    while not is_done:
+        try:
+            output = _traced(call.function, *value)
+        except BaseException as error:
+            is_done, value = _resume(call, None, error)
+        else:
+            is_done, value = _resume(call, output, None)
+    return value
+
+
 class Interceptor:
     """Patches the units and the modules that contain them.
 
     Args:
-        enter: Handles the script's outermost call into the model. It gets the module, the function and its arguments.
         enters_roots: Whether to handle calls of the outermost callable modules even if they contain no unit.
+
+    Attributes:
+        enter: Handles the script's outermost call into the model. It gets the module, the function and its arguments.
     """
 
-    def __init__(self, model: nn.Module, units: Iterable[Unit], enter: Entry, enters_roots: bool = False) -> None:
+    enter: Entry
+
+    def __init__(self, model: nn.Module, units: Iterable[Unit], enters_roots: bool = False) -> None:
         self.is_bypassed = False
         self._classes: dict[nn.Module, tuple[type, type]] = {}
-        self.enter: Entry = torch.compiler.disable(enter)
         self.handler: Callable[[Invocation], Any] | None = None
         owned = set()
         for unit in units:
@@ -56,9 +101,17 @@ class Interceptor:
     def bypass(self) -> None:
         """Let all further calls run as they are, which `torch.compile` can trace."""
         self.is_bypassed = True
+        self.intercept_units(False)
+
+    def intercept_units(self, intercepts: bool) -> None:
+        """Give the units their patched classes, or their own, through which `torch.compile` can trace."""
         for module, (original, patched) in self._classes.items():
-            if type(module) is patched:
-                module.__class__ = original
+            if type(module) in (original, patched):
+                module.__class__ = patched if intercepts and not self.is_bypassed else original
+
+    def computing(self) -> contextlib.AbstractContextManager[None]:
+        """Let the model and its units run as they are in this block."""
+        return self.routed_to(_compute)
 
     @contextlib.contextmanager
     def routed_to(self, handler: Callable[[Invocation], Any]) -> Iterator[None]:
@@ -87,7 +140,7 @@ class Interceptor:
                 return original.__call__(module, *args, **kwargs)
             if self.handler is not None:
                 return self.handler(Invocation(unit, args, kwargs, compute))
-            return compute() if unit.rank is None else self.enter(module, module, args, kwargs)
+            return compute() if unit.rank is None else run(self.enter(module, module, args, kwargs))
 
         members = {
             "__call__": torch.compiler.disable(call),
@@ -96,6 +149,10 @@ class Interceptor:
         }
         unit.module.__class__ = type(original.__name__, (original,), members)
         self._classes[unit.module] = original, type(unit.module)
+
+
+def _compute(invocation: Invocation) -> Any:
+    return invocation.compute()
 
 
 def _callable_roots(module: nn.Module) -> Iterator[nn.Module]:
@@ -117,4 +174,4 @@ class _EntryPoint(ForwardWrapper):
                 return self.__wrapped__(*args, **kwargs)
         if self._interceptor.handler is not None or self._interceptor.is_bypassed:
             return self.__wrapped__(*args, **kwargs)
-        return self._interceptor.enter(self.module, self.__wrapped__, args, kwargs)
+        return run(self._interceptor.enter(self.module, self.__wrapped__, args, kwargs))

@@ -209,8 +209,6 @@ class LinkChannel(Channel):
     def __init__(self, mesh: LinkMesh, uses_int8: bool = False) -> None:
         self.mesh, self.device, self.rank = mesh, mesh.device, mesh.rank
         self._uses_int8 = uses_int8
-        self.fetched_bytes = 0
-        """The large outputs of the model that the script has read."""
 
     def send(self, tree: Any, peer: int) -> None:
         self.mesh.post(peer, TENSORS, self._pack(tree, False), waits_for_room=True)

@@ -1,40 +1,56 @@
-"""The plain loop between machines: only the last stage finishes the forward pass, and large outputs stay there.
+"""Give every machine the output of a call that one of them has computed, and attach it to the script's graph.
 
-`model(batch)` returns the same structure on every rank. Small tensors, such as the loss, are sent at once. A large one,
-such as the logits, is a `RemoteOutput`, which is sent when the script first uses it.
+Small tensors, such as the loss, are sent at once. A large one, such as the logits, stays where it is until the script
+uses it. A machine that knows the output's form from earlier calls need not wait even for the small ones.
 """
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Sequence
+import functools
+import itertools
+import math
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
-from torch.utils._pytree import tree_map_only
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
-from paceline.costs.units import Bytes
-from paceline.errors import ScriptError
-from paceline.log import notice
+from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
 from paceline.model.trees import Placeholder
+from paceline.parallel.model_state import is_script_class
 from paceline.parallel.sharing import huggingface
-from paceline.parallel.sharing.messages import Channel, LinkChannel, decode, encode
+from paceline.parallel.sharing.deliveries import EAGER_BYTES, Deliveries, Delivery
+from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, Values, meta
+from paceline.parallel.sharing.messages import decode, encode
 
 GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
 Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
+PassBackward = Callable[[dict[int, Tensor], bool], object]
+Attach = Callable[[Sequence[Callable[[], Tensor]], Sequence[int]], Sequence[Tensor]]
+"""Takes functions that create tensors, and their indices among an output's. Returns the tensors with a graph."""
+Shapes = tuple[tuple[int, ...], ...]
 
-EAGER_BYTES = 64 << 10
-"""An output of up to this size is sent without being asked for."""
+MAX_SHAPES = 256
 
-NOTICE_BYTES = 1 << 20
+MIN_AGREEMENTS = 2
+"""The shapes of outputs are predicted once inputs of equal shapes have repeated them so often."""
+
+VALUE_READS = frozenset(
+    {"item", "tolist", "numpy", "__array__", "__bool__", "__int__", "__float__", "__index__", "__contains__"}
+    | {"equal", "allclose", "is_nonzero", "nonzero", "argwhere", "masked_select", "unique", "unique_consecutive"}
+    | {"bincount", "repeat_interleave"}
+)
+"""The functions through which the values of a tensor can steer Python code, or decide a shape."""
 
 
 def can_send(output: Any) -> bool:
     """Return whether another rank can rebuild a model's output from a message, even without its tensors."""
-    if any(tensor.is_nested or type(tensor) is not Tensor for tensor in trees.tensors(output)):
+    if any(
+        each.is_nested or type(each) is not Tensor or each.layout is not torch.strided for each in trees.tensors(output)
+    ):
         return False
     try:
         message = trees.map_tensors(
@@ -46,131 +62,271 @@ def can_send(output: Any) -> bool:
     return list(map(type, trees.leaves(rebuilt))) == list(map(type, trees.leaves(message)))
 
 
-def differentiate(roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None]) -> None:
-    pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
-    torch.autograd.backward([root for root, _ in pairs], [gradient for _, gradient in pairs])
-
-
 def small_or_placeholder(tensor: Tensor) -> Tensor | Placeholder:
     return tensor.detach() if tensor.nbytes <= EAGER_BYTES else Placeholder(tensor.shape, tensor.dtype)
 
 
-def lazy_output(channel: Channel, like: Placeholder, collect: Callable[[], Tensor]) -> Tensor:
-    """Return a tensor that calls `collect` on all ranks when the script first uses it."""
-    machines = list(channel.mesh.ranks("pipeline"))
+class Summary(NamedTuple):
+    """An output with placeholders for its large tensors.
 
-    def fetch() -> Tensor:
-        assert isinstance(channel, LinkChannel)
-        if channel.mesh.ranks("pipeline") != machines:
-            what = "the script reads the model's output of an earlier step, which was on a machine that is idle now"
-            raise ScriptError(what, "read or clone() it before the next step")
-        channel.mesh.check_in("reading an output of the model")
-        values = collect()
-        channel.fetched_bytes += values.nbytes
-        if values.nbytes >= NOTICE_BYTES and channel not in _warned:
-            _warned.add(channel)
-            notice(
-                f"the script reads a model output of shape {tuple(values.shape)}, which sends {Bytes(values.nbytes)} "
-                "to every other machine each time. To avoid that, let the model return the loss or the metric, as "
-                "with labels=..., or call worker.backward(loss_fn, batch)"
-            )
-        return values
-
-    return RemoteOutput(like.shape, like.dtype, channel.device, fetch)
-
-
-_warned: weakref.WeakSet[Channel] = weakref.WeakSet()
-
-
-class RemoteOutput(Tensor):
-    """A tensor whose values `fetch` supplies at the first operation. All ranks must make that operation.
-
-    Autograd sees an ordinary tensor, and every operation returns ordinary tensors. Only a cast waits for its own first
-    use, because mixed precision casts all outputs.
+    Attributes:
+        have_graphs: Whether each of its tensors requires a gradient.
+        is_foreseeable: False if the form of later outputs may depend on the values of their batches.
     """
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    skeleton: Any
+    have_graphs: list[bool]
+    is_foreseeable: bool
 
-    _fetch: Callable[[], Tensor] | None
-    _fetched: Tensor
-    _casts: list[weakref.ref[RemoteOutput]]
+    @staticmethod
+    def of(output: Any, is_foreseeable: bool) -> Summary:
+        have_graphs = [tensor.requires_grad for tensor in trees.tensors(output)]
+        skeleton = trees.map_tensors(small_or_placeholder, huggingface.without_caches(output))
+        kinds = Tensor | Placeholder | huggingface.MissingCache | None
+        return Summary(
+            skeleton, have_graphs, is_foreseeable and all(isinstance(x, kinds) for x in trees.leaves(skeleton))
+        )
 
-    def __new__(
-        cls, shape: Sequence[int], dtype: torch.dtype, device: torch.device, fetch: Callable[[], Tensor]
-    ) -> RemoteOutput:
-        self = Tensor._make_wrapper_subclass(cls, shape, dtype=dtype, device=device)
-        self._fetch, self._casts = fetch, []
-        return self
+    @property
+    def tensors(self) -> list[Any]:
+        return [leaf for leaf in trees.leaves(self.skeleton) if isinstance(leaf, Tensor | Placeholder)]
 
-    def __init__(self, *_: Any) -> None:
-        pass
+    @property
+    def shapes(self) -> Shapes:
+        return tuple(tuple(each.shape) for each in self.tensors)
 
-    def local(self) -> Tensor:
-        """Return the values, without a graph."""
-        if self._fetch is not None:
-            fetch, self._fetch = self._fetch, None
-            self._fetched = fetch()
-            for reference in self._casts:  # They must not see later changes.
-                if (cast := reference()) is not None and cast._fetch is not None:
-                    cast.local()
-        return self._fetched
+    @property
+    def form(self) -> str:
+        """Describe everything but the sizes and the values."""
+        graphs = iter(self.have_graphs)
 
-    @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        kwargs = kwargs or {}
-        first: Any = args[0] if args else None
-        if func is torch.ops.aten._to_copy.default and first._fetch is not None and kwargs.keys() == {"dtype"}:
-            cast = cls(first.shape, kwargs["dtype"], first.device, lambda: func(first.local(), **kwargs))
-            first._casts.append(weakref.ref(cast))
-            return cast
-        if torch.Tag.inplace_view in func.tags and isinstance(first, cls):
-            what = f"{func.overloadpacket.__name__}() changes the shape of a model output that is on another machine"
-            raise ScriptError(what, "use the function without the underscore")
-        args, kwargs = tree_map_only(cls, cls.local, (args, kwargs))
-        result = func(*args, **kwargs)
-        return first if isinstance(first, cls) and result is args[0] and func._schema.is_mutable else result
+        def describe(leaf: Any) -> str:
+            if not isinstance(leaf, Tensor | Placeholder):
+                return type(leaf).__name__
+            return f"{len(leaf.shape)}-d {leaf.dtype}{' with a graph' * next(graphs)}"
 
-    # These bypass the dispatcher.
+        return str(encode(trees.map_leaves(describe, self.skeleton), []))
 
-    def _plain(self) -> Tensor:
-        return self.local().detach().requires_grad_(self.requires_grad)
+    def filled(self, tensors: Sequence[Tensor]) -> Any:
+        """Return the output, with these tensors."""
+        remaining = iter(tensors)
+        return trees.map_leaves(lambda x: next(remaining) if isinstance(x, Tensor | Placeholder) else x, self.skeleton)
 
-    def numpy(self, *, force: bool = False) -> Any:
-        return self._plain().numpy(force=force)
 
-    def tolist(self) -> Any:
-        return self.local().tolist()
+class ValueReads(TorchFunctionMode):
+    """Notices whether a pass lets the values of tensors steer Python code, or decide a shape."""
 
-    def data_ptr(self) -> int:
-        return self.local().data_ptr()
+    has_read = False
 
-    def untyped_storage(self) -> Any:
-        return self.local().untyped_storage()
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = getattr(func, "__name__", "")
+        if name == "__getitem__":
+            indices = args[1] if isinstance(args[1], tuple) else (args[1],)
+            self.has_read |= any(isinstance(each, Tensor) and each.dtype is torch.bool for each in indices)
+        self.has_read |= name in VALUE_READS or (name == "where" and len(args) == 1)
+        return func(*args, **(kwargs or {}))
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return self._plain().__reduce_ex__(protocol)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
-        return self.local().clone().requires_grad_(self.requires_grad)
+class Forecast:
+    """What the outputs of one kind of call have looked like, while the model has been in one `state`.
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
-        return repr(self._plain())
+    A library's model returns what its arguments and its configuration ask for. The script's own model is trusted only
+    if it reads no values, because the form of its output then cannot depend on them.
+
+    Attributes:
+        has_large_gradients: Whether the script has differentiated more than scalars. It then needs the shapes.
+    """
+
+    def __init__(self, module: nn.Module | None) -> None:
+        self.state: object = None
+        self.has_large_gradients = False
+        self._is_trusted = module is None or not is_script_class(type(module))
+        self._latest: Summary | None = None
+        self._shapes: dict[Shapes, Shapes] = {}
+        self._is_stable, self._agreements = True, 0.0
+
+    def follow(self, state: object) -> None:
+        """Start again if the script has changed the model."""
+        if state is not self.state:
+            self.state, self._latest, self._shapes = state, None, {}
+
+    def observer(self) -> ValueReads | None:
+        """Return the mode in which the pass must run, if `Summary.is_foreseeable` is not known yet."""
+        return ValueReads() if self._is_stable and self._latest is None and not self._is_trusted else None
+
+    def learn(self, state: object, inputs: Shapes, summary: Summary) -> None:
+        """Take the output of a pass that has started in `state`."""
+        if state is not self.state:
+            return
+        if inputs in self._shapes:
+            self._agreements += 1 if self._shapes[inputs] == summary.shapes else -math.inf
+        elif len(self._shapes) == MAX_SHAPES:
+            del self._shapes[next(iter(self._shapes))]
+        self._shapes[inputs] = summary.shapes
+        self._is_stable &= summary.is_foreseeable and (self._latest or summary).form == summary.form
+        self._latest = summary
+
+    def predict(self, inputs: Shapes) -> tuple[Summary, Shapes | None] | None:
+        """Return an earlier output of the coming one's form, and that one's shapes if they are known too."""
+        if (latest := self._latest) is None or not self._is_stable:
+            return None
+        if self.has_large_gradients:
+            is_known = inputs in self._shapes and self._agreements >= MIN_AGREEMENTS
+            return (latest, self._shapes[inputs]) if is_known else None
+        # A list may have an item for each row, or for each position.
+        rows = {tuple(shape[:1] for shape in each) for each in self._shapes}
+        is_usual = len(self._shapes) > len(rows) and tuple(shape[:1] for shape in inputs) in rows
+        return (latest, None) if inputs in self._shapes or is_usual or isinstance(latest.skeleton, Tensor) else None
+
+
+def shapes_of(arguments: Any) -> Shapes:
+    return tuple(tuple(each.shape) for each in trees.dense_tensors(arguments))
+
+
+class Forecasts(dict[Hashable, Forecast]):
+    def of(self, kind: Hashable, module: nn.Module | None, state: object) -> Forecast:
+        """Return the forecast for a kind of call. Without a `module`, the caller promises a scalar loss."""
+        forecast = self.get(kind) or self.setdefault(kind, Forecast(module))
+        forecast.follow(state)
+        return forecast
+
+
+class Collector:
+    """Gives outputs a graph that only collects their gradients, and starts their passes when the script's has ended.
+
+    The outputs of one call can thus get their graphs at different times, as their shapes arrive.
+    """
+
+    def __init__(self) -> None:
+        self._calls = itertools.count()
+        self._collected: dict[int, dict[int, tuple[PassBackward, dict[int, Tensor]]]] = {}
+        """By the id of the script's backward pass and the number of the call."""
+
+    def for_call(self, backward: PassBackward, forecast: Forecast, way: str) -> Attach:
+        """`backward` gets the gradients by their outputs' indices, and whether the script keeps the graph."""
+        number = next(self._calls)
+
+        def collect(indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+            if (task := torch._C._current_graph_task_id()) not in self._collected:
+                self._collected[task], keeps_graph = {}, torch._C._autograd._get_current_graph_task_keep_graph()
+                torch.autograd.Variable._execution_engine.queue_callback(lambda: self._start(task, keeps_graph))
+            _, found = self._collected[task].setdefault(number, (backward, {}))
+            found.update({index: each for index, each in zip(indices, gradients, strict=True) if each is not None})
+            forecast.has_large_gradients |= any(each.ndim for each in found.values())
+            return []
+
+        return lambda makers, indices: attach(functools.partial(collect, indices), makers, (), way, is_repeatable=True)
+
+    def _start(self, task: int, keeps_graph: bool) -> None:
+        for _, (backward, gradients) in sorted(self._collected.pop(task).items()):
+            backward(gradients, keeps_graph)
+
+
+class Handover:
+    """Builds the script's output of one call on this machine.
+
+    Args:
+        source: The rank that computes the call.
+        attach: Gives the output's tensors their graph.
+    """
+
+    def __init__(self, deliveries: Deliveries, source: int, attach: Attach) -> None:
+        self._deliveries, self._source, self._attach = deliveries, source, attach
+        self._holder = deliveries.holder(source)
+
+    def build(self, summary: Summary, computed: Any = None) -> Any:
+        """Return the output that `summary` describes. The source passes the one that it has `computed`."""
+        own = trees.tensors(computed) if computed is not None else [None] * len(summary.tensors)
+        makers = {
+            i: functools.partial(self._make, *pair) for i, pair in enumerate(zip(summary.tensors, own, strict=True))
+        }
+        tensors = self._made(summary, makers)
+        return summary.filled([tensors[index] for index in makers])
+
+    def build_ahead(self, expected: Summary, shapes: Shapes | None, delivery: Delivery) -> Any:
+        """Return an output of the `expected` form, without waiting for the `delivery` of its summary."""
+        device, makers, unknown = self._deliveries.channel.device, {}, {}
+
+        def late(index: int) -> Tensor:
+            with torch.enable_grad(), torch.inference_mode(False):
+                make = functools.partial(self._make, delivery.result().tensors[index], None)
+                return self._made(expected, {index: make})[index]
+
+        def early(index: int, like: Tensor) -> Tensor:
+            if like.nbytes > EAGER_BYTES:
+                return self._make(Placeholder(like.shape, like.dtype), None)
+            return LazyTensor(Values(lambda: delivery.result().tensors[index], [delivery]), like, device)
+
+        for index, each in enumerate(expected.tensors):
+            if shapes is None and len(each.shape):
+                unknown[index] = UnknownShape.of(each.dtype, device, functools.partial(late, index))
+            else:
+                makers[index] = functools.partial(early, index, meta(shapes[index] if shapes else (), each.dtype))
+        tensors = self._made(expected, makers) | unknown
+        return expected.filled([tensors[index] for index in sorted(tensors)])
+
+    def _made(self, summary: Summary, makers: Mapping[int, Callable[[], Tensor]]) -> dict[int, Tensor]:
+        indices = [index for index in makers if summary.have_graphs[index]]
+        attached = dict(zip(indices, self._attach([makers[index] for index in indices], indices), strict=True))
+        return attached | {index: make() for index, make in makers.items() if index not in attached}
+
+    def _make(self, sent: Tensor | Placeholder, computed: Tensor | None) -> Tensor:
+        """Return a new tensor, which the script may change without affecting the backward pass."""
+        if isinstance(sent, Tensor):
+            return sent.detach().clone()
+        channel, own = self._deliveries.channel, None if computed is None else computed.detach()
+        values = self._deliveries.fetched(lambda: channel.broadcast(own, self._source), self._holder, own)
+        return LazyTensor(values, meta(sent.shape, sent.dtype), channel.device)
+
+
+def check_foreseen(expected: Summary, shapes: Shapes | None, found: Summary) -> Summary:
+    """Return `found`. Raises ModelError if a machine has continued with an output of another form."""
+    if found.form != expected.form or (shapes is not None and found.shapes != shapes):
+        raise ModelError(
+            f"the model's output has changed from {expected.form} to {found.form}, with the shapes {found.shapes}, "
+            "although its arguments and attributes have not, and another machine has continued with the earlier form",
+            "return the same keys and shapes for such batches, or count the calls in an attribute of the model",
+        )
+    return found
+
+
+def plain(gradient: Tensor) -> Tensor:
+    """Return the gradient of an output that this machine has computed."""
+    return gradient.held_here() if isinstance(gradient, LazyTensor) else gradient
+
+
+def differentiate(
+    roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None], keeps_graph: bool = False
+) -> None:
+    pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
+    torch.autograd.backward([root for root, _ in pairs], [plain(gradient) for _, gradient in pairs], keeps_graph)
 
 
 def attach(
-    backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any, way: str = "a pipeline"
+    backward: Backward,
+    makers: Sequence[Callable[[], Tensor]],
+    arguments: Any,
+    way: str = "a pipeline",
+    is_repeatable: bool = False,
 ) -> Sequence[Tensor]:
     """Return the tensors that `makers` create, with a graph that calls `backward` and continues into `arguments`."""
-    anchor = torch.empty(0, requires_grad=True, device="cpu")
-    return _SharedBackward.apply(backward, makers, way, anchor, *trees.differentiable(arguments)) if makers else ()
+    anchor, inputs = torch.empty(0, requires_grad=True, device="cpu"), trees.differentiable(arguments)
+    return _SharedBackward.apply(backward, makers, way, is_repeatable, anchor, *inputs) if makers else ()
+
+
+def second_backward_error(way: str) -> ScriptError:
+    what = f"{way} cannot run backward twice for one forward pass, even with retain_graph=True"
+    return ScriptError(what, "add the losses and call backward() once")
 
 
 class _SharedBackward(torch.autograd.Function):
-    """Represents all stages in the script's graph. `anchor` makes the outputs differentiable."""
+    """Represents all machines' work in the script's graph. `anchor` makes the outputs differentiable."""
 
     @staticmethod
-    def forward(ctx: Any, backward: Any, makers: Any, way: str, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
-        ctx.run_backward, ctx.way = backward, way
+    def forward(
+        ctx: Any, backward: Any, makers: Any, way: str, is_repeatable: bool, anchor: Tensor, *inputs: Tensor
+    ) -> tuple[Tensor, ...]:
+        ctx.run_backward, ctx.way, ctx.is_repeatable = backward, way, is_repeatable
         ctx.set_materialize_grads(False)
         return tuple(make() for make in makers)
 
@@ -179,8 +335,7 @@ class _SharedBackward(torch.autograd.Function):
         if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
             what = f"{ctx.way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
             raise ScriptError(what, f"call loss.backward(), or train without {ctx.way}")
-        if ctx.run_backward is None:
-            what = f"{ctx.way} cannot run backward twice for one forward pass, even with retain_graph=True"
-            raise ScriptError(what, "add the losses and call backward() once")
-        backward, ctx.run_backward = ctx.run_backward, None
-        return None, None, None, None, *backward(gradients)
+        if (backward := ctx.run_backward) is None:
+            raise second_backward_error(ctx.way)
+        ctx.run_backward = backward if ctx.is_repeatable else None
+        return None, None, None, None, None, *backward(gradients)

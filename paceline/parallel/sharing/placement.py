@@ -140,6 +140,9 @@ class Placement:
             return tuple(range(self.size))
         return self.sharers or (unit.rank,)
 
+    def is_replicated(self, name: str) -> bool:
+        return bool(self.sharers) or name not in self._named_owners
+
     def parameters(self, *, replicated: bool) -> dict[str, nn.Parameter]:
         """Return the replicated or the owned parameters. They are looked up by name, because FSDP replaces them."""
         owned = () if self.sharers else self._named_owners

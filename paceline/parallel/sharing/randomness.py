@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import torch
 import xxhash
@@ -19,7 +19,8 @@ _marks: list[int] = []
 
 
 def draw_seed() -> int:
-    return int(torch.randint(2**31, (), device="cpu"))
+    with torch._C.DisableTorchFunction():  # It is no part of the pass that a mode may be observing.
+        return int(torch.randint(2**31, (), device="cpu"))
 
 
 def fingerprint(device: torch.device) -> int:
@@ -93,3 +94,26 @@ def unit_stream(device: torch.device) -> Iterator[None]:
     seed_own_stream(seed, device)
     yield
     seed_torch(seed + 1, device)
+
+
+@contextlib.contextmanager
+def undone_draws(device: torch.device) -> Iterator[Callable[[], bool]]:
+    """Let a pass that only some ranks compute draw from the script's stream, and then rewind that.
+
+    Yields:
+        A function that tells afterwards whether the pass has drawn.
+    """
+    with torch_preserved(device):
+        if _marks:
+            seed_own_stream(draw_seed(), device)
+        before = after = fingerprint(device)
+        yield lambda: after != before
+        after = fingerprint(device)
+
+
+def skip_ahead(device: torch.device, *position: int) -> None:
+    """Move all ranks' streams past the numbers of a pass, without knowing how many it has drawn.
+
+    A seed has only 32 bits, so without the pass's `position` in the run, the streams would soon enter a cycle.
+    """
+    seed_torch(xxhash.xxh32_intdigest(repr((draw_seed(), *position)).encode()), device)

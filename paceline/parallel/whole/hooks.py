@@ -47,5 +47,9 @@ def postponed_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
                 hook(parameter)
 
 
+def has_script_hooks(parameters: Iterable[Tensor]) -> bool:
+    return any(_own(each._backward_hooks) or _own(each._post_accumulate_grad_hooks) for each in parameters)
+
+
 def _own(table: dict[int, Any] | None) -> list[ScriptHook]:
     return [hook for hook in (table or {}).values() if isinstance(hook, ScriptHook)]

@@ -104,6 +104,7 @@ class Binding:
     def assign(self, value: Tensor) -> None:
         """Carry out `parameter.data = value`. Earlier views keep the old values, as they do in one process."""
         if not self._is_view_of(self.values, value, ".data"):
+            self.shard.mesh.backlog.drain()
             old, self.values = self.values, SplitValues(self.shard.name, self.shard, self.shard.parameter)
             old.detach()
             WholeTensor(self.values).copy_(value.detach())
@@ -111,6 +112,7 @@ class Binding:
 
     @property
     def gradient(self) -> WholeGradient | None:
+        self.shard.mesh.backlog.settle()
         shard, own = self.shard, self.shard.parameter.grad
         is_on_all_ranks = len(shard.holders) == shard.mesh.size
         if self.has_gradient is None and not is_on_all_ranks:
@@ -121,12 +123,14 @@ class Binding:
             own = shard.parameter.grad = own.to_dense()
         if (known := self._gradient()) is None or known.source.tensor is not own:
             known = WholeGradient(SplitValues(f"the gradient of {shard.name}", copy.copy(shard), own))
-            known.binding, self._gradient = self, weakref.ref(known)
+            known.binding, self._gradient, known.source.is_gradient = self, weakref.ref(known), True
             known.source.on_write = functools.partial(setattr, self, "is_gradient_edited", True)
         return known
 
     @gradient.setter
     def gradient(self, value: Tensor | None) -> None:
+        (backlog := self.shard.mesh.backlog).settle()
+        backlog.is_accumulating = False
         known = self._gradient()
         source = None if known is None else known.source
         if value is not None and self._is_view_of(source, value, ".grad") and known is self.gradient:
@@ -219,6 +223,8 @@ class Binding:
             whole = torch._C.TensorBase.grad.__get__(handle)  # type: ignore[union-attr]
             torch._C.TensorBase.grad.__set__(handle, None)  # type: ignore[union-attr]
         shard, self.has_gradient = self.shard, True
+        if not shard.is_replicated:  # The stage's own terms come first, whenever it computes them.
+            shard.mesh.backlog.settle()
         if shard.region is None:
             return
         self._gradients.average_over_batch(shard.name, whole := whole.to_dense())
@@ -325,7 +331,9 @@ class WholeParameter(nn.Parameter):
         self.requires_grad_(value)
 
     def requires_grad_(self, requires_grad: bool = True) -> WholeParameter:
-        self.binding.shard.parameter.requires_grad_(requires_grad)
+        if (shard := self.binding.shard).parameter.requires_grad != requires_grad:
+            shard.mesh.backlog.drain()
+        shard.parameter.requires_grad_(requires_grad)
         with plainly():
             Tensor.requires_grad_(self, requires_grad)
         return self
@@ -387,7 +395,7 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
     shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
     for shard in shards.values():
         is_in_graph = shard.is_replicated or shard.mesh.parallel.tensor == shard.mesh.size
-        is_divided = isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1
+        is_divided = isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1 and not shard.mesh.may_differentiate()
         if not is_in_graph or is_divided or (options.get("create_graph") and not shard.is_replicated):
             what = f"torch.autograd.grad() cannot differentiate a split model with respect to {shard.name}"
             raise ModelError(what, "call backward() and read .grad; second derivatives need an unsplit model")

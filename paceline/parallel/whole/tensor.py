@@ -52,6 +52,9 @@ class WholeTensor(Tensor):
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         kwargs = kwargs or {}
+        for each in tree_leaves((args, kwargs)):
+            if isinstance(each, WholeTensor) and each.source.is_gradient:
+                each.source.layout.mesh.backlog.settle()
         if torch.is_inference_mode_enabled() and (result := func.decompose(*args, **kwargs)) is not NotImplemented:
             return result
         return _dispatch(func, args, kwargs)
@@ -158,6 +161,7 @@ def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     written = tree_leaves([given.get(each.name) for each in func._schema.arguments if each.is_write])
     targets = [each for each in written if isinstance(each, WholeTensor)]
     for target in targets:
+        target.source.layout.mesh.backlog.drain()
         operands = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor | int | float | complex)]
         target.source.check_same_operands([each for each in operands if not isinstance(each, WholeTensor)])
     if (

@@ -30,6 +30,7 @@ class SplitValues:
     def __init__(self, name: str, layout: TensorShard, tensor: Tensor | None) -> None:
         self.name, self.layout, self.tensor = name, layout, tensor
         self.on_write: Callable[[], None] = lambda: None
+        self.is_gradient = False
 
     @property
     def local(self) -> Tensor | None:

@@ -115,12 +115,16 @@ class SplitInFlightBatches(InFlightBatches):
 
     def write_own_logs(self) -> None:
         """Write the queued calls without the other ranks, one of which has failed."""
-        write_means(self._log, [self._logged])
+        write_means(
+            self._log, [[call for call in self._logged if all(isinstance(x, float) for x in call.values.values())]]
+        )
         self._logged = []
 
     def pool(self, place: str, extra: Any = None) -> list[Any]:
         """Share the observations, and return each rank's `extra`. Raises ScriptError if a rank is at another place."""
+        self._mesh.backlog.settle()
         for call in self._logged:
+            call.read()
             call.weight = self.rank_weight.current if call.weight is None else call.weight
         is_pipeline = self._has_micro_batches  # Parameters get a gradient from each of them.
         gradients = [
@@ -155,8 +159,26 @@ class SplitInFlightBatches(InFlightBatches):
         super().add_weight(sum(weights[rank] or 0.0 for rank in self._readers))
 
     def after_batch(self) -> None:
-        if self.steps == self._steps_at_batch:  # otherwise the step has pooled
+        if self.steps != self._steps_at_batch:  # The step has pooled.
+            return
+        if self._mesh.backlog.is_accumulating:
+            self._count_alone()
+        else:
             self.pool("the next batch, without an optimizer step")
+
+    def _count_alone(self) -> None:
+        """Count the backward passes without asking the other machines, which would have to finish them first.
+
+        They all run the same script on the same batch. The step corrects a pass that has not reached an optimizer.
+        """
+        self._add_stated([self._stated])
+        if self._stated_examples is not None:
+            super().add_examples(self._stated_examples)
+        for tracker in self._trackers:
+            tracker.adopt([GradientStatus(len(self.model_calls.passes), exist=True)])
+        self._stated = self._stated_examples = None
+        self.model_calls.passes.clear()
+        self._poll_gradients()
 
     def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
         mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
@@ -164,7 +186,11 @@ class SplitInFlightBatches(InFlightBatches):
         size = 0 if examples == 0 else self.size_of(batch, examples)
         own = [size, order_digest, *hashes]
         is_settled = not (self.model_calls.passes or any(each.reached for each in self._batches))
-        if isinstance(mesh, LinkMesh) and is_settled:  # The next pooling is soon enough for the observations.
+        if mesh.backlog.is_accumulating:
+            self._count_alone()
+        if isinstance(mesh, LinkMesh) and (
+            is_settled or mesh.backlog.is_accumulating
+        ):  # The next pooling is soon enough for the observations.
             if not is_shared:
                 return self._add_pooled(batch, [size], grant)
             offer = same_inputs.offer(batch) if mesh.is_leader else None
@@ -172,7 +198,8 @@ class SplitInFlightBatches(InFlightBatches):
             if offer is not None:
                 batch = same_inputs.adopt(offer, batch, own[2] != first[2], own[3] != first[3])
                 return self._add_pooled(batch, [first[0]], grant)
-        sizes, orders, batches, rngs = zip(*self.pool("the next batch", own), strict=True)
+        share = mesh.all_gather if mesh.backlog.is_accumulating else self.pool
+        sizes, orders, batches, rngs = zip(*share("the next batch", own), strict=True)
         if len({orders[rank] for rank in self._readers}) > 1:
             raise DataError(
                 "the fsdp ranks of a worker share a loader, but its data or order differs between them",

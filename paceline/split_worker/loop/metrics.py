@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from msgspec import Struct
+from torch import Tensor
 
 from paceline.artifacts.events.event_log import EventLog
+from paceline.parallel.sharing.lazy_tensor import LazyTensor
 
 
 class LogCall(Struct, array_like=True):
@@ -15,8 +18,19 @@ class LogCall(Struct, array_like=True):
 
     step: int
     epoch: int
-    values: dict[str, float]
+    values: dict[str, Any]
     weight: float | None = None
+
+    def read(self) -> None:
+        """Turn the values into numbers, which may wait for another machine."""
+        self.values = {name: float(value) for name, value in self.values.items()}
+
+
+def number_or_later(value: Any) -> float | Tensor:
+    """Return a float, or a copy of a loss that another machine has yet to send."""
+    if isinstance(value, LazyTensor) and value.is_pending and not value.elements.is_fetched and value.numel() == 1:
+        return value.detach().clone()
+    return float(value.detach() if isinstance(value, Tensor) else value)
 
 
 def write_means(log: EventLog, calls_by_rank: Iterable[Sequence[LogCall]]) -> None:

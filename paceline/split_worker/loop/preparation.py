@@ -110,6 +110,8 @@ class SplitPreparation(Preparation):
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         split.averaging_buffers = stepper.buffer_check.averaging
         exchange.attach(split)
+        if split.shared is not None:
+            split.shared.steps = lambda: stepper.count
         if (adaptive := split.adaptive) is not None and adaptive.chooser is not None:
             adaptive.is_representative = self._is_in_loop
             adaptive.chooser.on_event = functools.partial(context.log.write, "arrangement", is_joined=job.is_open)

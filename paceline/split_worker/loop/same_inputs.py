@@ -19,6 +19,7 @@ from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing.common_draws import drawing_alike
+from paceline.parallel.sharing.lazy_tensor import UnknownShape
 from paceline.split_worker.loop import input_differences
 from paceline.split_worker.loop.input_differences import SEED_FIX, Inputs
 from paceline.train import rng_state
@@ -148,7 +149,7 @@ class ModelCalls:
 
     def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
         for tensor in trees.dense_tensors(output):
-            if tensor.grad_fn is not None:
+            if not isinstance(tensor, UnknownShape) and tensor.grad_fn is not None:
                 tensor.register_hook(self._on_gradient)
 
     @contextlib.contextmanager

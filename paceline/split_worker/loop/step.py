@@ -5,13 +5,17 @@ from __future__ import annotations
 import dataclasses
 import socket
 import time
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
+
+from torch import Tensor
 
 from paceline.artifacts.events.event_types import StageBlocks
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.exchange.interfaces import Contribution
 from paceline.parallel.pipeline import Pipeline, Span
 from paceline.parallel.split_model import SplitModel
+from paceline.parallel.turns.passes import size_of
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.agreement import ReplicatedTensors, compare_random_states
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
@@ -94,6 +98,22 @@ class SplitStepper(Stepper):
             whole.forget_gradients()
         if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
             adaptive.after_step(times)
+
+    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
+        if self._context.model is not None and self.split.shared is not None:
+            self.split.shared.gradients.expected_passes = count
+            if self.split.adaptive is not None:
+                self.split.adaptive.expect_passes(count, list(map(size_of, batches)))
+
+    def library_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
+        if self._context.model is None or self.split.adaptive is None:
+            return function(batch)
+        with self._in_flight.model_calls.as_one_pass(batch):
+            return self.split.adaptive.library_loss(function, batch)
+
+    @property
+    def has_deferred_gradients(self) -> bool:
+        return self._context.model is not None and self.split.mesh.backlog.is_accumulating
 
     def _compare_random_states(self, hashes: dict[str, str]) -> None:
         """The ranks compare their own at the next step."""

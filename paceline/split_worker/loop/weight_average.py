@@ -47,6 +47,7 @@ class SplitWeightAverage(WeightAverage):
 
     def _current(self) -> dict[str, Tensor]:
         self._split.whole.check_closed("using the weight average")
+        self._split.mesh.backlog.drain()
         self._follow(False)
         return {name: shard.value for name, shard in self._shards.items() if shard.is_held}
 

@@ -22,7 +22,7 @@ from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.divergence import DivergenceWatchdog
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
-from paceline.split_worker.loop.metrics import LogCall
+from paceline.split_worker.loop.metrics import LogCall, number_or_later
 from paceline.split_worker.loop.preparation import SplitPreparation
 from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.loop.step import SplitStepper
@@ -68,9 +68,9 @@ class SplitWorker(Worker):
         return SplitPreparation(self._context, self._stepper, things, shard, per_rank, self._mesh)
 
     def _backward(self, loss: BatchLoss) -> Tensor:
-        if self._context.model is not None and (pipeline := self._stepper.split.pipeline) is not None:
+        if self._context.model is not None and (shared := self._stepper.split.shared) is not None:
             with self._in_flight.model_calls.as_one_pass(loss.batch):
-                run = functools.partial(pipeline.backward, loss.loss_fn, loss.batch, loss.count)
+                run = functools.partial(shared.backward, loss.loss_fn, loss.batch, loss.count)
                 loss.scale(torch.zeros((), device=self._mesh.device))  # starts a GradScaler on stages without a loss
                 if self._stepper.scaler is None or object_registry.has_active_scaler():
                     return run(loss.scale)
@@ -116,8 +116,10 @@ class SplitWorker(Worker):
         self._mesh.check_in("worker.evaluate()")
         return super()._evaluating()
 
-    def _write_log(self, step: int, epoch: int, values: dict[str, float]) -> None:
-        self._in_flight.log(LogCall(step, epoch, values))
+    def log(self, **values: Any) -> None:
+        if not self._context.state.is_replaying:
+            kept = {key: number_or_later(value) for key, value in values.items()}
+            self._in_flight.log(LogCall(self._stepper.count, max(self._context.epoch, 0), kept))
 
     def stop(self) -> None:
         super().stop()

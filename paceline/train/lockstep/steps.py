@@ -125,6 +125,8 @@ class Lockstep(Peers):
     @property
     def is_between_steps(self) -> bool:
         """Whether no accumulated gradients wait for a step."""
+        if self.loop.has_deferred_gradients:
+            return False
         groups = [group for index in self._detector.unstepped for group in self._optimizers[index].param_groups]
         return all(parameter.grad is None for group in groups for parameter in group["params"])
 
@@ -234,7 +236,9 @@ class Lockstep(Peers):
         may_accumulate = self._detector.may_accumulate if accumulation is None else accumulation > 1
         previous, self._ungathered_weight = self._ungathered_weight, None
         is_real = self.batch.examples > 0
-        count = self._stated if self._stated is not None else count_targets(loss)
+        # Nothing is averaged with the one worker of several machines, and another of them may still compute the count.
+        needs_count = not self.worker.job.is_pooled
+        count = self._stated if self._stated is not None or not needs_count else count_targets(loss)
         self._stated = None
         if count is None and window_tokens is not None:
             factor, weight = float(is_real), window_tokens / (accumulation or 1)

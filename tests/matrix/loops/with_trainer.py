@@ -37,7 +37,7 @@ class Hooks(TrainerCallback):
 
 
 def train(worker):
-    run = Script(worker)
+    run = Script(worker, accumulates_batches=True)
 
     class ScriptTrainer(Trainer):
         def get_train_dataloader(self):
@@ -55,6 +55,7 @@ def train(worker):
         str(run.folder / "out"),
         num_train_epochs=EPOCHS,
         per_device_train_batch_size=run.batch_size,
+        gradient_accumulation_steps=run.passes,
         max_grad_norm=0,
         save_strategy="no",
         use_cpu=run.device.type == "cpu",

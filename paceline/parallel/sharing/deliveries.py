@@ -1,0 +1,129 @@
+"""Messages that one machine sends to all others as soon as it can, and that they read only when they need them."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict, deque
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor
+
+from paceline.costs.units import Bytes
+from paceline.errors import ScriptError
+from paceline.log import notice
+from paceline.parallel.sharing.lazy_tensor import Holder, Values
+from paceline.parallel.sharing.messages import LinkChannel
+
+EAGER_BYTES = 64 << 10
+"""An output of up to this size is sent without being asked for."""
+
+NOTICE_BYTES = 1 << 20
+
+TOPIC = "deliveries"
+
+
+class Delivery:
+    """One message. `on_arrival` turns it into the result."""
+
+    def __init__(self, receive_next: Callable[[], None], on_arrival: Callable[[Any], Any]) -> None:
+        self.has_arrived = False
+        self._receive_next, self._on_arrival = receive_next, on_arrival
+        self._result: Any = None
+
+    def result(self) -> Any:
+        while not self.has_arrived:
+            self._receive_next()
+        return self._result
+
+    def accept(self, message: Any) -> None:
+        self.has_arrived, on_arrival = True, self._on_arrival
+        del self._on_arrival
+        self._result = on_arrival(message)
+
+
+class Deliveries:
+    """For each `send` of one machine, all others call `expect`, in the same order.
+
+    Attributes:
+        fetched_bytes: The large outputs of the model that the script has read.
+        waits: How often the script has needed a message before it went on to the next pass.
+    """
+
+    def __init__(self, channel: LinkChannel) -> None:
+        self.channel, self.fetched_bytes, self.waits = channel, 0, 0
+        self._expected = defaultdict[int, deque[Delivery]](deque)
+        self._holders: dict[tuple[int, ...], Holder] = {}
+        self._latest: Delivery | None = None
+        self._has_warned = False
+
+    def send(self, message: Any) -> None:
+        self.channel.broadcast(message, self.channel.rank, TOPIC)
+
+    def expect(self, source: int, on_arrival: Callable[[Any], Any] = lambda message: message) -> Delivery:
+        self._latest = Delivery(functools.partial(self._wait_for, source), on_arrival)
+        self._expected[source].append(self._latest)
+        return self._latest
+
+    def receive_all(self) -> None:
+        for source, expected in self._expected.items():
+            while expected:
+                self._receive(source)
+
+    def _wait_for(self, source: int) -> None:
+        self.waits += self._expected[source][0] is self._latest
+        self._receive(source)
+
+    def _receive(self, source: int) -> None:
+        message = self.channel.receive(source, TOPIC)
+        self._expected[source].popleft().accept(message)
+
+    def holder(self, rank: int) -> Holder:
+        key = rank, *self.channel.mesh.machines
+        return self._holders.setdefault(key, _Holder(self, rank))
+
+    def fetched(self, collect: Callable[[], Tensor], holder: Holder | None = None, own: Tensor | None = None) -> Values:
+        """Return values that all machines `collect` together, when the script first uses them."""
+        mesh, machines = self.channel.mesh, list(self.channel.mesh.machines)
+
+        @functools.cache
+        def fetch() -> Tensor:
+            if mesh.machines != machines:
+                _left()
+            mesh.check_in("reading an output of the model")
+            values = collect()
+            self.fetched_bytes += values.nbytes
+            if values.nbytes >= NOTICE_BYTES and not self._has_warned:
+                self._has_warned = True
+                notice(
+                    f"the script reads a model output of shape {tuple(values.shape)}, which sends "
+                    f"{Bytes(values.nbytes)} to every other machine each time. To avoid that, let the model return the "
+                    "loss or the metric, as with labels=..., or call worker.backward(loss_fn, batch)"
+                )
+            return values
+
+        return Values(fetch, is_fetched=True, holder=holder, own=own)
+
+
+class _Holder:
+    def __init__(self, deliveries: Deliveries, rank: int) -> None:
+        self.rank, self.is_here = rank, rank == deliveries.channel.rank
+        self._deliveries = deliveries
+        self._machines = list(deliveries.channel.mesh.machines)
+
+    def share(self, like: Tensor, own: Tensor | None) -> Values:
+        deliveries, channel = self._deliveries, self._deliveries.channel
+        if channel.mesh.machines != self._machines:  # Some have left, and the values exist if the holder has stayed.
+            return Values(lambda: own) if own is not None else deliveries.fetched(_left)
+        if like.nbytes > EAGER_BYTES:
+            return deliveries.fetched(lambda: channel.broadcast(own, self.rank), self, own)
+        if own is not None:
+            deliveries.send(own)
+            return Values(lambda: own)
+        delivery = deliveries.expect(self.rank)
+        return Values(delivery.result, [delivery])
+
+
+def _left() -> Tensor:
+    what = "the script reads the model's output of an earlier step, which was on a machine that is idle now"
+    raise ScriptError(what, "read it before the next step")

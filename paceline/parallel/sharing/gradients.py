@@ -1,0 +1,314 @@
+"""Keep track of the backward passes of a step, and complete the gradients when something first needs them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
+
+from paceline.errors import ModelError, PacelineError
+from paceline.parallel.mesh import Backlog
+from paceline.parallel.sharing import gradient_sums
+from paceline.parallel.sharing.dataflow import outside_use_error
+from paceline.parallel.sharing.gradient_sums import LinkSum
+from paceline.parallel.sharing.messages import Channel, LinkChannel
+from paceline.parallel.sharing.placement import Placement
+from paceline.parallel.sharing.snapshots import Snapshot
+from paceline.parallel.whole.hooks import has_script_hooks, postponed_hooks
+from paceline.parallel.whole.scope import using_shards
+
+
+class BackwardQueue:
+    """The backward passes that one way has queued on this rank. This base class has none."""
+
+    def __len__(self) -> int:
+        """Return the number of passes that are unfinished."""
+        return 0
+
+    def work(self) -> bool:
+        """Run one task if any is ready, and return whether that was so."""
+        return False
+
+    def end_passes(self) -> None:
+        """After the last pass, add up what the tasks have kept apart."""
+
+    def end_gradients(self) -> None:
+        """Finish the gradients that no other rank needs. Those that it does are travelling meanwhile."""
+
+    def discard(self) -> None:
+        """Drop everything after a failure."""
+
+    def before_gradient(self, weight: Tensor) -> None:
+        """Prepare for autograd's own term of a weight that only this rank holds."""
+
+
+class SharedGradients(Backlog):
+    """The terms that one rank computes for all are collected apart. A gradient that each computes stays in `.grad`.
+
+    Attributes:
+        after_backward: Functions that every rank calls when the script's backward pass has ended.
+        may_wait: Whether `backward()` may return before its gradients are complete.
+        expected_passes: The backward passes between two sums. It is a guess, on which only the speed depends.
+        passes: The backward passes since the last sum.
+        sums: The number of sums so far.
+        model_s: The time spent in `timed`, without waits.
+    """
+
+    def __init__(self, placement: Placement, channel: Channel) -> None:
+        self.after_backward: list[Callable[[], None]] = []
+        self.queue, self.may_wait = BackwardQueue(), False
+        self.expected_passes, self.passes, self.sums, self.model_s = 1, 0, 0, 0.0
+        self._placement, self._channel = placement, channel
+        self._sum = gradient_sums.new_sum(channel, "gradients")
+        self._guarded = WeakIdKeyDictionary()
+        self._parameters: list[nn.Parameter] = []
+        self._replicated: list[int] = []
+        self._common: set[str] = set()
+        """The parameters with a gradient that every rank has computed for itself."""
+        self._has_common_gradients = self._is_computing = self._is_paused = self._is_timed = False
+        self._awaited_task = -1
+        self._dispatch_keys = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
+        """Those of ordinary code. A wait may lie inside a tensor's operation, where autograd is turned off."""
+
+    # The script's passes ----------------------------------------------------------------------------------------------
+
+    def before_forward(self) -> None:
+        """Find the parameters, if this pass is the first since a sum, and guard the trained ones."""
+        for name, parameter in ({} if self.passes else self._find_parameters()).items():
+            if parameter.requires_grad and parameter not in self._guarded and self._channel.mesh.size > 1:
+                self._guarded[parameter] = parameter.register_hook(functools.partial(self._on_gradient, name))
+
+    def _find_parameters(self) -> dict[str, nn.Parameter]:
+        named = dict(self._placement.model.named_parameters())
+        self._parameters = list(named.values())
+        self._replicated = [index for index, name in enumerate(named) if self._placement.is_replicated(name)]
+        return named
+
+    def leave_alone(self) -> None:
+        """Let gradients arise as in one process, because the other ranks have left."""
+        self.may_wait = False
+        for handle in list(self._guarded.values()):
+            handle.remove()
+
+    @property
+    def replicated(self) -> dict[int, Tensor]:
+        """The trained parameters that several ranks hold, by their index in the model."""
+        return {index: each for index in self._replicated if (each := self._parameters[index]).requires_grad}
+
+    @property
+    def can_wait(self) -> bool:
+        """The script's gradient hooks must see each pass's whole gradient, on every rank."""
+        return self.may_wait and not has_script_hooks(self._parameters)
+
+    @property
+    def passes_left(self) -> int:
+        """The passes that are expected after the latest one. It is negative if there have been more."""
+        return self.expected_passes - self.passes
+
+    @contextlib.contextmanager
+    def backward_pass(
+        self, inputs: Sequence[Tensor] = (), has_common_gradients: bool = False, sends_early: bool = False
+    ) -> Iterator[bool]:
+        """Surround each rank's part of the script's backward pass, and yield whether its work may stay in the queue.
+
+        Args:
+            inputs: The leaves outside the model that need their whole gradient when the block ends.
+            has_common_gradients: Whether each rank also computes gradients of replicated parameters by itself.
+            sends_early: Whether gradients that are summed at once may be sent as they arise.
+        """
+        self._has_common_gradients |= has_common_gradients
+        is_deferred = self.can_wait and not inputs
+        with using_shards(), self._discarding_on_error():
+            if is_deferred:
+                self._sum.include(self.replicated)
+                self.passes, self.is_accumulating = self.passes + 1, True
+                yield self.passes_left != 0
+                if not self.passes_left:
+                    self.drain()
+            else:
+                self.settle()
+                with self._summed(inputs, sends_early):
+                    yield False
+        self._await_end_of_backward()
+
+    @contextlib.contextmanager
+    def computing(self, is_last: bool = False) -> Iterator[None]:
+        """Surround backward work whose gradients only this rank has. `is_last` sends them as they arise."""
+        if self._is_computing:
+            yield
+            return
+        self._is_computing = True
+        try:
+            with self.timed(), using_shards(), self._sum.collecting(self.replicated, is_last):
+                yield
+        finally:
+            self._is_computing = False
+
+    @contextlib.contextmanager
+    def discarded(self) -> Iterator[None]:
+        """Surround a backward pass that this rank repeats only for its other effects."""
+        was_computing, self._is_computing = self._is_computing, True
+        try:
+            with using_shards(), gradient_sums.GradientSum(self._channel).collecting(self.replicated):
+                yield
+        finally:
+            self._is_computing = was_computing
+
+    @contextlib.contextmanager
+    def queued_task(self, number: int, snapshot: Snapshot | None, is_last: bool = False) -> Iterator[None]:
+        """Surround a task of pass `number`. With a `snapshot`, it has been queued, and may run in any wait."""
+        if snapshot is None:
+            with self.computing(is_last):
+                yield
+            return
+        try:
+            with (
+                torch.inference_mode(False),
+                torch._C._ForceDispatchKeyGuard(*self._dispatch_keys),
+                using_shards(),
+                snapshot.replayed(),
+                self.computing(is_last),
+            ):
+                yield
+        except Exception as error:
+            self._discard()
+            place = f"the backward pass of pass {number} of this step, which backward() had queued"
+            if isinstance(error, PacelineError):
+                raise type(error)(f"{error.what}, in {place}", error.fix) from error
+            fix = "correct that pass; with --workers 1, backward() itself raises the error"
+            raise ModelError(f"{type(error).__name__} in {place}: {error}", fix) from error
+
+    @contextlib.contextmanager
+    def _summed(self, inputs: Sequence[Tensor], sends_early: bool) -> Iterator[None]:
+        """Run a whole backward pass now, and sum its gradients."""
+        mesh, of_inputs = self._channel.mesh, gradient_sums.new_sum(self._channel, "gradients of inputs")
+        is_unsharded = mesh.size == mesh.parallel.pipeline
+        self._find_parameters()  # FSDP may have replaced them since the forward pass.
+        with postponed_hooks(self._parameters if is_unsharded else ()):
+            with of_inputs.collecting(dict(enumerate(inputs))), self.computing(sends_early):
+                yield
+                self._drain()
+                self.queue.end_passes()
+            self._add_up()
+            of_inputs.finish()
+
+    # The backlog ------------------------------------------------------------------------------------------------------
+
+    def work(self) -> bool:
+        if self._is_paused:
+            return False
+        if self.queue.work():
+            return True
+        if self._is_computing or not (
+            self.passes and isinstance(self._sum, LinkSum) and self._sum.is_awaited(self.passes)
+        ):
+            return False
+        self.settle()
+        return True
+
+    def drain(self) -> None:
+        if not self._is_computing:
+            self._drain()
+
+    def _drain(self) -> None:
+        if len(self.queue):
+            assert isinstance(self._channel, LinkChannel)
+            self._channel.mesh.wait(lambda: not len(self.queue))
+
+    def settle(self) -> None:
+        if not self.passes or self._is_computing:
+            return
+        passes, self.passes = self.passes, 0
+        self.expected_passes = passes
+        with self._discarding_on_error(), using_shards(), torch.inference_mode(False), torch.no_grad():
+            self._drain()
+            with self._sum.adding(self.replicated):
+                self.queue.end_passes()
+            self._add_up(passes)
+
+    def _add_up(self, passes: int = 0) -> None:
+        def meanwhile() -> None:
+            with self.timed():
+                self.queue.end_gradients()
+
+        self.sums += 1
+        self._sum.finish(passes, meanwhile)
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keep the backlog out of the waits of a trial, which restores the gradients afterwards."""
+        self.drain()
+        was_paused, self._is_paused = self._is_paused, True
+        try:
+            yield
+        finally:
+            self._is_paused = was_paused
+
+    @using_shards()
+    def finish(self) -> None:
+        """Complete the gradients, and make them bitwise identical on all ranks. A second call does nothing."""
+        self.settle()
+        placement, names, self._common = self._placement, self._common, set()
+        has_common, self._has_common_gradients = self._has_common_gradients, False
+        self.is_accumulating = False
+        if has_common and self._channel.mesh.parallel.pipeline > 1:
+            parameters = placement.parameters(replicated=True).items()
+            own = [each for name, each in parameters if each.requires_grad and (name in names or not placement.sharers)]
+            gradient_sums.copy_from_first_rank(own, self._channel)
+
+    @contextlib.contextmanager
+    def _discarding_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            self._discard()
+            raise
+
+    def _discard(self) -> None:
+        self.passes = 0
+        self.queue.discard()
+        self._sum.discard()
+
+    @contextlib.contextmanager
+    def timed(self, counts: bool = True) -> Iterator[None]:
+        """Count a block as time in the model, apart from its waits."""
+        if self._is_timed or not counts or not isinstance(self._channel, LinkChannel):
+            yield
+            return
+        mesh, self._is_timed = self._channel.mesh, True
+        began_s, waited_s = time.perf_counter(), mesh.waited_s
+        try:
+            yield
+        finally:
+            self._is_timed = False
+            self.model_s += time.perf_counter() - began_s - (mesh.waited_s - waited_s)
+
+    # Gradients from elsewhere -----------------------------------------------------------------------------------------
+
+    def _on_gradient(self, name: str, gradient: Tensor | None) -> None:
+        """Reject a gradient that bypasses its unit's stage, because it comes from a loss that differs by rank."""
+        holders = self._placement.holders(name)
+        if self._channel.rank not in holders or (len(holders) == 1 and not self._is_computing):
+            raise outside_use_error(name)
+        if not self._is_computing:
+            self._common.add(name)
+            self._has_common_gradients = True
+            self._await_end_of_backward()
+        elif gradient is not None and len(holders) == 1 and gradient.ndim == 2:
+            self.queue.before_gradient(self._placement.model.get_parameter(name))
+
+    def _await_end_of_backward(self) -> None:
+        if (task := torch._C._current_graph_task_id()) == -1:
+            self._end_backward()
+        elif task != self._awaited_task:
+            self._awaited_task = task
+            torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
+
+    def _end_backward(self) -> None:
+        for callback in self.after_backward:
+            callback()

@@ -1,0 +1,175 @@
+"""The model that a worker's ranks share, and the interface of a way to compute its calls."""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.config.parallel import Parallel
+from paceline.model import trees
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.sharing import huggingface, micro_batches, randomness
+from paceline.parallel.sharing.deliveries import Deliveries
+from paceline.parallel.sharing.gradients import SharedGradients
+from paceline.parallel.sharing.interception import Interceptor, Resumable, Steps
+from paceline.parallel.sharing.messages import Channel, LinkChannel
+from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.outputs import Collector, Forecasts
+from paceline.parallel.sharing.placement import Placement
+from paceline.parallel.sharing.snapshots import Snapshots
+from paceline.parallel.spare_weights import SpareWeights
+from paceline.parallel.whole.scope import using_shards
+
+Scale = Callable[[Tensor], Tensor]
+
+
+class Call:
+    """The script's call of a module. `work` has a detached copy of its arguments."""
+
+    def __init__(self, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> None:
+        self.module, self.forward, self.arguments = module, forward, (args, kwargs)
+        self.is_recomputation = torch._C._current_graph_task_id() != -1
+        self.is_training = torch.is_grad_enabled() and not self.is_recomputation
+        self.has_cache = bool(huggingface.find_caches(self.arguments))
+        self.fills_cache = self.has_cache or bool(kwargs.get("use_cache") and not self.is_training)
+        self.work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach(self.arguments))
+
+
+class WayRunner(ABC):
+    """Computes the script's calls in one way. All ranks make each call together, with the same inputs."""
+
+    def check(self, work: Workload, caller: object) -> None:  # noqa: B027
+        """Raise ModelError unless this way keeps the result of a training pass. Each kind of call is tried once."""
+
+    @abstractmethod
+    def forward(self, call: Call) -> Any:
+        """Return the call's output on every rank, or a `Resumable` that leads to it."""
+
+    @abstractmethod
+    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+        """Accumulate the gradient of the mean loss that `work` computes. Return that loss, detached and unscaled."""
+
+
+class SharedModel:
+    """What all ways need. Call `route_to`, after a way has assigned the units.
+
+    Args:
+        model: The model, with the same weights on all ranks.
+        blocks: The modules that a pipeline may divide into stages, in the order of their calls.
+        uses_int8: Whether joined machines quantize a pipeline's activations and their gradients.
+        starts_whole: Whether all ranks keep the whole model for now.
+
+    Attributes:
+        spares: This rank's copies of the initial weights that other ranks hold.
+        open_passes: The passes whose backward pass may still need the other ranks.
+        steps: Returns the number of the script's steps, which a resumed run continues.
+        micro_batches_run: Varies the seeds of passes that were not seen to draw.
+    """
+
+    deliveries: Deliveries
+    """Only joined machines have them."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        blocks: Sequence[nn.Module],
+        mesh: RankMesh,
+        parallel: Parallel,
+        uses_int8: bool = False,
+        starts_whole: bool = False,
+    ) -> None:
+        self.model, self.mesh, self.spares = model, mesh, SpareWeights(mesh)
+        self.channel = LinkChannel(mesh, uses_int8) if isinstance(mesh, LinkMesh) else Channel(mesh)
+        self.placement = Placement(model, blocks, parallel, self.spares, isinstance(mesh, LinkMesh))
+        self.placement.sharers = self.placement.stage_ranks if starts_whole else ()
+        self.interceptor = Interceptor(model, self.placement.units.values(), starts_whole)
+        self.gradients = mesh.backlog = SharedGradients(self.placement, self.channel)
+        self.snapshots, self.forecasts, self.collector = Snapshots(), Forecasts(), Collector()
+        self.open_passes: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.steps: Callable[[], int] = lambda: 0
+        self.micro_batches_run = 0
+        if isinstance(self.channel, LinkChannel):
+            self.deliveries = Deliveries(self.channel)
+
+    def route_to(self, runner: WayRunner) -> None:
+        """Let `runner` handle all further calls."""
+
+        @using_shards()
+        def enter(module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
+            return runner.forward(Call(module, forward, args, kwargs))
+
+        self.runner, self.interceptor.enter = runner, torch.compiler.disable(enter)
+
+    @using_shards()
+    def backward(
+        self,
+        loss_fn: Callable[[Any], Tensor],
+        batch: Any,
+        weight: Callable[[Any], Any] | None = None,
+        scale: Scale | None = None,
+    ) -> Tensor:
+        """Accumulate the gradient of the batch's mean loss, as `worker.backward` does.
+
+        Args:
+            loss_fn: Returns a micro-batch's mean loss. In a pipeline, only the last stage runs it to its end.
+            batch: Tensors with one row per example, alone or in nested containers.
+            weight: Counts the terms of a micro-batch's mean. The default counts rows.
+            scale: Multiplies a loss by a constant before it is differentiated.
+
+        Returns:
+            The weighted mean of the losses, detached, unscaled and equal on all ranks.
+
+        Raises:
+            ModelError: The model cannot be split in this way, or the loss is not such a mean.
+            ScriptError: `loss_fn` does not call the model, or a weight is invalid.
+        """
+        work = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight)
+        loss = self.runner.backward(work, caller_of(loss_fn), scale or (lambda loss: loss))
+        micro_batches.continue_backward(batch, work.batch)
+        return loss
+
+    def finish_gradients(self) -> None:
+        """Make the gradients complete, and bitwise identical on all their holders. A second call does nothing."""
+        self.gradients.finish()
+        if isinstance(self.channel, LinkChannel):
+            self.deliveries.receive_all()
+
+    def kind(self, work: Workload, caller: object) -> Hashable:
+        """Identify the calls that take the same path through the model."""
+        modes = bytes([torch.is_grad_enabled(), *(module.training for module in self.model.modules())])
+        return caller, micro_batches.signature(work.batch), modes, huggingface.configured_outputs(self.model)
+
+    def whole(self, call: Call) -> Resumable:
+        """Compute a call on every rank, as one process does."""
+
+        def steps() -> Steps:
+            self.gradients.drain()
+            with (
+                using_shards(),
+                self.gradients.timed(call.is_training),
+                self.interceptor.computing(),
+                randomness.kept_in_step(self.mesh.device),
+            ):
+                return (yield call.arguments)
+
+        return Resumable(steps(), call.forward)
+
+    def whole_backward(self, work: Workload, scale: Scale) -> Tensor:
+        """Like `whole`, for `WayRunner.backward`."""
+        self.gradients.drain()
+        with self.gradients.timed(), self.interceptor.computing(), randomness.kept_in_step(self.mesh.device):
+            torch.autograd.backward(scale(loss := work.function(work.batch)))
+        return loss.detach()
+
+
+def caller_of(loss_fn: Callable[..., Any]) -> object:
+    """Identify a loss function, even if the script creates it anew for each batch."""
+    function = loss_fn.func if isinstance(loss_fn, functools.partial) else loss_fn
+    return getattr(function, "__code__", type(function))

@@ -1,0 +1,136 @@
+"""Notice what a pass, or the script between two passes, has changed in a model apart from its gradients."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import functools
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules import module as hook_tables
+
+from paceline.model import dirty_tracking, trees
+from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.model_state import ModelState, is_script_class
+
+MAX_COMPARED_ELEMENTS = 2**22
+"""A larger buffer, such as a quantized weight, is watched only by its version counter."""
+
+FOLLOWED_PACKAGES = frozenset({"torch", "paceline", "accelerate", "peft", "transformers"})
+"""Their hooks keep what they see in the model or in its output."""
+
+
+class Effects(enum.IntEnum):
+    """What a pass has left behind. Each level needs more of the machines that have not computed it."""
+
+    NONE = 0
+    BUFFERS = 1
+    """It has only changed buffers, whose new values can be sent."""
+    OTHER = 2
+    """It has changed attributes, variables, weights or its arguments, so they must repeat its forward pass."""
+    GRAPH = 3
+    """The script can reach its graph other than through the output, so they must compute all of it."""
+
+
+class Snapshot:
+    """The state of a module, and of the variables that its `forward` and its hooks refer to."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._state = ModelState(module, ()).copy_values(max_elements=MAX_COMPARED_ELEMENTS)
+        self._module = module
+        self._buffers = {name: (each, _version(each)) for name, each in module.named_buffers()}
+        self._parameters = [
+            dict.values(each._parameters) for each in self._state.modules if isinstance(each._parameters, dict)
+        ]
+
+    @property
+    def is_current(self) -> bool:
+        has_versions = all(_version(each) == version for each, version in self._buffers.values())
+        return has_versions and not self._state.changed_values() and not self._state.written()
+
+    @functools.cached_property
+    def _has_unfollowed_hooks(self) -> bool:
+        """Whether a hook may keep a tensor where `ModelState` does not look, or acts in the backward pass."""
+        modules = self._state.modules
+        packages = FOLLOWED_PACKAGES | {_package(type(each)) for each in modules}
+        forward = [
+            hook for each in modules[1:] for hook in (*each._forward_pre_hooks.values(), *each._forward_hooks.values())
+        ]
+        backward = any(each._backward_hooks or each._backward_pre_hooks for each in modules[1:])
+        return backward or any(
+            _package(hook) not in packages and not is_script_class(_origin(hook)) for hook in forward
+        )
+
+    def weight_stamps(self) -> list[Any]:
+        """Return a value that changes with every write to a parameter."""
+        weights = [each for values in self._parameters for each in values if each is not None]
+        aliases = list(map(dirty_tracking.aliases.get, map(id, weights)))
+        if not (dirty_tracking.is_access_reported and any(aliases)):  # A write through `.data` raises no counter.
+            return [digest_of(each.detach()) for each in weights if each.layout is torch.strided]
+        return [*map(_version, weights), *((each.values._version, each.writes) for each in aliases if each is not None)]
+
+    def effects(self) -> tuple[Effects, dict[str, Tensor]]:
+        """Return what has changed since the snapshot, and the buffers among that."""
+        tables = (
+            hook_tables._global_forward_pre_hooks,
+            hook_tables._global_forward_hooks,
+            hook_tables._global_backward_hooks,
+        )
+        if self._has_unfollowed_hooks or any(_package(hook) != "paceline" for each in tables for hook in each.values()):
+            return Effects.GRAPH, {}
+        if self.is_current:
+            return Effects.NONE, {}
+        changed = [*self._state.changed_values(), *self._state.written()]
+        changed += [each for each, version in self._buffers.values() if _version(each) != version]
+        if any(
+            isinstance(leaf, Tensor) and leaf.grad_fn is not None for leaf in trees.walk(changed, enters_objects=True)
+        ):
+            return Effects.GRAPH, {}
+        ids = set(map(id, changed))
+        buffers = {name: each for name, each in self._module.named_buffers() if id(each) in ids}
+        is_sendable = all(
+            type(each) is Tensor and each.layout is torch.strided and name in self._buffers
+            for name, each in buffers.items()
+        )
+        return (Effects.BUFFERS, buffers) if is_sendable and len(buffers) == len(ids) else (Effects.OTHER, {})
+
+    @contextlib.contextmanager
+    def replayed(self) -> Iterator[None]:
+        """Run queued work, such as an activation checkpoint, with the attributes that its forward pass had."""
+        with contextlib.nullcontext() if self.is_current else self._state.replayed():
+            yield
+
+
+class Snapshots(dict[nn.Module, Snapshot]):
+    def current(self, module: nn.Module) -> Snapshot:
+        """Return a snapshot of the module as it is now. It stays the same object until something changes."""
+        if module not in self or not self[module].is_current:
+            self[module] = Snapshot(module)
+        return self[module]
+
+
+def load_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
+    """Take over the buffers that another machine's pass has changed."""
+    for name, values in buffers.items():
+        buffer = module.get_buffer(name)
+        if (values.shape, values.dtype) == (buffer.shape, buffer.dtype):
+            buffer.data.copy_(values)
+        else:  # The observers of quantization resize theirs.
+            buffer.data = values.to(buffer.device)
+
+
+def _version(tensor: Tensor) -> int:
+    return 0 if tensor.is_inference() else int(tensor._version)
+
+
+def _origin(function: Any) -> Any:
+    while isinstance(function, functools.partial):
+        function = function.func
+    return function if isinstance(getattr(function, "__module__", None), str) else type(function)
+
+
+def _package(function: Any) -> str:
+    return str(_origin(function).__module__).partition(".")[0]

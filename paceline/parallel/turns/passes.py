@@ -1,0 +1,302 @@
+"""Run each pass on one machine, and let the script continue on all as if each had computed it.
+
+What the other machines do depends on what the pass leaves behind, as `Effects` lists. If it leaves nothing, they need
+not even wait for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import random
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Hashable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from paceline.errors import ModelError
+from paceline.log import notice
+from paceline.model import trees
+from paceline.parallel.model_state import ModelState, numpy_state
+from paceline.parallel.sharing import micro_batches, outputs, randomness
+from paceline.parallel.sharing.gradients import BackwardQueue
+from paceline.parallel.sharing.interception import Resumable, Steps, run
+from paceline.parallel.sharing.lazy_tensor import with_values
+from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.outputs import Forecast, Handover, Summary
+from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
+from paceline.parallel.sharing.snapshots import Effects, Snapshot, load_buffers
+from paceline.parallel.turns.rotation import Rotation
+from paceline.parallel.whole.scope import using_shards
+
+LATE_EFFECTS = (
+    "a {} pass has begun to change the model's attributes or buffers, after other machines had continued without that "
+    "change, so this step may differ from one process. Use --workers 1 if it matters"
+)
+
+
+class Report(NamedTuple):
+    """What the machine that has computed a forward pass tells the others. Without a `summary`, all compute it."""
+
+    summary: Summary | None
+    effects: int
+    buffers: dict[str, Tensor]
+    has_drawn: bool
+
+
+@dataclass
+class History:
+    """What the passes of one kind of call have done so far.
+
+    Attributes:
+        has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
+            checkpoint repeats them.
+    """
+
+    latest: Report | None = None
+    has_plain_backward: bool = False
+
+    def must_repeat(self, effects: int) -> bool:
+        """Return whether the other machines must compute a forward pass with these effects too."""
+        return effects > Effects.BUFFERS or (effects == Effects.BUFFERS and not self.has_plain_backward)
+
+
+@dataclass(eq=False)
+class Turn:
+    """One pass on one machine.
+
+    Attributes:
+        tensors: Those of the output, if this machine has computed it.
+        snapshot: The model's state after that forward pass.
+    """
+
+    owner: int
+    module: nn.Module
+    history: History
+    forecast: Forecast
+    may_queue: bool
+    effects: int = Effects.NONE
+    tensors: list[Tensor] | None = None
+    snapshot: Snapshot | None = None
+
+
+class _Queue(BackwardQueue):
+    def __init__(self) -> None:
+        self.tasks: deque[Callable[[], None]] = deque()
+
+    def __len__(self) -> int:
+        return len(self.tasks)
+
+    def work(self) -> bool:
+        if has_work := bool(self.tasks):
+            self.tasks.popleft()()
+        return has_work
+
+    def discard(self) -> None:
+        self.tasks.clear()
+
+
+class PassesInTurn(WayRunner):
+    """Set `rotation` before the first call, and restart it at each step."""
+
+    def __init__(self, shared: SharedModel) -> None:
+        self.rotation, self.queue = Rotation([1]), _Queue()
+        self._shared, self._mesh, self._gradients = shared, shared.mesh, shared.gradients
+        self._histories = defaultdict[Hashable, History](History)
+
+    def forward(self, call: Call) -> Any:
+        # A checkpoint around the call, or an input with a graph, needs the gradient on every machine at once.
+        is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(False) is not None
+        if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
+            return self._shared.whole(call)
+        return Resumable(self._take_turn(call.module, call.module, call.arguments), call.forward)
+
+    def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
+        """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
+        loss: Tensor = run(Resumable(self._take_turn(None, caller, ((batch,), {}), may_queue), function))
+        return loss
+
+    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+        if trees.differentiable(work.batch):
+            return self._shared.whole_backward(work, scale)
+        torch.autograd.backward(scale(loss := self.loss(work.function, work.batch, caller, may_queue=True)))
+        return loss.detach()
+
+    # Forward ----------------------------------------------------------------------------------------------------------
+
+    def _take_turn(self, called: nn.Module | None, caller: object, arguments: Any, may_queue: bool = True) -> Steps:
+        shared, mesh, module = self._shared, self._mesh, called or self._shared.model
+        if any(type(each) is not Tensor for each in trees.tensors(arguments)):
+            arguments = trees.map_tensors(with_values, arguments)
+        inputs = outputs.shapes_of(arguments)
+        owner = self.rotation.take(size_of(arguments))
+        mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
+        kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
+        history = self._histories[kind]
+        repeats = history.latest is not None and history.must_repeat(history.latest.effects)
+        with using_shards():
+            self._gradients.before_forward()
+            if mesh.rank == owner or repeats:
+                self._gradients.drain()
+            snapshot = shared.snapshots.current(module)
+            turn = Turn(owner, module, history, shared.forecasts.of(kind, called, snapshot), may_queue)
+        attach = shared.collector.for_call(functools.partial(self._backward, turn), turn.forecast, "passes in turn")
+        handover = Handover(shared.deliveries, owner, attach)
+        advance = functools.partial(randomness.skip_ahead, mesh.device, shared.steps(), self.rotation.taken)
+        shared.open_passes.add(turn)
+
+        def learn(report: Report) -> Report:
+            history.latest = report
+            if report.summary is not None:
+                turn.forecast.learn(snapshot, inputs, report.summary)
+            return report
+
+        output = None
+        if mesh.rank == owner or repeats:
+            output, report = yield from self._compute(turn, snapshot, arguments)
+        if mesh.rank == owner:
+            shared.deliveries.send(learn(report))
+        elif (
+            (latest := history.latest) and not (repeats or latest.effects) and (found := turn.forecast.predict(inputs))
+        ):
+            delivery = shared.deliveries.expect(owner, lambda report: _as_foreseen(learn(report), latest, *found))
+            if latest.has_drawn:
+                advance()
+            return handover.build_ahead(*found, delivery)
+        else:
+            report = shared.deliveries.expect(owner, learn).result()
+            if report.effects:
+                self._gradients.drain()
+            if not repeats and history.must_repeat(report.effects):
+                output, _ = yield from self._compute(turn, snapshot, arguments)
+            load_buffers(module, report.buffers)
+        if report.has_drawn:
+            advance()
+        if report.summary is None:
+            shared.open_passes.discard(turn)
+            turn.tensors = None
+            return output
+        turn.effects = report.effects
+        if turn.tensors is not None:
+            with using_shards():
+                turn.snapshot = shared.snapshots.current(module) if report.effects else snapshot
+        return handover.build(report.summary, output if mesh.rank == owner else None)
+
+    def _compute(self, turn: Turn, snapshot: Snapshot, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
+        """Run the forward pass here, and find out what it has changed."""
+        shared, latest, given = self._shared, turn.history.latest, arguments
+        # A queued pass needs inputs that the script cannot overwrite. A pass that changes them gets the real ones.
+        turn.may_queue &= latest is not None and latest.effects < Effects.OTHER
+        if turn.may_queue:
+            arguments = trees.map_tensors(Tensor.clone, arguments)
+        observer = turn.forecast.observer()
+        with using_shards(), self._gradients.timed():
+            before = _Surroundings(snapshot, arguments)
+            with (
+                shared.interceptor.computing(),
+                randomness.undone_draws(self._mesh.device) as has_drawn,
+                observer or contextlib.nullcontext(),
+            ):
+                output = yield arguments
+            effects, buffers = snapshot.effects()
+            effects = max(effects, before.effects(given))
+        if effects == Effects.GRAPH or not outputs.can_send(output):
+            return output, Report(None, int(Effects.GRAPH), {}, has_drawn())
+        turn.tensors = trees.tensors(output)
+        summary = Summary.of(output, observer is None or not observer.has_read)
+        return output, Report(summary, int(effects), buffers, has_drawn())
+
+    # Backward ---------------------------------------------------------------------------------------------------------
+
+    def _backward(self, turn: Turn, given: dict[int, Tensor], keeps_graph: bool) -> None:
+        shared, gradients, is_owner = self._shared, self._gradients, self._mesh.rank == turn.owner
+        tensors = turn.tensors
+        self._mesh.check_in("a backward pass")
+        if not keeps_graph:
+            shared.open_passes.discard(turn)
+            turn.tensors = [] if is_owner else None
+        if tensors == [] and is_owner:
+            raise RuntimeError("Trying to backward through the graph a second time. Specify retain_graph=True.")
+        is_plain = not turn.effects or turn.history.has_plain_backward
+        if turn.effects and not is_plain:  # Every machine repeats it, and so needs the gradients of all outputs.
+            given = {index: with_values(each) for index, each in given.items()}
+        with gradients.backward_pass() as may_wait:
+            if tensors is None or (is_plain and not is_owner):
+                return
+            roots = [tensors[index] for index in given]
+            values = list(map(outputs.plain, given.values()))
+            differentiate = functools.partial(self._differentiate, turn, roots, values, keeps_graph)
+            if not is_owner:
+                with gradients.discarded():
+                    differentiate()
+                return
+            number, is_last = gradients.passes, not self.rotation.has_more(turn.owner, gradients.passes_left)
+            is_queued = may_wait and turn.may_queue and is_plain
+
+            def task() -> None:
+                with gradients.queued_task(
+                    number, turn.snapshot if is_queued else None, is_last and gradients.passes_left >= 0
+                ):
+                    differentiate()
+
+            gradients.drain()
+            self.queue.tasks.append(task) if is_queued else task()
+
+    def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
+        shared, device = self._shared, self._mesh.device
+        before = shared.snapshots.current(turn.module)
+        with shared.interceptor.computing(), randomness.preserved(device), torch.autocast(device.type, enabled=False):
+            outputs.differentiate(roots, values, keeps_graph)
+        is_plain = before.is_current
+        if not is_plain and (not turn.effects or turn.history.has_plain_backward):
+            notice(LATE_EFFECTS.format("backward"))
+        elif turn.effects:
+            turn.history.has_plain_backward = is_plain
+
+
+def size_of(batch: Any) -> int:
+    """Return a number that grows with the work of a pass: the elements of its largest input."""
+    return max((each.numel() for each in trees.dense_tensors(batch)), default=1)
+
+
+def _as_foreseen(report: Report, latest: Report, expected: Summary, shapes: outputs.Shapes | None) -> Summary:
+    """Check the report of a pass that this machine has not waited for."""
+    if report.summary is None or report.has_drawn != latest.has_drawn:
+        what = "keeps a tensor outside its output" if report.summary is None else "draws other random numbers"
+        raise ModelError(
+            f"a forward pass suddenly {what}, and another machine has continued without waiting for it",
+            "do that in every pass, or count the calls in an attribute of the model",
+        )
+    if report.effects:
+        notice(LATE_EFFECTS.format("forward"))
+    return outputs.check_foreseen(expected, shapes, report.summary)
+
+
+class _Surroundings:
+    """What a pass may change outside the model's own state: weights, its arguments, and Python's random generators."""
+
+    def __init__(self, snapshot: Snapshot, arguments: Any) -> None:
+        self._snapshot, self._arguments = snapshot, arguments
+        self._containers = ModelState(nn.Module(), [*arguments[0], *arguments[1].values()])
+        self._marks = self._read_marks()
+
+    def _read_marks(self) -> list[Any]:
+        tensors = [each for each in trees.walk(self._arguments, enters_objects=True) if isinstance(each, Tensor)]
+        versions = [0 if each.is_inference() else each._version for each in tensors]
+        return [versions, self._snapshot.weight_stamps(), random.getstate(), numpy_state(np.random.get_state())]
+
+    def effects(self, originals: Any) -> Effects:
+        """Return the effects. Writes to copies of the arguments are passed on to the `originals`."""
+        marks, added = self._read_marks(), self._containers.changed_values()
+        if marks[0] != self._marks[0] and originals is not self._arguments:
+            for original, copied in zip(trees.tensors(originals), trees.tensors(self._arguments), strict=False):
+                original.copy_(copied.detach())
+        if any(
+            isinstance(each, Tensor) and each.grad_fn is not None for each in trees.walk(added, enters_objects=True)
+        ):
+            return Effects.GRAPH
+        return Effects.OTHER if added or marks != self._marks else Effects.NONE
