@@ -18,6 +18,13 @@ from benchmarks import pages, report
 from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
+    "recipes_sft": "pooled.recipes",
+    "recipes_qlora": "pooled.recipes",
+    "recipes_loop": "pooled.recipes",
+    "recipes_full": "pooled.recipes",
+    "recipes_full_gigabit": "pooled.recipes",
+    "recipes_four_machines": "pooled.recipes",
+    "recipes_whole_command": "pooled.recipes",
     "automatic_steps": "automatic",
     "automatic_choice": "automatic",
     "automatic_link": "automatic",
@@ -86,8 +93,11 @@ BENCHMARKS = {
     "keras": "keras_workers",
     "watch": "watch",
 }
+RECIPES = [name for name in BENCHMARKS if name.startswith("recipes_")]
 GROUPS = {
     "headline": pages.names_on(pages.SPEED),
+    "recipes": RECIPES,
+    "recipes_steps": [name for name in RECIPES if name != "recipes_whole_command"],
     "automatic": [name for name in BENCHMARKS if name.startswith("automatic_")],
     "scaling": [name for name in BENCHMARKS if name.startswith("scaling_")],
     "integrations": ["spark", "keras", "watch"],

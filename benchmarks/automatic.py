@@ -14,7 +14,7 @@ from benchmarks import scaling_jobs, scaling_runs
 from benchmarks.harness import Unavailable, interleave, row
 from benchmarks.pooled.runs import Run, slowed
 from benchmarks.pooled.speed import loss_agreement
-from benchmarks.pooled.workload import TOKENS, Recipe
+from benchmarks.pooled.tasks import TOKENS, Recipe
 from paceline.comm.emulation import namespaces
 
 Rows = Iterator[dict[str, Any]]

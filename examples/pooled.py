@@ -1,18 +1,19 @@
-"""Fine-tune all weights of DistilBERT on two machines behind a slow link, and compare them with one plain process.
+"""Fine-tune SmolLM2-135M with SFTTrainer and LoRA on two machines behind a slow link, and in one plain process.
 
-    pip install -c constraints.txt ".[huggingface]"
+    pip install -c constraints.txt ".[huggingface]" trl
     python -m examples.pooled
 
-The machines choose how to share the work. The model learns which of four modules of Python's standard library a passage
-is from. The first run downloads it (270 MB). The two machines are processes on this host with one thread each, and the
-link between them (100 Mbit/s, 20 ms) is emulated without root. To use real machines instead, run this on the first, and
-then run the `paceline join` command that it prints on both:
+A step is 8 passes over one row of 256 tokens, and the machines choose how to share it. The text is the source of four
+modules of Python's standard library. The first run downloads the model (270 MB). The two machines are processes on this
+host with one thread each, and the link between them (100 Mbit/s, 20 ms) is emulated without root. To use real machines
+instead, run this on the first, and then run the `paceline join` command that it prints on both:
 
     paceline serve examples/pooled.py:train --machines 2 --listen 0.0.0.0:7000 --args.steps 100
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import multiprocessing
 import os
@@ -22,55 +23,75 @@ import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, StackDataset
-from transformers import AutoModelForSequenceClassification, AutoTokenizer
+from datasets import Dataset
+from peft import LoraConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerBase, TrainerCallback
+from trl import SFTConfig, SFTTrainer
 
 import paceline
+from paceline.integrations.huggingface import distributed
 
-MODEL = "distilbert/distilbert-base-uncased"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MODULES = ("argparse", "_pydecimal", "tarfile", "turtle")
-STEPS, BATCH, TOKENS = 10, 16, 64
+STEPS, PASSES, TOKENS = 4, 8, 256
 
 
-def passages(count: int) -> StackDataset:
-    """Return `count` random passages of `TOKENS` tokens, each labelled with its module."""
-    tokenizer = AutoTokenizer.from_pretrained(MODEL)
-    texts = [Path(sysconfig.get_path("stdlib"), f"{name}.py").read_text("utf-8") for name in MODULES]
-    windows = [torch.tensor(ids).unfold(0, TOKENS, 1) for ids in tokenizer(texts, verbose=False).input_ids]
-    labels = torch.randint(len(MODULES), (count,))
-    ids = torch.stack([windows[label][torch.randint(len(windows[label]), ())] for label in labels])
-    return StackDataset(input_ids=ids, labels=labels)
+def passages(tokenizer: PreTrainedTokenizerBase, count: int) -> Dataset:
+    """Return `count` random passages of `TOKENS` tokens."""
+    text = "".join(Path(sysconfig.get_path("stdlib"), f"{name}.py").read_text("utf-8") for name in MODULES)
+    windows = torch.tensor(tokenizer(text, verbose=False).input_ids).unfold(0, TOKENS, 1)
+    return Dataset.from_dict({"input_ids": windows[torch.randint(len(windows), (count,))].tolist()})
 
 
-def fine_tune(steps: int, worker: paceline.Worker | None = None) -> dict[str, float]:
-    """Train on the machines of `worker`, or in plain PyTorch. Return the median step time and the last loss."""
+class Progress(TrainerCallback):
+    """Records when training begins, and the end and the loss of each step."""
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        self.times_s, self.losses = [time.perf_counter()], []
+
+    def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
+        if "loss" in logs:
+            self.times_s.append(time.perf_counter())
+            self.losses.append(logs["loss"])
+
+
+def fine_tune(steps: int, worker: paceline.Worker | None = None, name: str = MODEL) -> dict[str, float]:
+    """Train on the machines of `worker`, or in one plain process. Return the median step time and the last loss."""
     torch.manual_seed(0)
-    device = worker.device if worker else torch.device("cpu")
-    model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=len(MODULES))
-    model.eval()  # Without dropout, the two runs' losses can be compared.
-    optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, fused=True)
-    loader = DataLoader(passages(steps * BATCH), batch_size=BATCH)
-    if worker:
-        model, optimizer, loader = worker.prepare(model, optimizer, loader)
-
-    seconds, began_s = [], time.perf_counter()
-    for batch in loader:
-        loss = model(**{key: value.to(device) for key, value in batch.items()}).loss
-        loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
-        if worker:
-            worker.log(loss=loss)
-        seconds.append(time.perf_counter() - began_s)
-        began_s += seconds[-1]
-    return {"step_s": statistics.median(seconds[2:] or seconds), "loss": loss.item()}  # Two steps are warm-up.
+    tokenizer, progress = AutoTokenizer.from_pretrained(name), Progress()
+    trainer_class = distributed(SFTTrainer, worker) if worker else SFTTrainer  # Nothing else differs.
+    with tempfile.TemporaryDirectory() as folder:
+        args = SFTConfig(
+            folder,
+            max_steps=steps,
+            per_device_train_batch_size=1,
+            gradient_accumulation_steps=PASSES,
+            train_sampling_strategy="sequential",  # The passages are random already, and both runs get the same order.
+            learning_rate=2e-4,
+            gradient_checkpointing=False,
+            bf16=False,
+            use_cpu=worker is None or worker.device.type == "cpu",
+            logging_steps=1,
+            save_strategy="no",
+        )
+        trainer = trainer_class(
+            AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32),
+            args,
+            train_dataset=passages(tokenizer, steps * PASSES),
+            processing_class=tokenizer,
+            peft_config=LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear"),
+            callbacks=[progress],
+        )
+        trainer.train()
+    seconds = [end - start for start, end in itertools.pairwise(progress.times_s)]
+    return {"step_s": statistics.median(seconds[1:] or seconds), "loss": progress.losses[-1]}  # One step is warm-up.
 
 
 def train(worker: paceline.Worker) -> None:
-    report = fine_tune(worker.args.get("steps", STEPS), worker)
+    report = fine_tune(worker.args.get("steps", STEPS), worker, worker.args.get("model", MODEL))
     if worker.process_rank == 0 and "report" in worker.args:
         Path(worker.args["report"]).write_text(json.dumps(report))
 

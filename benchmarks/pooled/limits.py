@@ -9,7 +9,7 @@ import sys
 from benchmarks.harness import Unavailable, row
 from benchmarks.pooled.runs import CommandFailed, Run
 from benchmarks.pooled.speed import Rows, loss_agreement
-from benchmarks.pooled.workload import HELD_OUT, TOKENS, WIDTH, Recipe
+from benchmarks.pooled.tasks import HELD_OUT, TOKENS, WIDTH, Recipe
 from benchmarks.scaling_jobs import MODULES
 
 QUALITY = Recipe("minilm", steps=200, batch=8)

@@ -1,4 +1,4 @@
-"""Start the workload as one plain process or on pooled machines, and let it take a given number of steps."""
+"""Start the workload in plain processes, under DDP or on pooled machines, and let it take a given number of steps."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.harness import Unavailable
-from benchmarks.pooled.workload import MODELS, Recipe
+from benchmarks.pooled.tasks import BUILT_HERE, MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 from paceline.comm.emulation import namespaces
 from paceline.model import allocator
@@ -28,6 +28,8 @@ ROOT = Path(__file__).parents[2]
 WORKLOAD = "benchmarks.pooled.workload"
 LIMIT_S = 1800.0
 DUTY_PERIOD_S, UPLOAD_S = 0.01, 1.5
+IDLE_AFTER_S = 5.0
+"""A machine that has not ended a step this long after the leader has been left out."""
 
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
@@ -41,6 +43,16 @@ RELEASE_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(allocator.LARGE_TENSOR_BYT
 
 class CommandFailed(RuntimeError):
     """A command failed or timed out. The message ends with the commands' output."""
+
+
+class Choice(NamedTuple):
+    """The flags of each way that the machines chose, in order, and the time that all the choices took."""
+
+    flags: list[str]
+    seconds: float
+
+    def __str__(self) -> str:
+        return ", then ".join(f"`{flags}`" for flags in self.flags) or "the given flags"
 
 
 class Run(contextlib.ExitStack):
@@ -58,7 +70,7 @@ class Run(contextlib.ExitStack):
     def __init__(self, label: str, recipe: Recipe, cap_bytes: int = 0) -> None:
         super().__init__()
         _download(recipe.model)
-        prefix = f"{recipe.model}-{label}-"
+        prefix = f"{Path(recipe.model).name}-{label}-"
         if kept := os.environ.get("POOLED_RUNS"):
             Path(kept).mkdir(parents=True, exist_ok=True)
             self.folder = Path(tempfile.mkdtemp(prefix=prefix, dir=kept)).resolve()
@@ -71,11 +83,26 @@ class Run(contextlib.ExitStack):
         self._hosts: list[str] = []
         self._machines = 1
         self._split: dict[str, Any] = {}
+        self._may_idle = False
+        self._began_s = math.inf
         self._allow(0)
 
-    def start_plain(self) -> None:
-        """Start one PyTorch process without paceline."""
-        self._start("plain", WORKLOAD, json.dumps(self._recipe._asdict()), capped=True)
+    def start_plain(self, parts: int = 1) -> None:
+        """Start one PyTorch process without paceline, or several that divide each step's passes and never talk."""
+        for part, recipe in enumerate(self._divide(parts)):
+            self._start(f"plain-{part}", WORKLOAD, recipe, capped=True)
+
+    def start_ddp(self, machines: int = 2, bits_per_s: float = BITS_PER_S, latency_s: float = LATENCY_S) -> None:
+        """Start torchrun on each emulated host. The hosts divide each step's passes."""
+        if not self._recipe.trainer:
+            raise Unavailable("Only a recipe with a trainer runs under DDP.")
+        recipes = self._divide(machines)
+        self._connect(bits_per_s, latency_s)
+        for rank, (host, recipe) in enumerate(zip(self._hosts, recipes, strict=True)):
+            place = f"--nnodes={machines}", f"--node-rank={rank}", f"--master-addr={namespaces.address(0)}"
+            words = "torch.distributed.run", *place, "-m", WORKLOAD, recipe
+            self._start(f"torchrun-{rank}", *words, host=host, GLOO_SOCKET_IFNAME="eth0")
+            self.callback(_terminate, self._processes[-1])  # A killed torchrun would leave its worker running.
 
     def start_local(self, *flags: str, machines: int = 2) -> None:
         """Start `paceline train` on this host's loopback interface."""
@@ -91,10 +118,9 @@ class Run(contextlib.ExitStack):
         split: dict[str, Any] | None = None,
     ) -> None:
         """Start `paceline serve` on the first emulated host, and `paceline join` on each. The default is a pipeline."""
-        if lacking := namespaces.why_unavailable():
-            raise Unavailable(lacking)
         self._machines, self._split = machines, {"pipeline": machines} if split is None else split
-        self._hosts = self.enter_context(namespaces.star(machines, bits_per_s, [latency_s] * machines))
+        self._may_idle = not self._split
+        self._connect(bits_per_s, latency_s)
         with namespaces.inside(self._hosts[1]):
             self._counter = namespaces.TrafficCounter()
         self._start("serve", "paceline", "serve", *self._job(), "--listen=0.0.0.0:7000", *flags, host=self._hosts[0])
@@ -115,9 +141,17 @@ class Run(contextlib.ExitStack):
 
     def advance(self, steps: int) -> float:
         """Take `steps` more steps. Return their mean time, from the first machine's start to the last machine's end."""
-        machines, done = range(self._machines if self._split else 1), len(self.losses())  # Others may become idle.
+        done = len(self.losses())
+        machines = [machine for machine in range(self._machines) if len(self.reports("step", machine)) == done]
         self._allow(done + steps)
-        self._wait(lambda: all(len(self.reports("step", machine)) == done + steps for machine in machines))
+        self._wait(lambda: len(self.losses()) == done + steps)
+        idle_at_s = time.monotonic() + (IDLE_AFTER_S if self._may_idle else math.inf)
+        self._wait(
+            lambda: (
+                time.monotonic() > idle_at_s
+                or all(len(self.reports("step", machine)) == done + steps for machine in machines)
+            )
+        )
         taken = [step for machine in machines for step in self.reports("step", machine)[done:]]
         return (max(step["ended_s"] for step in taken) - min(step["began_s"] for step in taken)) / steps
 
@@ -129,6 +163,22 @@ class Run(contextlib.ExitStack):
         """Release the script, and wait until the weights are saved and all commands have ended."""
         self.release()
         self._wait(lambda: all(process.poll() == 0 for process in self._processes))
+
+    def whole_command_s(self, start: Callable[[], None]) -> float:
+        """Call `start`, and return the time from the first command's start until all have ended."""
+        self.release()
+        start()
+        self.finish()
+        return time.monotonic() - self._began_s
+
+    def start_s(self) -> float:
+        """Return the time from the first command's start until every machine was about to take its first step."""
+        return max(self.reports("ready", machine)[0]["at_s"] for machine in range(self._machines)) - self._began_s
+
+    def choice(self) -> Choice:
+        """Return what the machines have chosen so far."""
+        events = [event for event in self.events("arrangement") if "choosing_s" in event]
+        return Choice([event["flags"] for event in events], sum(event["choosing_s"] for event in events))
 
     def reports(self, kind: str, machine: int = 0) -> list[dict[str, Any]]:
         """Return what the script has reported so far on one machine."""
@@ -157,6 +207,18 @@ class Run(contextlib.ExitStack):
         with namespaces.inside(self._hosts[1]):
             return sum(self._counter.traffic())
 
+    def _divide(self, parts: int) -> list[str]:
+        """Return the argument of each of `parts` processes without paceline."""
+        if self._recipe.passes % parts:
+            raise Unavailable(f"{parts} processes cannot divide the {self._recipe.passes} passes of a step equally.")
+        self._machines = parts
+        return [json.dumps(self._recipe._replace(parts=parts, part=part)._asdict()) for part in range(parts)]
+
+    def _connect(self, bits_per_s: float, latency_s: float) -> None:
+        if lacking := namespaces.why_unavailable():
+            raise Unavailable(lacking)
+        self._hosts = self.enter_context(namespaces.star(self._machines, bits_per_s, [latency_s] * self._machines))
+
     def _job(self) -> list[str]:
         settings = {"machines": self._machines, "threads": 1, "start-s": 600} | self._split
         settings |= {"runs": self.folder, "name": "run"}
@@ -166,6 +228,7 @@ class Run(contextlib.ExitStack):
         return [f"{WORKLOAD}:train", *(f"--{key}={value}" for key, value in settings.items())]
 
     def _start(self, name: str, *words: str, host: str = "", capped: bool = False, **variables: str) -> None:
+        self._began_s = min(self._began_s, time.monotonic())
         env = os.environ | ENVIRONMENT | (RELEASE_FREED_MEMORY if self._cap_bytes else KEEP_FREED_MEMORY) | variables
         with (
             namespaces.inside(host) if host else contextlib.nullcontext(),
@@ -222,8 +285,13 @@ def slowed(pid: int, factor: float) -> Iterator[None]:
         thread.join()
 
 
+def _terminate(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    process.wait(60)
+
+
 def _download(model: str) -> None:
-    if model in MODELS:
+    if model not in BUILT_HERE and not Path(model).is_dir():
         from huggingface_hub import snapshot_download
 
-        snapshot_download(MODELS[model], allow_patterns=["*.json", "*.txt", "model.safetensors"])
+        snapshot_download(MODELS.get(model, model), allow_patterns=["*.json", "*.txt", "model*.safetensors"])

@@ -6,13 +6,12 @@ import contextlib
 import functools
 import math
 import statistics
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from benchmarks.harness import interleave, row
 from benchmarks.pooled.runs import Run, slowed
-from benchmarks.pooled.workload import SLEEP_S, SLEEPING_BLOCKS, TOKENS, WIDTH, Recipe
+from benchmarks.pooled.tasks import SLEEP_S, SLEEPING_BLOCKS, TOKENS, WIDTH, Recipe
 
 Rows = Iterator[dict[str, Any]]
 
@@ -59,11 +58,11 @@ def pooled_smollm(long: bool = False) -> Rows:
 def pooled_sft_trainer(long: bool = False) -> Rows:
     """The gain of TRL's SFTTrainer from two machines on SmolLM2-135M, against the gain of the plain loop."""
     gains = {}
-    for name, uses_trainer in (("SFTTrainer", True), ("plain loop", False)):  # Both pairs at once exceed 24 GB.
-        with _sides(_recipe("smollm", long)._replace(sft_trainer=uses_trainer)) as (plain, pooled):
+    for name, trainer in (("SFTTrainer", "SFTTrainer"), ("plain loop", "")):  # Both pairs at once exceed 24 GB.
+        with _sides(_recipe("smollm", long)._replace(trainer=trainer)) as (plain, pooled):
             seen = _take_turns({PLAIN: plain.advance, POOLED: pooled.advance}, long)
             yield _speedup(f"pooled_sft_trainer: a SmolLM2-135M step at 100 Mbit/s with the {name}", seen, None)
-            if uses_trainer:
+            if trainer:
                 yield loss_agreement("pooled_sft_trainer", plain, pooled)
         gains[name] = [statistics.median(one / two for one, two in zip(seen[PLAIN], seen[POOLED], strict=True))]
     yield row(
@@ -123,10 +122,10 @@ def pooled_four_stages(long: bool = False) -> Rows:
 def pooled_whole_command(long: bool = False) -> Rows:
     """Whole commands, with start and saving, for a job that takes one process 10 minutes. Takes about 18 minutes."""
     with Run("plain", Recipe("distilbert", 100_000, stop_after_s=WHOLE_COMMAND_S)) as plain:
-        plain_s = _whole_command_s(plain, plain.start_plain)
+        plain_s = plain.whole_command_s(plain.start_plain)
         plain_losses = plain.losses()
     with Run("pooled", Recipe("distilbert", len(plain_losses))) as pooled:
-        pooled_s = _whole_command_s(pooled, pooled.start_served)
+        pooled_s = pooled.whole_command_s(pooled.start_served)
         pooled_losses = pooled.losses()
     if len(pooled_losses) != len(plain_losses):
         raise RuntimeError(f"Two machines took {len(pooled_losses)} steps, and one process took {len(plain_losses)}.")
@@ -151,7 +150,7 @@ def loss_agreement(
         1.0 if exact else None,
         "%",
         cases=("difference", "tolerance"),
-        how=f"the losses of all {len(plain.losses())} steps are compared",
+        how=f"the losses of {len(plain.losses()[:steps])} steps are compared",
         higher_is_better=False,
     )
 
@@ -182,14 +181,6 @@ def _take_turns(sides: dict[str, Callable[[int], float]], long: bool) -> dict[st
     for advance in sides.values():
         advance(WARM_UP_STEPS)
     return interleave({name: functools.partial(each, STEPS_PER_TURN) for name, each in sides.items()}, _turns(long))
-
-
-def _whole_command_s(run: Run, start: Callable[[], None]) -> float:
-    run.release()
-    began_s = time.monotonic()
-    start()
-    run.finish()
-    return time.monotonic() - began_s
 
 
 def _speedup(name: str, seen: dict[str, list[float]], target: float | None, how: str = IN_TURNS) -> dict[str, Any]:

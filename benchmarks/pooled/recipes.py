@@ -1,0 +1,223 @@
+"""Usual fine-tuning recipes, with small batches and accumulation, on machines that choose how to share them."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import statistics
+import sys
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
+
+from benchmarks.harness import interleave, row
+from benchmarks.pooled.runs import Run, slowed
+from benchmarks.pooled.speed import WHOLE_COMMAND_S, Rows, loss_agreement
+from benchmarks.pooled.tasks import LLAMA_SLEEP_S, MODELS, Recipe
+from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
+
+PLAIN, LIMIT, POOLED, DDP = "one process", "the host's limit", "paceline", "DDP"
+
+
+class Job(NamedTuple):
+    """A recipe, the machines that train it, and its targets.
+
+    Attributes:
+        name: The start of its rows' names.
+        recipe: The script's arguments, apart from the number of steps.
+        target: The least speed, as a multiple of one process's.
+        limit_target: The least speed as a share of the host's limit, if there is a target for it.
+        machines: The number of machines. The host's limit is measured for two.
+        bits_per_s: The bandwidth of each machine's link.
+        slowdown: How many times slower the second machine is.
+        flags: Further flags of `paceline serve`.
+    """
+
+    name: str
+    recipe: Recipe
+    target: float
+    limit_target: float | None = None
+    machines: int = 2
+    bits_per_s: float = BITS_PER_S
+    slowdown: float = 1.0
+    flags: Sequence[str] = ()
+
+    def start(self, run: Run) -> None:
+        """Start the server and the machines."""
+        run.start_served(*self.flags, machines=self.machines, bits_per_s=self.bits_per_s, split={})
+
+    def slowing(self, run: Run) -> contextlib.AbstractContextManager[None]:
+        return slowed(run.pid_on(1), self.slowdown) if self.slowdown > 1 else contextlib.nullcontext()
+
+    def advance(self, run: Run, steps: int = 1) -> float:
+        with self.slowing(run):
+            return run.advance(steps)
+
+
+FULL = Recipe("smollm", steps=0, batch=1, passes=8, tokens=256, trainer="Trainer")
+LORA = FULL._replace(lora_targets="all-linear", rank=8)
+SFT = LORA._replace(trainer="SFTTrainer")
+QLORA = SFT._replace(quantized=True, optim="adamw_bnb_8bit", recompute=True)
+JOBS = {
+    "sft": Job("SFTTrainer with LoRA", SFT, 1.65, 0.92),
+    "half_speed": Job("SFTTrainer with LoRA, one machine at half speed", SFT, 1.3, slowdown=2.0),
+    "qlora": Job("SFTTrainer with QLoRA", QLORA, 1.65, 0.92),
+    "loop": Job("a LoRA loop that reads each loss", LORA._replace(trainer="", reads_each_loss=True), 1.55),
+    "full": Job("full fine-tuning with Trainer", FULL, 1.5),
+    "full_gigabit": Job("full fine-tuning with Trainer at 1 Gbit/s", FULL, 1.6, bits_per_s=1e9),
+    "four_machines": Job("Trainer with LoRA on four machines", LORA._replace(model="sleeping-llama"), 3.2, machines=4),
+}
+
+
+def recipes_sft(long: bool = False) -> Rows:
+    """A step of SFTTrainer with LoRA on two equal machines, and with one of them at half speed."""
+    return compare_steps([JOBS["sft"], JOBS["half_speed"]], _turns(long))
+
+
+def recipes_qlora(long: bool = False) -> Rows:
+    """A step of SFTTrainer with QLoRA, an 8-bit optimizer and gradient checkpointing on two machines."""
+    return compare_steps([JOBS["qlora"]], _turns(long))
+
+
+def recipes_loop(long: bool = False) -> Rows:
+    """A step of a plain LoRA loop that reads each loss on two machines."""
+    return compare_steps([JOBS["loop"]], _turns(long))
+
+
+def recipes_full(long: bool = False) -> Rows:
+    """A step of full fine-tuning with Trainer on two machines at 100 Mbit/s."""
+    return compare_steps([JOBS["full"]], _turns(long))
+
+
+def recipes_full_gigabit(long: bool = False) -> Rows:
+    """A step of full fine-tuning with Trainer on two machines at 1 Gbit/s."""
+    return compare_steps([JOBS["full_gigabit"]], _turns(long))  # Beside the job above, it could exceed 24 GB.
+
+
+def recipes_four_machines(long: bool = False) -> Rows:
+    """A step of Trainer with LoRA on four machines, whose layers sleep in place of computing."""
+    return compare_steps([JOBS["four_machines"]], _turns(long))
+
+
+def recipes_whole_command(long: bool = False) -> Rows:
+    """Whole commands against DDP, for a LoRA job that takes one process 10 minutes. A pair takes about 13 minutes."""
+    with Run("plain", SFT._replace(steps=3)) as plain:
+        plain.start_plain()
+        plain.advance(1)
+        step_s = plain.advance(1)
+    job = JOBS["sft"]._replace(recipe=SFT._replace(steps=round(WHOLE_COMMAND_S / step_s)))
+    yield from compare_commands(job, 3 if long else 1)
+
+
+def compare_steps(jobs: Sequence[Job], turns: int) -> Rows:
+    """Yield the rows of jobs that have the same recipe, and that therefore share their plain processes."""
+    warm_up = 1 if jobs[0].recipe.trainer else 2  # A plain loop shows the length of its step only by taking one.
+    recipe = jobs[0].recipe._replace(steps=warm_up + turns + 1)  # No timed step is the script's last.
+    has_limit = [job.machines == 2 and job.slowdown == 1 and recipe.passes % 2 == 0 for job in jobs]
+    with contextlib.ExitStack() as stack:
+        plain = {PLAIN: stack.enter_context(Run("plain", recipe))}
+        plain[PLAIN].start_plain()
+        if any(has_limit):
+            plain[LIMIT] = stack.enter_context(Run("limit", recipe))
+            plain[LIMIT].start_plain(parts=2)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda run: run.advance(warm_up), plain.values()))
+
+        sides: dict[str, Callable[[], float]] = {side: functools.partial(run.advance, 1) for side, run in plain.items()}
+        runs = [stack.enter_context(Run("paceline", recipe)) for _ in jobs]
+        for job, run in zip(jobs, runs, strict=True):  # The start and the choice are timed, so each has the host alone.
+            job.start(run)
+            job.advance(run, warm_up)
+            sides[job.name] = functools.partial(job.advance, run)
+        seen = interleave(sides, turns)
+        print(f"The seconds of each step: {seen}", file=sys.stderr, flush=True)
+
+        how = (
+            f"{_describe(recipe, jobs)}; the sides take turns of one step, after {warm_up} for warm-up; the start "
+            "lasts from the first command until all machines are about to take a step"
+        )
+        for job, run, limited in zip(jobs, runs, has_limit, strict=True):
+            times, choice = seen | {POOLED: seen[job.name]}, run.choice()
+            yield _speed(f"{job.name}: {PLAIN} / {choice}", times, (PLAIN, POOLED), job.target, how)
+            if limited:
+                yield _speed(f"{job.name}: {LIMIT} / {POOLED}", times, (LIMIT, POOLED), job.limit_target, how)
+                yield _speed(f"{job.name}: {PLAIN} / {LIMIT}", times, (PLAIN, LIMIT), None, how)
+            yield row(
+                f"{job.name}: start ({run.start_s():.1f} s) and choice ({choice.seconds:.1f} s) / a step of {PLAIN}",
+                ([run.start_s() + choice.seconds], [statistics.median(seen[PLAIN])]),
+                None,
+                cases=("start and choice", PLAIN),
+                how=how,
+                higher_is_better=False,
+            )
+            yield loss_agreement(job.name, plain[PLAIN], run)
+
+
+def compare_commands(job: Job, pairs: int) -> Rows:
+    """Yield the rows of a job's whole commands under paceline and under DDP."""
+    notes: dict[str, str] = {}
+    with contextlib.ExitStack() as stack:
+        last: dict[str, Run] = {}
+
+        def seconds(side: str) -> float:
+            run = last[side] = stack.enter_context(Run(side, job.recipe))
+            ddp = functools.partial(run.start_ddp, job.machines, job.bits_per_s)
+            taken_s = run.whole_command_s(ddp if side == DDP else functools.partial(job.start, run))
+            if len(run.losses()) != job.recipe.steps:
+                raise RuntimeError(f"{side} took {len(run.losses())} steps of {job.recipe.steps}.")
+            steps_s = [step["ended_s"] - step["began_s"] for step in run.reports("step")]
+            notes[side] = (
+                f"{side} took {run.start_s():.1f} s to start, {steps_s[0]:.1f} s for its first step, a median of "
+                f"{statistics.median(steps_s):.2f} s for a step, and {taken_s - run.start_s() - sum(steps_s):.1f} s "
+                "to save and end"
+            )
+            print(f"{notes[side]}: {taken_s:.1f} s in all.", file=sys.stderr, flush=True)
+            return taken_s
+
+        seen = interleave({side: functools.partial(seconds, side) for side in (POOLED, DDP)}, pairs)
+        choice = last[POOLED].choice()
+        how = (
+            f"{job.recipe.steps} steps, from the first command until the weights are saved and all commands have "
+            f"ended; {_describe(job.recipe, [job])}; DDP runs the same script under torchrun with gloo on the same "
+            "link, divides the passes, sums the gradients once in a step (`no_sync`), and neither sends the frozen "
+            f"weights nor looks for unused ones; in the last pair, {notes[POOLED]}, and the choice was "
+            f"{choice.seconds:.1f} s of that; {notes[DDP]}"
+        )
+        yield _speed(f"a whole command of {job.name}: {DDP} / {choice}", seen, (DDP, POOLED), 1.0, how)
+
+        steps = min(2, job.recipe.steps)
+        plain = stack.enter_context(Run("plain", job.recipe))
+        plain.start_plain()
+        plain.advance(steps)
+        yield loss_agreement(f"{POOLED} and {DDP}", plain, *last.values(), steps=steps)
+
+
+def _turns(long: bool) -> int:
+    return 7 if long else 3
+
+
+def _speed(
+    name: str, seen: dict[str, list[float]], sides: tuple[str, str], target: float | None, how: str
+) -> dict[str, Any]:
+    return row(name, (seen[sides[0]], seen[sides[1]]), target, cases=sides, how=how, higher_is_better=True)
+
+
+def _describe(recipe: Recipe, jobs: Sequence[Job]) -> str:
+    model = MODELS.get(recipe.model, recipe.model).rpartition("/")[2]
+    if recipe.model == "sleeping-llama":
+        model = f"a tiny Llama that sleeps for {LLAMA_SLEEP_S * 1e3:g} ms per token in forward, and again in backward,"
+    modules = "all linear layers" if recipe.lora_targets == "all-linear" else recipe.lora_targets.replace("+", " and ")
+    tokens = f"{recipe.min_tokens} to {recipe.tokens}" if recipe.min_tokens else recipe.tokens
+    facts = [
+        f"{model} in {'NF4, computing in ' * recipe.quantized}float32, without dropout",
+        f"LoRA of rank {recipe.rank} on {modules}" if modules else "all weights are trained",
+        f"`{recipe.optim}` with clipping{' and gradient checkpointing' * recipe.recompute}",
+        f"a step is {recipe.passes} passes of {recipe.batch} x {tokens} tokens",
+        f"`serve` and `join` with TLS, {jobs[0].bits_per_s / 1e6:g} Mbit/s and {LATENCY_S * 1e3:g} ms each way",
+        "one thread in each process, and the same allocator settings on all sides",
+    ]
+    for slowdown in sorted({job.slowdown for job in jobs} - {1.0}):
+        facts.append(
+            f"signals let a slow machine run for 1/{slowdown:g} of the time, so its job's limit is {1 + 1 / slowdown:g}"
+        )
+    return "; ".join(facts)

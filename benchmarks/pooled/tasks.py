@@ -1,0 +1,234 @@
+"""The arguments of the `pooled` benchmarks' script, and the models and data that they name."""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import random
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Dataset, StackDataset, default_collate
+
+MODELS = {
+    "distilbert": "distilbert/distilbert-base-uncased",
+    "smollm": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "lora": "distilbert/distilgpt2",
+    "minilm": "sentence-transformers/all-MiniLM-L6-v2",
+}
+TOKENS = 64
+WIDTH = 768
+"""The width of DistilBERT's activations, which the sleeping blocks copy."""
+SLEEPING_BLOCKS, SLEEP_S = 4, 0.05
+"""A sleeping block's forward pass takes SLEEP_S for each example, and its backward pass takes twice as long."""
+HELD_OUT = 512
+TINY_LLAMAS = ("tiny-llama", "sleeping-llama")
+LLAMA_LAYERS, LLAMA_SLEEP_S = 8, 0.002
+"""The sleeping Llama's layers together sleep for LLAMA_SLEEP_S for each token, in forward and again in backward."""
+BUILT_HERE = ("sleeping", "mlp", *TINY_LLAMAS)
+PADDING = {"input_ids": 0, "attention_mask": 0, "labels": -100}
+
+
+class Recipe(NamedTuple):
+    """The script's arguments.
+
+    Attributes:
+        model: A key of `MODELS`, one of `BUILT_HERE`, or a causal language model's folder or name on the Hub.
+        steps: The number of optimizer steps.
+        batch: The number of rows in a pass.
+        passes: The number of forward and backward passes in a step.
+        tokens: The length of a row of text.
+        min_tokens: Unless it is 0, the rows of a language model have random lengths from this to `tokens`.
+        seed: Seeds the layers that are not pretrained, and the lengths.
+        trainer: "Trainer" or "SFTTrainer" trains in place of the loop.
+        reads_each_loss: The loop reads the loss after each pass, and not only after the step.
+        worker_backward: The loop calls `worker.backward` in place of `loss.backward()`.
+        recompute: Turn on the model's own activation checkpointing.
+        stop_after_s: The loop ends early after this many seconds of training, unless it is 0.
+        lora_targets: Train only an adapter on these modules: "all-linear", or names as in "q_proj+v_proj".
+        rank: The rank of that adapter, or of the one that the model "lora" always has.
+        quantized: Load the language model's weights in bitsandbytes' NF4.
+        optim: A trainer's optimizer. The loop always uses fused AdamW.
+        parts: The number of processes that divide a step's passes among them without paceline.
+        part: Which of them this is, if they never communicate.
+        folder: Where the script writes its reports, and reads how many steps it may take.
+    """
+
+    model: str
+    steps: int
+    batch: int = 16
+    passes: int = 1
+    tokens: int = TOKENS
+    min_tokens: int = 0
+    seed: int = 0
+    trainer: str = ""
+    reads_each_loss: bool = False
+    worker_backward: bool = False
+    recompute: bool = False
+    stop_after_s: float = 0.0
+    lora_targets: str = ""
+    rank: int = 8
+    quantized: bool = False
+    optim: str = "adamw_torch_fused"
+    parts: int = 1
+    part: int = 0
+    folder: str = ""
+
+
+class Passages(Dataset[dict[str, Tensor]]):
+    """Passages from the source of `argparse`, repeated for as many steps as the recipe has."""
+
+    def __init__(self, recipe: Recipe, source: str) -> None:
+        from transformers import AutoTokenizer
+
+        self.tokenizer = AutoTokenizer.from_pretrained(source)
+        ids = self.tokenizer(inspect.getsource(argparse), verbose=False).input_ids
+        self._ids = torch.tensor(ids[: len(ids) // recipe.tokens * recipe.tokens]).view(-1, recipe.tokens)
+        self._is_classified = recipe.model == "distilbert"
+        lengths, shortest = random.Random(recipe.seed), recipe.min_tokens or recipe.tokens
+        count = recipe.steps * recipe.passes * recipe.batch
+        self._lengths = [lengths.randint(shortest, recipe.tokens) for _ in range(count)]
+
+    def __len__(self) -> int:
+        return len(self._lengths)
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        ids = self._ids[index % len(self._ids), : self._lengths[index]]
+        return {"input_ids": ids, "labels": ids.sum() % 4 if self._is_classified else ids}
+
+
+def collate(rows: list[dict[str, Tensor]]) -> dict[str, Tensor]:
+    """Stack the rows of a batch, and pad them if their lengths differ."""
+    if len({len(row.get("input_ids", ())) for row in rows}) == 1:
+        return default_collate(rows)
+    rows = [row | {"attention_mask": torch.ones_like(row["input_ids"])} for row in rows]
+    return {key: nn.utils.rnn.pad_sequence([row[key] for row in rows], True, value) for key, value in PADDING.items()}
+
+
+class Sleep(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, x: Tensor, forward_s: float, backward_s: float) -> Tensor:
+        context.backward_s = backward_s
+        time.sleep(forward_s)
+        return x.clone()
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        time.sleep(context.backward_s)
+        return gradient, None, None
+
+
+class SleepingBlock(nn.LayerNorm):
+    def forward(self, x: Tensor) -> Tensor:
+        return Sleep.apply(super().forward(x), SLEEP_S * len(x), 2 * SLEEP_S * len(x))
+
+
+class SleepingActivation(nn.SiLU):
+    def forward(self, x: Tensor) -> Tensor:
+        seconds = LLAMA_SLEEP_S / LLAMA_LAYERS * x.shape[:-1].numel()
+        return Sleep.apply(super().forward(x), seconds, seconds)
+
+
+class Output(NamedTuple):
+    loss: Tensor
+
+
+class SleepingModel(nn.Module):
+    """A classifier that spends nearly all its time asleep, so that four stages can overlap on two cores."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(256, WIDTH)
+        self.blocks = nn.Sequential(*(SleepingBlock(WIDTH) for _ in range(SLEEPING_BLOCKS)))
+        self.head = nn.Linear(WIDTH, 4)
+
+    def forward(self, input_ids: Tensor, labels: Tensor) -> Output:
+        logits = self.head(self.blocks(self.embedding(input_ids)).mean(1))
+        return Output(nn.functional.cross_entropy(logits, labels))
+
+
+class Perceptron(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 256), nn.ReLU(), nn.Linear(256, 10))
+
+    def forward(self, inputs: Tensor, labels: Tensor) -> Output:
+        return Output(nn.functional.cross_entropy(self.layers(inputs), labels))
+
+
+def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]:
+    """Return the model, its training data, and the held-out data if the task has any."""
+    torch.manual_seed(recipe.seed)
+    count = recipe.steps * recipe.passes * recipe.batch
+    if recipe.model == "sleeping":
+        ids = torch.randint(256, (count, TOKENS))
+        return SleepingModel(), StackDataset(input_ids=ids, labels=ids.sum(1) % 4), None
+    if recipe.model == "mlp":
+        inputs = torch.randn(count, 64)
+        return Perceptron(), StackDataset(inputs=inputs, labels=inputs[:, :10].argmax(1)), None
+    if recipe.model == "minilm":
+        from benchmarks.scaling_jobs import minilm
+
+        task = minilm(count)
+        examples, held_out = (
+            StackDataset(input_ids=ids, attention_mask=mask, labels=labels)
+            for ids, mask, labels in (task.train, [tensor[:HELD_OUT] for tensor in task.held_out])
+        )
+        return task.model, examples, held_out
+
+    source = MODELS.get(recipe.model, recipe.model)
+    if recipe.model in TINY_LLAMAS:
+        source = save_tiny_llama(Path(tempfile.mkdtemp(prefix="model-", dir=recipe.folder)))
+    if recipe.model == "distilbert":
+        from transformers import AutoModelForSequenceClassification
+
+        model = AutoModelForSequenceClassification.from_pretrained(source, num_labels=4)
+    else:
+        model = _language_model(recipe, source)
+    return model, Passages(recipe, source), None
+
+
+def save_tiny_llama(folder: Path) -> str:
+    """Save a Llama with random weights and a tokenizer of bytes, which need no download. Return the folder's name."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+    vocabulary = {token: index for index, token in enumerate(["<end>", *sorted(pre_tokenizers.ByteLevel.alphabet())])}
+    tokenizer = Tokenizer(models.BPE(vocabulary, []))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<end>", pad_token="<end>").save_pretrained(folder)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": LLAMA_LAYERS, "num_attention_heads": 1}
+    config = LlamaConfig(vocab_size=len(vocabulary), bos_token_id=None, eos_token_id=0, pad_token_id=0, **sizes)
+    LlamaForCausalLM(config).save_pretrained(folder)
+    return str(folder)
+
+
+def _language_model(recipe: Recipe, source: str) -> nn.Module:
+    from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+
+    loading: dict[str, Any] = {"dtype": torch.float32}
+    if recipe.quantized:
+        nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_compute_dtype=torch.float32)
+        loading |= {"quantization_config": nf4, "device_map": "cpu"}
+    model = AutoModelForCausalLM.from_pretrained(source, **loading)
+    if recipe.model == "sleeping-llama":
+        for layer in model.model.layers:
+            layer.mlp.act_fn = SleepingActivation()
+    if not recipe.lora_targets and recipe.model != "lora":
+        return model
+
+    from peft import LoraConfig, get_peft_model
+
+    targets = recipe.lora_targets.split("+") if recipe.lora_targets else None
+    adapter = LoraConfig(
+        task_type="CAUSAL_LM",
+        r=recipe.rank,
+        lora_alpha=16,
+        target_modules="all-linear" if targets == ["all-linear"] else targets,
+        fan_in_fan_out=model.config.model_type == "gpt2",
+    )
+    return get_peft_model(model, adapter)
