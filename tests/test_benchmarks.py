@@ -16,6 +16,7 @@ from benchmarks import default_saving, gpu_report, pages, report, scaling
 from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
+from benchmarks.pooled import recipes, try_recipe
 
 
 def claim(a: list[float], b: list[float], target: float | None, higher_is_better: bool = True) -> dict[str, Any]:
@@ -175,6 +176,16 @@ def test_post_local_sgd_competes_with_its_fastest_run_that_reaches_the_loss(
 def test_the_cost_of_a_checkpoint_is_the_delay_of_the_steps_around_it() -> None:
     step_ends_s = [*range(60), *range(62, 200)]  # Steps take 1 s, and the first checkpoint delays one by 2 s.
     assert default_saving.intervals(step_ends_s, [60, 120, 180]) == ([60, 60], [58, 60])
+
+
+def test_a_recipe_is_changed_by_name() -> None:
+    job = try_recipe.changed(recipes.JOBS["qlora"], ["tokens=128", "recompute=false", "bits_per_s=1e9"])
+    assert job == recipes.JOBS["qlora"]._replace(
+        recipe=recipes.QLORA._replace(tokens=128, recompute=False), bits_per_s=1e9
+    )
+    for change, named in ("token=1", "'token'"), ("recompute=no", "'no'"), ("tokens=many", "'many'"):
+        with pytest.raises(ValueError, match=named):
+            try_recipe.changed(job, [change])
 
 
 def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:

@@ -28,6 +28,8 @@ ROOT = Path(__file__).parents[2]
 WORKLOAD = "benchmarks.pooled.workload"
 LIMIT_S = 1800.0
 DUTY_PERIOD_S, UPLOAD_S = 0.01, 1.5
+LONG_BURST_S = 0.005
+"""A step of many passes does not notice such bursts, but it would notice the CPU that the switch needs without them."""
 IDLE_AFTER_S = 5.0
 """A machine that has not ended a step this long after the leader has been left out."""
 
@@ -217,7 +219,9 @@ class Run(contextlib.ExitStack):
     def _connect(self, bits_per_s: float, latency_s: float) -> None:
         if lacking := namespaces.why_unavailable():
             raise Unavailable(lacking)
-        self._hosts = self.enter_context(namespaces.star(self._machines, bits_per_s, [latency_s] * self._machines))
+        burst_s = LONG_BURST_S if self._recipe.passes > 1 else namespaces.BURST_S
+        delays_s = [latency_s] * self._machines
+        self._hosts = self.enter_context(namespaces.star(self._machines, bits_per_s, delays_s, burst_s))
 
     def _job(self) -> list[str]:
         settings = {"machines": self._machines, "threads": 1, "start-s": 600} | self._split

@@ -40,11 +40,14 @@ def why_unavailable() -> str:
 
 
 @contextlib.contextmanager
-def star(hosts: int, bits_per_s: float | Sequence[float], delays_s: Sequence[float] = ()) -> Iterator[list[str]]:
+def star(
+    hosts: int, bits_per_s: float | Sequence[float], delays_s: Sequence[float] = (), burst_s: float = BURST_S
+) -> Iterator[list[str]]:
     """Create hosts around one switch and yield their namespace names. Host i has `address(i)`. The latency between two
-    hosts is the larger of their delays, accurate to about a millisecond. Raises OSError."""
+    hosts is the larger of their delays, accurate to about a millisecond. An idle link lets the data of `burst_s` pass
+    at once; longer bursts allow larger segments, which cost the switch less CPU. Raises OSError."""
     with contextlib.ExitStack() as stack:
-        names = stack.enter_context(racks([hosts], bits_per_s))
+        names = stack.enter_context(racks([hosts], bits_per_s, burst_s=burst_s))
         if any(delays_s):
             center = f"{names[0].rpartition('-')[0]}-switch0"
             _run(f"ip -n {center} link del bridge")
@@ -56,7 +59,7 @@ def star(hosts: int, bits_per_s: float | Sequence[float], delays_s: Sequence[flo
 
 @contextlib.contextmanager
 def racks(
-    sizes: Sequence[int], bits_per_s: float | Sequence[float], between_bits_per_s: float = 0.0
+    sizes: Sequence[int], bits_per_s: float | Sequence[float], between_bits_per_s: float = 0.0, burst_s: float = BURST_S
 ) -> Iterator[list[str]]:
     """Create racks of hosts and yield the hosts' namespace names. Each rack has an uplink to the first one."""
     if reason := why_unavailable():
@@ -76,31 +79,31 @@ def racks(
             _run(f"ip -n {switch} link set bridge up")
             if i:
                 _run(f"ip link add uplink netns {switch} type veth peer name down{i} netns {switches[0]}")
-                _plug(switch, "uplink", between_bits_per_s)
-                _plug(switches[0], f"down{i}", between_bits_per_s)
+                _plug(switch, "uplink", between_bits_per_s, burst_s)
+                _plug(switches[0], f"down{i}", between_bits_per_s, burst_s)
         homes = [switch for switch, size in zip(switches, sizes, strict=True) for _ in range(size)]
         for i, (name, switch) in enumerate(zip(names, homes, strict=True)):
             _run(f"ip link add eth0 netns {name} type veth peer name port{i} netns {switch}")
             _run(f"ip -n {name} addr add {address(i)}/24 dev eth0")
             for device in ("lo", "eth0"):
                 _run(f"ip -n {name} link set {device} up")
-            _shape(name, "eth0", rates[i])
-            _plug(switch, f"port{i}", rates[i])
+            _shape(name, "eth0", rates[i], burst_s)
+            _plug(switch, f"port{i}", rates[i], burst_s)
         yield names
     finally:
         for name in made:
             _run(f"ip netns del {name}")
 
 
-def _plug(switch: str, port: str, bits_per_s: float) -> None:
+def _plug(switch: str, port: str, bits_per_s: float, burst_s: float) -> None:
     """Join a port to a switch's bridge."""
     _run(f"ip -n {switch} link set {port} master bridge up")
-    _shape(switch, port, bits_per_s)
+    _shape(switch, port, bits_per_s, burst_s)
 
 
-def _shape(name: str, device: str, bits_per_s: float) -> None:
+def _shape(name: str, device: str, bits_per_s: float, burst_s: float = BURST_S) -> None:
     """Limit a device's bandwidth. Segments must fit in a burst, or `tbf` spends most of the CPU splitting them."""
-    burst_bytes = max(2 * MIN_SEGMENT_BYTES, min(BURST_BYTES, BURST_S * bits_per_s / 8))
+    burst_bytes = max(2 * MIN_SEGMENT_BYTES, min(BURST_BYTES, burst_s * bits_per_s / 8))
     shape = f"tbf rate {bits_per_s:.0f}bit burst {burst_bytes:.0f}b latency {QUEUE}"
     _run(f"ip -n {name} link set {device} gso_max_size {burst_bytes / 2:.0f}")
     _run(f"tc -n {name} qdisc replace dev {device} root {shape}")
