@@ -46,11 +46,11 @@ class Job(NamedTuple):
         """Start the server and the machines."""
         run.start_served(*self.flags, machines=self.machines, bits_per_s=self.bits_per_s, split={})
 
-    def slowing(self, run: Run) -> contextlib.AbstractContextManager[None]:
-        return slowed(run.pid_on(1), self.slowdown) if self.slowdown > 1 else contextlib.nullcontext()
-
     def advance(self, run: Run, steps: int = 1) -> float:
-        with self.slowing(run):
+        """Take steps as `Run.advance` does. A slow machine is slow only during them, which includes the choice."""
+        run.wait_until_ready()
+        pid = run.reports("ready", 1)[0]["pid"]
+        with slowed(pid, self.slowdown) if self.slowdown > 1 else contextlib.nullcontext():
             return run.advance(steps)
 
 
