@@ -7,5 +7,7 @@ This package knows no run: `paceline.split_worker` joins the ranks to one. Read 
    `precision.py`.
 3. `region.py` and `shards.py` describe the elements that each rank then holds.
 4. `whole/`, `state_dicts.py` and `rebinding.py` keep the script's parameters, state dicts and optimizers working.
-5. `trials.py` undoes the passes that probe or time the model. It and `recompute.py` build on `model_state.py`.
+5. `sharing/` has what `pipeline/` has in common with `divided/` and `turns/`, the other ways of joined machines.
+   `automatic/` chooses among them.
+6. `trials.py` undoes the passes that probe or time the model. It and `recompute.py` build on `model_state.py`.
 """

@@ -47,12 +47,21 @@ def train(worker: Any) -> None:
     calls, all_gather = [], worker.all_gather
     worker.all_gather = lambda name, *args, **kwargs: calls.append(name) or all_gather(name, *args, **kwargs)
     found = logs(worker, worker.args["kind"])
-    torch.save((found, [name for name in calls if name.startswith("gather")]), f"{worker.data_rank}.pt")
+    torch.save(
+        (found, [name for name in calls if name.startswith("gather")]), f"{worker.data_rank or worker.process_rank}.pt"
+    )
 
 
 @pytest.mark.parametrize(
     ("kind", "settings"),
-    [("SFT", {"workers": 2}), ("DPO", {"workers": 2}), ("subclass", {"workers": 1, "fsdp": 2})],
+    [
+        ("SFT", {"workers": 2}),
+        ("DPO", {"workers": 2}),
+        ("subclass", {"workers": 1, "fsdp": 2}),
+        ("SFT", {"machines": 2, "turns": [1, 1]}),
+        ("SFT", {"machines": 2, "pipeline": 2}),
+        ("DPO", {"machines": 2, "turns": [1, 1]}),
+    ],
     ids=str,
 )
 def test_the_logs_equal_those_of_one_process(kind: str, settings: Any, tmp_path: Path, monkeypatch: Any) -> None:
@@ -64,4 +73,5 @@ def test_the_logs_equal_those_of_one_process(kind: str, settings: Any, tmp_path:
         found, gathers = torch.load(f"{rank}.pt")
         for entry, wanted in zip(found, expected, strict=True):
             assert entry == pytest.approx(wanted, abs=1e-4)
-        assert len(gathers) == (5 * 8 if kind == "subclass" else 2)  # An evaluation gathers each batch's loss.
+        of_evaluation = 0 if "machines" in settings else 2  # Workers gather each batch's loss.
+        assert len(gathers) == (5 * 8 if kind == "subclass" else of_evaluation)

@@ -1,10 +1,10 @@
-"""Let joined machines choose how they share a model's work: a divided batch, a pipeline, or fewer machines.
+"""Let joined machines choose how to share a model's work: passes in turn, a divided batch, a pipeline, or not at all.
 
 Read it in this order:
 
 1. `ways.py` defines the choices, and what is measured for them.
 2. `measurement.py` times the model and the links, and `prediction.py` turns that into each way's time and memory.
-3. `adaptive_model.py` handles the script's calls under any way, and changes from one to another.
+3. `adaptive_model.py` passes the script's calls to the current way, and changes from one to another.
 4. `chooser.py` decides, when `step_watch.py` asks for it, and `report.py` explains the decision.
 
 `ways.py`, `prediction.py` and `step_watch.py` use no clock, link or tensor.

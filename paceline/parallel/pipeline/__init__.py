@@ -5,15 +5,12 @@ is *outer code*, which every rank runs. A *stage* is a sequence of unit calls on
 
 Read the modules in this order:
 
-1. `pipeline.py` handles the script's calls, and `micro_batches.py` divides their batches.
-2. `placement.py` records each unit's rank. `stage_assignment.py` chooses the ranks, within the limits of `memory.py`.
-3. `tracing.py` intercepts and records unit calls, and `probe.py` uses it to plan each kind of call.
-4. `schedule.py` orders the tasks, `stages.py` runs them, and `messages.py` carries their results.
-5. `plain_loop.py` hides all that behind `model(batch)` and `loss.backward()`.
-6. `replicated.py`, `buffers.py`, `randomness.py` and `huggingface.py` keep shared gradients, buffers, random streams
-   and caches in step. `common_draws.py` replaces generators that differ between the ranks.
-7. Between joined machines, `link_stages.py` takes over the schedule, `weight_gradients.py` fills its idle time, and
-   `remote_outputs.py` keeps the logits where they are.
+1. `pipeline.py` handles the script's calls. It builds on `../sharing/`.
+2. `stage_assignment.py` chooses each unit's rank.
+3. `probe.py` tries each kind of call, and `plan.py` records what it finds.
+4. `schedule.py` orders the tasks, and `stages.py` runs them.
+5. `plain_loop.py` hides all that behind `model(batch)` and `loss.backward()`, and `buffers.py` keeps buffers in step.
+6. Between joined machines, `link_stages.py` takes over the schedule, and `weight_gradients.py` fills its idle time.
 """
 
 from paceline.parallel.pipeline.pipeline import Pipeline

@@ -1,1 +1,13 @@
-"""What the ways of sharing a model's work have in common: `pipeline/`, `divided/` and `turns/` build on it."""
+"""What the ways of sharing a model's work have in common. `pipeline/`, `divided/` and `turns/` build on it.
+
+Read the modules in this order:
+
+1. `shared_model.py` has the interface of a way. `interception.py` brings it the script's calls, and `micro_batches.py`
+   describes their batches.
+2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`.
+3. `gradients.py` lets `backward()` leave work for later, and `gradient_sums.py` adds the ranks' terms.
+4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,
+   and `lazy_tensor.py` stands for it meanwhile.
+5. `snapshots.py` notices other effects of a pass. `dataflow.py` and `comparison.py` examine trial passes.
+6. `randomness.py`, `common_draws.py` and `huggingface.py` keep random streams and caches in step.
+"""

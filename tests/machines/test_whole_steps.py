@@ -1,0 +1,142 @@
+"""Whole runs of loops that accumulate gradients: what the machines choose, and that a resumed run has the same bits."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import paceline
+from paceline.errors import WorkerLost
+from tests.machines import script
+from tests.machines.pool import assert_weights
+from tests.machines.test_automatic import arrangements
+from tests.support.deployment import wait_for
+
+PASSES = 4
+
+
+class Sleep(torch.autograd.Function):
+    """Stands for a large layer."""
+
+    row_s = 0.0
+
+    @staticmethod
+    def forward(ctx, x):
+        time.sleep(Sleep.row_s * len(x))
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        time.sleep(Sleep.row_s * len(gradient))
+        return gradient
+
+
+class Large(nn.Linear):
+    def forward(self, x):
+        return Sleep.apply(super().forward(x))
+
+
+def accumulating(worker=None, **args):
+    args = worker.args if worker else args
+    torch.manual_seed(0)
+    model = Large(4, 4).double()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    loader = DataLoader(torch.randn(3 * PASSES, 4).double())
+    if worker:
+        Sleep.row_s = 0.15
+        model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    for index, x in enumerate(loader, 1):
+        loss = model(x).square().mean()
+        if args.get("penalty"):
+            loss = loss + torch.autograd.grad(loss, model.weight, create_graph=True)[0].square().sum()
+        loss.backward()
+        if worker:
+            worker.log(loss=loss)
+        if index % PASSES == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+    return model
+
+
+def choices(run):
+    return [(event["step"], event["flags"]) for event in arrangements(run.folder) if "choosing_s" in event]
+
+
+def launch(train, folder, **settings):
+    return paceline.launch(train, machines=2, threads=1, runs=folder, progress=False, **settings)
+
+
+def test_a_loop_of_single_rows_is_watched_for_a_step_and_then_computed_in_turn(tmp_path, capfd):
+    run = launch(accumulating, tmp_path)
+    assert_weights(run.weights(), accumulating().state_dict(), 1e-12)
+    ((step, flags),) = choices(run)
+    assert step == 1
+    assert sum(map(int, flags.removeprefix("--machines 2 --turns ").split(","))) == PASSES
+    assert "machines 0 and 1 in turn, with" in "".join(capfd.readouterr())
+
+
+def test_a_loop_that_only_one_machine_can_differentiate_stays_on_one(tmp_path, capfd):
+    run = launch(accumulating, tmp_path, args={"penalty": True})
+    assert_weights(run.weights(), accumulating(penalty=True).state_dict(), 1e-12)
+    assert choices(run) == [(1, "--workers 1")]
+    assert "because the script calls torch.autograd.grad()" in "".join(capfd.readouterr())
+
+
+def two_models(worker=None):
+    torch.manual_seed(0)
+    encoder, model = nn.Linear(4, 4).double(), nn.Sequential(Large(4, 200), nn.Linear(200, 1)).double()
+    optimizer = torch.optim.SGD([*encoder.parameters(), *model.parameters()], 0.01)
+    loader = DataLoader(torch.randn(3 * 8, 4).double(), 8)
+    if worker:
+        Sleep.row_s = 0.04
+        encoder, model, optimizer, loader = worker.prepare(encoder, model, optimizer, loader)
+    for x in loader:
+        model(encoder(x)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return encoder, model
+
+
+def test_a_small_model_that_is_called_first_does_not_decide(tmp_path):
+    run = launch(two_models, tmp_path)
+    expected = [each for model in two_models() for each in model.state_dict().values()]
+    by_shape = {each.shape: each for each in run.weights().values()}
+    torch.testing.assert_close([by_shape[each.shape] for each in expected], expected, rtol=0, atol=1e-12)
+    ((step, flags),) = choices(run)
+    assert (step, flags.partition(" --shares ")[0]) == (1, "--machines 2")
+
+
+def killed_once(worker):
+    """Rows of varying length with dropout, and a shorter step at the end of each epoch."""
+    torch.manual_seed(0)
+    model = script.Model(dropout=0.2).float()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    data = torch.randint(1, script.VOCABULARY, (22, script.LENGTH))
+    loader = DataLoader(data, 2, shuffle=True, collate_fn=lambda rows: torch.stack(rows)[:, : 4 + rows[0][0] % 4])
+    model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    passes = 0
+    for _ in worker.epochs(3):
+        for ids in loader:
+            if worker.args["kill"] and worker.version == 5:
+                wait_for(lambda: list(Path(worker.job.runs).glob("*/cuts/*/manifest.json")))
+                os.kill(os.getpid(), signal.SIGKILL)
+            model(ids).loss.backward()
+            passes += 1
+            if passes % len(loader) % PASSES == 0:
+                nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("way", [{"turns": [1, 1]}, {"shares": [1, 1]}, {"cuts": [2], "micro_batches": 1}], ids=str)
+def test_a_killed_run_resumes_to_the_same_bits(tmp_path, way):
+    expected = launch(killed_once, tmp_path / "whole", args={"kill": False}, **way).weights()
+    with pytest.raises(WorkerLost):
+        launch(killed_once, tmp_path / "killed", args={"kill": True}, save_every=4, **way)
+    (folder,) = (tmp_path / "killed").iterdir()
+    assert_weights(paceline.launch(killed_once, resume=folder, args={"kill": False}).weights(), expected, 0)
