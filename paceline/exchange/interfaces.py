@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Protocol
@@ -178,6 +178,10 @@ class ModelState(Protocol):
     @abstractmethod
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
         """Return an optimizer's current `state`."""
+
+    def switching_mode(self, optimizer_index: int) -> AbstractContextManager[object]:
+        """Surround an optimizer's `train()` or `eval()`, which may change its weights and its state."""
+        return nullcontext(self.optimizer_state(optimizer_index))
 
     def wait(self) -> None:
         """Block until the model holds all weights of its `version`."""

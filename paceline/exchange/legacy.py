@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Protocol, cast
@@ -106,6 +106,9 @@ class LegacyAdapter:
 
     def save_stages(self, number: int) -> None:
         return None
+
+    def switching_mode(self, optimizer_index: int) -> AbstractContextManager[object]:
+        return nullcontext(self.optimizer_state(optimizer_index))
 
     def skip_to(self, steps: Sequence[int]) -> None:
         self.steps[:] = map(max, self.steps, steps)

@@ -12,7 +12,8 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from paceline.errors import OptimizerError
-from paceline.model.optimizers.introspection import nested
+from paceline.model.describe import is_standard
+from paceline.model.optimizers.introspection import states
 from paceline.parallel.shards import ParameterShard
 
 
@@ -76,13 +77,17 @@ def find_slots(model: nn.Module, dtypes: Mapping[str, torch.dtype]) -> list[Slot
 def split_state(optimizer: Optimizer, shards: Mapping[int, ParameterShard]) -> None:
     """Keep only this rank's part of an optimizer's state. The shards are keyed by the ids of the parameters.
 
+    A custom optimizer keeps the state of other stages too, because it may have to step the whole model on every rank.
+
     Raises OptimizerError for existing state that does not have one value per element.
     """
-    states = [each.state for each in nested(optimizer) if hasattr(each, "state")]
-    for state in {id(state): state for state in states}.values():  # a wrapper may share its inner optimizer's
+    for state in states(optimizer):
         for old in [key for key in state if id(key) in shards]:
             shard, values = shards[id(old)], state.pop(old)
-            if shard.is_held:
+            if not (is_standard(optimizer) or shard.is_split):
+                is_dict = isinstance(values, dict)
+                state[old] = {key: _moved(shard, value) for key, value in values.items()} if is_dict else values
+            elif shard.is_held:
                 state[old] = {key: _split_state(shard, key, value) for key, value in values.items()}
 
 
@@ -91,6 +96,14 @@ def split_like(shard: ParameterShard, whole: Tensor) -> Tensor:
     assert shard.region is not None
     dtype = torch.promote_types(whole.dtype, shard.dtype) if whole.is_floating_point() else whole.dtype
     return shard.wrap(shard.region.take(whole.detach()).to(shard.mesh.device, dtype, copy=True).contiguous())
+
+
+def _moved(shard: ParameterShard, value: Any) -> Any:
+    """Move state to this rank's device. Plain state in the parameter's shape also follows it to a wider dtype."""
+    if not isinstance(value, Tensor) or (value.ndim == 0 and shard.shape) or getattr(value, "is_paged", False):
+        return value
+    is_widened = type(value) is Tensor and value.is_floating_point() and value.shape == shard.shape
+    return value.to(shard.mesh.device, torch.promote_types(value.dtype, shard.dtype) if is_widened else value.dtype)
 
 
 def _split_state(shard: ParameterShard, key: str, value: Any) -> Any:

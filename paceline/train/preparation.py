@@ -228,6 +228,7 @@ class Preparation:
                 functools.partial(stepper.on_zero_grad, optimizer_index),
                 add_group,
                 self._context.exchange.optimizer_home,
+                functools.partial(self._context.exchange.switching_mode, optimizer_index),
             )
         wrapped: dict[int, Any] = dict(zip(map(id, self._optimizers), optimizers, strict=True))
         for scheduler in (each for each in self._objects if isinstance(each, LRScheduler)):

@@ -13,7 +13,7 @@ from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.fused_kernels import align_state
 from paceline.model.optimizers.paged import page_state
-from paceline.model.optimizers.snapshot import restore
+from paceline.model.optimizers.snapshot import load_flat_state, restore
 from paceline.model.replica.cpu import Replica
 from paceline.model.serialization.model_checkpoint import SavedModel
 from paceline.model.serialization.optimizer_state import State, is_per_element
@@ -47,7 +47,7 @@ def restore_replica(
             optimizer.state = found
         else:  # a wrapper may share its state with the inner optimizer, or hold objects that no file has
             for key, state in found.items():
-                optimizer.state.setdefault(key, {}).update(state)
+                load_flat_state(optimizer, key, state)
             if (data := saved.snapshot(optimizer_index)) is not None:
                 restore(optimizer, data)
         align_state(optimizer)

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 BOOKKEEPING = frozenset({"params", "param_names", "param_groups", "defaults", "_opt_called", "_zero_grad_profile_name"})
 """Keys that describe the optimizer's structure, or that PyTorch writes for its own use."""
@@ -63,6 +64,21 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def states(optimizer: Optimizer) -> list[dict[Any, Any]]:
+    """Return the `state` of the optimizer and of those that it wraps. A wrapper may share its inner optimizer's."""
+    found = [getattr(each, "state", None) for each in nested(optimizer)]
+    return list({id(state): state for state in found if isinstance(state, dict)}.values())
+
+
+def plain_tensors(tree: Any) -> list[Tensor]:
+    """Return the tensors in nested containers. A subclass, such as a quantized tensor, gives those that it wraps."""
+    found = []
+    for leaf in (each for each in tree_leaves(tree) if isinstance(each, Tensor)):
+        flatten = getattr(leaf, "__tensor_flatten__", None)
+        found += [leaf] if flatten is None else plain_tensors([getattr(leaf, name) for name in flatten()[0]])
+    return found
+
+
 def namespaces(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return the live attribute dicts and param groups of the optimizer and of those that it wraps."""
     return [space for each in nested(optimizer) for space in (vars(each), *each.param_groups)]
@@ -95,6 +111,15 @@ def scalars(optimizer: Optimizer) -> list[dict[str, Any]]:
             or (is_scalar(value) and ids.isdisjoint(value if type(value) is tuple else [value]))
         }
         for space in namespaces(optimizer)
+    ]
+
+
+def settings(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """Return the `scalars` that the optimizer itself has never written."""
+    running = usage(optimizer).running
+    return [
+        {key: value for key, value in space.items() if (index, key) not in running}
+        for index, space in enumerate(scalars(optimizer))
     ]
 
 

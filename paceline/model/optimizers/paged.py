@@ -21,8 +21,9 @@ def page_state(optimizer: Optimizer, parameter: Tensor, state: dict[str, Any]) -
     owner: Any = next(filter(is_paged, introspection.nested(optimizer)), None)
     for key in PAGED_KEYS if owner is not None else ():
         if isinstance(value := state.get(key), Tensor) and not getattr(value, "is_paged", False):
+            like = torch.empty((), device=parameter.device).expand(value.shape)  # A split parameter would be gathered.
             with torch.no_grad():
-                state[key] = owner.get_state_buffer(parameter, dtype=value.dtype).copy_(value)
+                state[key] = owner.get_state_buffer(like, dtype=value.dtype).copy_(value)
     return state
 
 

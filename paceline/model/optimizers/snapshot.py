@@ -7,6 +7,7 @@ A snapshot is a MessagePack tree of `[kind, ...]` nodes. It is restored in place
 from __future__ import annotations
 
 import random
+import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection
 from enum import Enum
@@ -22,6 +23,7 @@ from paceline.errors import OptimizerError
 from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers.paged import is_page_registry, is_paged, page_state
 from paceline.model.random_states import load_generator
+from paceline.model.serialization.optimizer_state import SCALAR_KEYS, State
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, from_bytes
 
@@ -30,22 +32,67 @@ Node = list[Any]
 SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, deque, torch.Size)}
 ABSENT = object()
 
+REST = "=rest"
+"""The field of a parameter's flat state that holds, as bytes, its other entries and those of wrapped optimizers."""
+
 
 def is_flat(key: Any, value: Any) -> bool:
     """Return True for a state entry that a checkpoint can store under its parameter's name."""
     if isinstance(value, Tensor):
-        return isinstance(key, str) and is_storable(value)
+        return isinstance(key, str) and not hasattr(value, "__tensor_flatten__") and is_storable(value)
     return isinstance(key, str) and (value is None or type(value) in (bool, int, float, str))
 
 
-def snapshot(optimizer: Optimizer, stored: Collection[Tensor] = ()) -> bytes:
+def flat_state(optimizer: Optimizer, parameter: Tensor) -> State:
+    """Return all state of one parameter as plain tensors and scalars. The tensors are not copied."""
+
+    def is_restorable(key: Any, value: Any) -> bool:
+        if not (is_flat(key, value) and isinstance(value, Tensor)):
+            return is_flat(key, value)
+        return value.is_contiguous() and (value.is_cpu if key in SCALAR_KEYS else value.device == parameter.device)
+
+    entries, flat = [state.get(parameter) for state in custom.states(optimizer)], {}
+    if entries and isinstance(first := entries[0], dict):
+        flat = {key: value for key, value in first.items() if is_restorable(key, value)}
+        entries[0] = {key: value for key, value in first.items() if key not in flat} or None
+    if any(entry is not None for entry in entries):
+        data = msgspec.msgpack.encode(list(map(_Encoder(optimizer).encode, entries)))
+        flat[REST] = from_bytes(data, torch.uint8, [len(data)])
+    return flat
+
+
+@torch.no_grad()
+def load_flat_state(optimizer: Optimizer, parameter: Tensor, flat: State) -> None:
+    """Load the result of `flat_state`. Raises OptimizerError like `restore`."""
+    states = custom.states(optimizer)
+    if REST in flat:
+        decoder = _Decoder(optimizer)
+        for state, node in zip(states, msgspec.msgpack.decode(as_bytes(flat[REST])), strict=True):
+            if (entry := decoder.decode(node, state.get(parameter, ABSENT))) is not None:
+                state[parameter] = entry
+    if own := {key: value for key, value in flat.items() if key != REST}:
+        states[0].setdefault(parameter, {}).update(own)
+    for state in states if flat else ():
+        if isinstance(entry := state.get(parameter), dict):
+            page_state(optimizer, parameter, entry)
+
+
+def drop_state(optimizer: Optimizer, parameters: Collection[Tensor]) -> None:
+    """Remove the state of these parameters, also from wrapped optimizers."""
+    for state in custom.states(optimizer):
+        for parameter in parameters:
+            state.pop(parameter, None)
+
+
+def snapshot(optimizer: Optimizer, stored: Collection[Tensor] = (), is_common: bool = False) -> bytes:
     """Serialize everything that an optimizer holds, except the script's settings.
 
     Args:
         optimizer: The optimizer.
         stored: Parameters whose flat state is stored elsewhere. The caller loads that state before `restore`.
+        is_common: Whether to leave out all that `flat_state` returns for the parameters. `restore` then keeps that.
     """
-    usage, encoder = custom.usage(optimizer), _Encoder(optimizer, stored)
+    usage, encoder = custom.usage(optimizer), _Encoder(optimizer, stored, is_common)
     spaces = [
         {
             key: encoder.encode(value)
@@ -59,13 +106,13 @@ def snapshot(optimizer: Optimizer, stored: Collection[Tensor] = ()) -> bytes:
 
 
 @torch.no_grad()
-def restore(optimizer: Optimizer, data: Bytes) -> None:
-    """Load a snapshot into an optimizer that was built the same way.
+def restore(optimizer: Optimizer, data: Bytes, absent: Collection[Tensor] = ()) -> None:
+    """Load a snapshot into an optimizer that was built the same way, without the state of the `absent` parameters.
 
     Raises:
         OptimizerError: The optimizer has another structure, or lacks an object that only its own code can create.
     """
-    usage, decoder, spaces = custom.usage(optimizer), _Decoder(optimizer), custom.namespaces(optimizer)
+    usage, decoder, spaces = custom.usage(optimizer), _Decoder(optimizer, absent), custom.namespaces(optimizer)
     saved, masters, running, usage.is_evaluating = msgspec.msgpack.decode(data)
     if (len(saved), len(masters)) != (len(spaces), len(_masters(optimizer))):
         raise OptimizerError(
@@ -96,7 +143,9 @@ def _package(thing: Any) -> str:
 
 
 class _Encoder:
-    def __init__(self, optimizer: Optimizer, stored: Collection[Tensor]) -> None:
+    def __init__(self, optimizer: Optimizer, stored: Collection[Tensor] = (), is_common: bool = False) -> None:
+        self._states = set(map(id, custom.states(optimizer))) if is_common else set()
+        self._omitted = set(map(id, custom.parameters_of(optimizer))) if is_common else set()
         self._positions = {id(p): position for position, p in enumerate(_parameters(optimizer))}
         self._packages = {_package(each) for each in custom.nested(optimizer)} - {"torch"}
         self._stored = {id(optimizer.state[p]) for p in stored if p in optimizer.state}
@@ -109,6 +158,10 @@ class _Encoder:
             return ["value", value]
         if id(value) in self._positions:
             return ["parameter", self._positions[id(value)]]
+        if isinstance(value, Tensor) and is_storable(value) and hasattr(value, "__tensor_flatten__"):
+            (names, context), cls = value.__tensor_flatten__(), type(value)
+            parts = self.encode([{name: getattr(value, name) for name in names}, context, value.shape, value.stride()])
+            return ["subclass", cls.__name__, cls.__module__, parts]
         if isinstance(value, Tensor) and is_storable(value):
             strides = torch.empty_like(value, device="meta").stride()
             return ["tensor", dtype_name(value.dtype), tuple(value.shape), strides, value.is_cpu, as_bytes(value)]
@@ -124,6 +177,9 @@ class _Encoder:
             return ["random", self.encode(value.getstate())]
         if type(value) in SEQUENCES.values():
             return ["sequence", type(value).__name__, list(map(self.encode, value)), getattr(value, "maxlen", None)]
+        if id(value) in self._states:
+            keys = [key for key in value if id(key) not in self._omitted]
+            return ["entries", [[self.encode(key), self.encode(value[key])] for key in keys]]
         if type(value) in (dict, defaultdict, OrderedDict) and id(value) not in self._seen:
             return ["dict", [[self.encode(key), self._item(value, key)] for key in value]]
         if self._is_helper(value) and id(vars(value)) not in self._seen:
@@ -142,7 +198,8 @@ class _Encoder:
 
 
 class _Decoder:
-    def __init__(self, optimizer: Optimizer) -> None:
+    def __init__(self, optimizer: Optimizer, absent: Collection[Tensor] = ()) -> None:
+        self._absent = set(map(id, absent))
         self._name = type(optimizer).__name__
         self._parameters = _parameters(optimizer)
         self._device = self._parameters[0].device
@@ -168,6 +225,10 @@ class _Decoder:
                 return torch.device("cpu") if is_cpu else self._device
             case ["tensor", dtype, shape, strides, is_cpu, data]:
                 return self._tensor(from_bytes(data, dtype_of(dtype), shape), strides, is_cpu, current)
+            case ["subclass", name, module, parts]:  # Nothing is imported, so a checkpoint cannot choose code to run.
+                cls: Any = vars(sys.modules[module]).get(name) if module in sys.modules else None
+                if isinstance(cls, type) and issubclass(cls, Tensor) and hasattr(cls, "__tensor_unflatten__"):
+                    return cls.__tensor_unflatten__(*self.decode(parts))
             case ["numpy", tensor, is_number]:
                 array = self.decode(tensor).numpy()
                 return array[()] if is_number else array
@@ -187,13 +248,14 @@ class _Decoder:
                     current[:] = items
                     return current
                 return deque(items, maxlen) if kind == "deque" else SEQUENCES[kind](items)
-            case ["dict", pairs]:
+            case ["dict" | "entries" as kind, pairs]:
                 mapping = current if isinstance(current, dict) else {}
                 before = dict(mapping)
-                mapping.clear()
+                if kind == "dict":
+                    mapping.clear()
                 for key_node, item in pairs:
-                    key = self.decode(key_node)
-                    mapping[key] = self.decode(item, before.get(key, ABSENT))
+                    if id(key := self.decode(key_node)) not in self._absent:
+                        mapping[key] = self.decode(item, before.get(key, ABSENT))
                 return mapping
             case ["object", name, nodes] if type(current).__name__ == name:
                 self.update(vars(current), nodes)

@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -21,6 +22,9 @@ SCALAR_KEYS = frozenset({"step", "mu_product", "eta", "mu"})
 
 State = dict[str, Any]
 """The optimizer's state of one parameter, or of one slice of it."""
+
+StateHeader = tuple[tuple[StateEntry, ...], bytes, dict[str, tuple[str, tuple[int, ...]]]]
+"""A parameter's packed scalar optimizer state, and the dtype and shape of its other tensors."""
 
 
 def pack(states: Mapping[int, Mapping[str, Any]]) -> tuple[tuple[StateEntry, ...], list[memoryview]]:
@@ -56,6 +60,19 @@ def unpack(entries: Sequence[StateEntry], payload: Bytes) -> dict[int, State]:
     if at != view.nbytes:
         raise FrameError(f"an optimizer's state of {view.nbytes} bytes, of which the entries describe {at}")
     return states
+
+
+def state_header(state: State) -> bytes:
+    """Encode a `StateHeader`."""
+    tensors = {key: (dtype_name(v.dtype), tuple(v.shape)) for key, v in state.items() if is_per_element(key, v)}
+    entries, payload = pack({0: {key: value for key, value in state.items() if key not in tensors}})
+    return msgspec.msgpack.encode((entries, b"".join(payload), tensors))
+
+
+def parse_header(header: bytes) -> tuple[State, dict[str, tuple[torch.dtype, tuple[int, ...]]]]:
+    """Return the scalar state, and the dtype and shape of the other tensors."""
+    entries, payload, tensors = msgspec.msgpack.decode(header, type=StateHeader)
+    return unpack(entries, payload).get(0, {}), {key: (dtype_of(name), shape) for key, (name, shape) in tensors.items()}
 
 
 def is_per_element(key: str, value: Any) -> bool:

@@ -16,6 +16,7 @@ from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.model import trees
+from paceline.parallel.automatic import prediction
 from paceline.parallel.automatic.chooser import Chooser
 from paceline.parallel.automatic.measurement import Profiler
 from paceline.parallel.automatic.step_watch import StepTimes
@@ -52,6 +53,9 @@ class AdaptiveModel(WayRunner):
         on_rearranged: Named functions that all ranks call after weights have moved. The argument says whether
             the ranks have only been renumbered.
     """
+
+    pipeline_drawback = ""
+    """Why to form a pipeline only if no other way fits."""
 
     def __init__(self, pipeline: Pipeline, optimizers: Sequence[Optimizer], job: Job, memory: MemoryPlan) -> None:
         shared, parallel = pipeline.shared, job.parallel
@@ -115,6 +119,9 @@ class AdaptiveModel(WayRunner):
         profile.is_library_loss = self._is_in_library_loss
         if trees.differentiable(work.batch):
             profile.obstacles["turns"] = "an input of the model needs its gradient"
+        if self.pipeline_drawback:
+            without = replace(profile, obstacles={"pipeline": self.pipeline_drawback} | profile.obstacles)
+            profile = without if any(each.load <= 1 for each in prediction.candidates(without)) else profile
         return profile
 
     def try_way(self, way: Way, work: Workload, caller: object) -> None:

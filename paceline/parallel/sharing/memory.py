@@ -24,6 +24,8 @@ from paceline.comm import transport
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
 from paceline.model import trees
+from paceline.model.describe import is_standard
+from paceline.model.optimizers.small_copy import SmallCopy, without_traces
 from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.placement import Placement, Unit, sum_by_rank
@@ -68,7 +70,7 @@ class MemoryPlan:
         copies = {
             parameter: parameter.requires_grad * (1 + state)
             for optimizer in optimizers
-            for state in [_state_ratio(optimizer)]
+            for state in [state_ratio(optimizer, mesh.device)]
             for group in optimizer.param_groups
             for parameter in group["params"]
         }
@@ -203,8 +205,11 @@ def trial_optimizer(optimizer: Optimizer, weights: Sequence[Tensor]) -> functool
     return None
 
 
-def _state_ratio(optimizer: Optimizer) -> float:
-    """Return the size of an optimizer's state for one small matrix, relative to that matrix."""
+def state_ratio(optimizer: Optimizer, device: torch.device) -> float:
+    """Return the size of an optimizer's state for small tensors, relative to those tensors."""
+    if not is_standard(optimizer):
+        with contextlib.suppress(Exception), without_traces(device):  # the user's code can raise anything
+            return SmallCopy(optimizer, device).state_ratio()
     weight = torch.zeros(64, 64, device="cpu")
     if (step := trial_optimizer(optimizer, [weight])) is None:
         return ADAM_STATE

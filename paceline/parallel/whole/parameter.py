@@ -92,8 +92,12 @@ class Binding:
 
     def open(self) -> None:
         """Make the script's object an ordinary parameter, with gathered copies of the values and the gradient."""
-        handle, values, gradient = self.shard.handle, self.values.gather(), self.gradient
-        whole_gradient = None if gradient is None else gradient.source.gather()
+        values, gradient = self.values.gather(), self.gradient
+        self.open_with(values, None if gradient is None else gradient.source.gather())
+
+    def open_with(self, values: Tensor, whole_gradient: Tensor | None) -> None:
+        """Make the script's object an ordinary parameter that uses the memory of these tensors."""
+        handle = self.shard.handle
         handle.__class__, self.is_open = self._class, True
         del vars(handle)["binding"]
         PLAIN_DATA.__set__(handle, values)

@@ -62,6 +62,7 @@ def snapshot(whole: WholeModel, names: Collection[str]) -> ModelWriter:
     writer, values = ModelWriter(whole.spec), whole.empty(names)
     whole.read_into(values)
     add_tensors(writer, whole.spec, values, whole.read_state)
+    add_snapshots(writer, whole)
     return writer
 
 
@@ -81,6 +82,18 @@ def add_tensors(
         if (value := values.get(buffer.name)) is not None:
             chunk = Chunk(0, 0, "buffer", buffer.dtype, value.nbytes, (Slice(index, 0, buffer.numel, 0),))
             writer.add_values(chunk, as_bytes(value))
+
+
+def add_snapshots(writer: ModelWriter, whole: WholeModel) -> None:
+    """Add what the custom optimizers hold apart from the state of their parameters. All ranks have the same."""
+    for optimizer_index, custom in whole.shards.custom.items():
+        writer.add_snapshot(optimizer_index, custom.snapshot())
+
+
+def restore_snapshots(whole: WholeModel, saved: SavedModel) -> None:
+    """Load what `add_snapshots` or an unsplit worker has saved. A server saves no snapshot, which counts as empty."""
+    for optimizer_index in whole.shards.custom:
+        whole.write_snapshot(optimizer_index, saved.snapshot(optimizer_index) or b"")
 
 
 def restore(whole: WholeModel, saved: SavedModel, unchanged: Collection[str]) -> None:

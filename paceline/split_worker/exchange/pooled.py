@@ -125,6 +125,8 @@ class PooledOperations(SingleWorkerOperations):
         saved.download = self.archive.download
         loaded = {name for names, *_ in stored for name in names}
         checkpoints.restore(self._whole, saved, loaded | self._still_archived())
+        assert self._own_files is not None
+        checkpoints.restore_snapshots(self._whole, self._own_files)
 
     # All ranks --------------------------------------------------------------------------------------------------------
 
@@ -136,6 +138,8 @@ class PooledOperations(SingleWorkerOperations):
         writer = ModelWriter(whole.spec, self._pipeline.cuts, way)
         values = {shard.name: shard.value for shard in shards if shard.is_primary}
         checkpoints.add_tensors(writer, whole.spec, values, whole.shards.state)
+        if self._mesh.is_leader:
+            checkpoints.add_snapshots(writer, whole)
         return m.CheckpointFile(file, *writer.write(self._client.folder.stages.path(number, file)))
 
     def _on_open(self, number: int, stages: object) -> tuple[list[str], tuple[int, ...], str, bool]:
@@ -162,14 +166,14 @@ class PooledOperations(SingleWorkerOperations):
         owners = {tensor.name: tensor.optimizer_index for tensor in whole.spec.tensors if tensor.group != FROZEN}
         for source, (names, *_) in enumerate(stored):
             for name in (name for name in names if name in whole.specs):
-                shard, message = whole.shard(name), None
+                shard, receivers, message = whole.shard(name), whole.receivers(name), None
                 if source == channel.rank:
                     values, state = saved.values(name, 0, shard.numel).view(shard.shape), None
                     if name in owners:
                         is_elementwise = whole.spec.optimizers[owners[name]].elementwise
                         state = shaped_state(saved.state(name, 0, shard.numel), values, is_elementwise)
                     message = values, state
-                    for holder in set(shard.holders) - {source}:
+                    for holder in set(receivers) - {source}:
                         channel.send(message, holder)
-                if shard.is_held:
+                if channel.rank in receivers:
                     whole.load_locally(name, *message or channel.receive(source))

@@ -21,8 +21,10 @@ from paceline.model.replica.cpu import Replica
 from paceline.model.serialization.optimizer_state import State, is_per_element
 from paceline.model.spec import FROZEN
 from paceline.model.weighted_sums import sum_dtype
+from paceline.parallel.region import Region
 from paceline.parallel.shards import TensorShard, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
+from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
 
 
 class RankShards:
@@ -32,22 +34,28 @@ class RankShards:
 
     Attributes:
         optimizers: Copies of the script's optimizers over `parameters`. They own the optimizer state.
+        custom: By index, the optimizers that step as the script's own objects. `optimizers` has those objects.
         placement: The parameter shards at the last `refresh`. Pipeline balancing may have moved some since.
     """
 
-    def __init__(self, split: SplitModel) -> None:
-        self.split, self.mesh = split, split.mesh
+    def __init__(self, split: SplitModel, custom: Mapping[int, CustomOptimizer] | None = None) -> None:
+        self.split, self.mesh, self.custom = split, split.mesh, custom or {}
         self.parameters = [nn.Parameter(self._local(shard).data, requires_grad=False) for shard in split.shards]
         replacements = {id(shard.handle): own for shard, own in zip(split.shards, self.parameters, strict=True)}
-        self.optimizers = [copy_optimizer(optimizer, replacements) for optimizer in split.optimizers]
+        self.optimizers = [
+            optimizer if index in self.custom else copy_optimizer(optimizer, replacements)
+            for index, optimizer in enumerate(split.optimizers)
+        ]
         self._module = nn.Module()
         for index, (shard, own) in enumerate(zip(split.shards, self.parameters, strict=True)):
             parent, attribute = parent_module(self._module, shard.name)
             parent.register_parameter(attribute, own)
-            state = split.optimizers[split.spec.tensors[index].optimizer_index].state.get(shard.handle, {})
-            self.set_state(index, {key: to_local(v) if isinstance(v, Tensor) else v for key, v in state.items()})
-        for optimizer in split.optimizers:
-            optimizer.state = defaultdict(dict)
+            if self._custom_of(index) is None:
+                state = split.optimizers[split.spec.tensors[index].optimizer_index].state.get(shard.handle, {})
+                self.set_state(index, {key: to_local(v) if isinstance(v, Tensor) else v for key, v in state.items()})
+        for index, optimizer in enumerate(split.optimizers):
+            if index not in self.custom:
+                optimizer.state = defaultdict(dict)
         self._buffer_owners = [parent_module(self._module, buffer.name) for buffer in split.buffers]
         self._aliases = [self._watch(shard.parameter) for shard in split.shards]
         self._stamps = [self._stamp(index) for index in range(len(self.parameters))]
@@ -122,7 +130,20 @@ class RankShards:
             if tensor.optimizer_index == optimizer_index and tensor.group != FROZEN
         ]
 
+    def _custom_of(self, index: int) -> CustomOptimizer | None:
+        return self.custom.get(self.split.spec.tensors[index].optimizer_index)
+
+    def state_placement(self, index: int, shard: TensorShard) -> TensorShard:
+        """Return which ranks hold the state of a parameter that is placed like `shard`."""
+        custom = self._custom_of(index)
+        if custom is None or custom.coupling is None or self.split.spec.tensors[index].group == FROZEN:
+            return shard
+        regions = (Region.whole(shard.shape),) * self.mesh.size
+        return TensorShard(shard.name, shard.shape, shard.dtype, regions, self.mesh)
+
     def state(self, index: int) -> State:
+        if (custom := self._custom_of(index)) is not None:
+            return custom.state(self.split.shards[index])
         optimizer = self.optimizers[self.split.spec.tensors[index].optimizer_index]
         found: State = optimizer.state.get(self.parameters[index], {})
         return found
@@ -130,6 +151,9 @@ class RankShards:
     def set_state(self, index: int, state: State) -> None:
         """Replace a parameter's optimizer state. Of tensors with the whole shape, keep this rank's elements."""
         shard, own = self.split.shards[index], self.parameters[index]
+        if (custom := self._custom_of(index)) is not None:
+            custom.set_state(shard, state)
+            return
         states = self.optimizers[self.split.spec.tensors[index].optimizer_index].state
         states.pop(own, None)
         if state and shard.region is not None:
@@ -168,7 +192,10 @@ class RankShards:
             norms = [torch.linalg.vector_norm(g, dtype=sum_dtype(g.dtype)) for g in counted]
             norm = total_norm(self.mesh.all_gather("gradient norm", torch.stack(norms).tolist() if norms else []), 2.0)
         clip_(gradients.values(), norm, max_norm, max_value or None)
-        step_optimizer(self.optimizers[optimizer_index])
+        if (custom := self.custom.get(optimizer_index)) is None:
+            step_optimizer(self.optimizers[optimizer_index])
+        elif custom.step({self.split.shards[index]: gradient for index, gradient in gradients.items()}):
+            self._follow_script()
         self.mark_written(list(gradients))
         return norm
 

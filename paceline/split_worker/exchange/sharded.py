@@ -41,6 +41,7 @@ class ShardedOperations(TensorOperations):
         saved.download = self.archive.download
         self._whole.refresh()
         checkpoints.restore(self._whole, saved, self._still_archived())
+        checkpoints.restore_snapshots(self._whole, saved)
 
     def _still_archived(self) -> set[str]:
         archived = self._client.folder.archived

@@ -10,11 +10,10 @@ from torch import Tensor
 
 from paceline.errors import OptimizerError
 from paceline.model import scratch
-from paceline.model.serialization.optimizer_state import State, is_per_element
+from paceline.model.serialization.optimizer_state import State, is_per_element, parse_header, state_header
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.whole_model import parse_header, state_header
 
 
 class StateView:

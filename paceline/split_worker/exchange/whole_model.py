@@ -5,24 +5,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-import msgspec
 import torch
 from torch import Tensor
 
 from paceline.log import TransferProgress
 from paceline.model import scratch
 from paceline.model.replica.cpu import unversioned
-from paceline.model.serialization.optimizer_state import State, is_per_element, pack, unpack
-from paceline.model.spec import BufferSpec, StateEntry, TensorSpec
-from paceline.model.tensor_bytes import dtype_name, dtype_of
+from paceline.model.serialization.optimizer_state import State, parse_header, state_header
+from paceline.model.spec import BufferSpec, TensorSpec
+from paceline.model.tensor_bytes import Bytes, dtype_of
 from paceline.parallel.region import Region
 from paceline.parallel.shards import TensorShard
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.rank_shards import RankShards
-
-StateHeader = tuple[tuple[StateEntry, ...], bytes, dict[str, tuple[str, tuple[int, ...]]]]
-"""A parameter's packed scalar optimizer state, and the dtype and shape of its other tensors."""
 
 
 class WholeModel:
@@ -45,24 +41,33 @@ class WholeModel:
         self._write = commands.register("write tensors", self._on_write)
         self._read_state = commands.register("read state", lambda i: self._gather_state(i, shards.placement[i]))
         self._write_state = commands.register("write state", self._scatter_state)
+        self._snapshot: Bytes = b""
+        self._write_snapshot = commands.register("write snapshot", self._on_write_snapshot)
 
     def refresh_locally(self) -> None:
         """Take over the script's changes, and let optimizer state follow parameters that moved. All ranks call this."""
         before = self.shards.placement
         if self.shards.refresh():
             self.moves += 1
-            own = [index for index in range(len(before)) if self.shards.state(index)]
+            shards = self.shards
+            places = [
+                (index, shards.state_placement(index, old), shards.state_placement(index, new))
+                for index, (old, new) in enumerate(zip(before, shards.placement, strict=True))
+            ]
+            own = [index for index, old, new in places if old.regions != new.regions and shards.state(index)]
             with_state = {
                 index for indices in self._mesh.all_gather("moving optimizer state", own) for index in indices
             }
-            for index, (old, new) in enumerate(zip(before, self.shards.placement, strict=True)):
-                if old.regions == new.regions or index not in with_state:
+            for index, old, new in places:
+                if index not in with_state:
                     continue
                 if new.is_split or not {*new.holders} <= {*old.holders}:
                     self._gather_state(index, old)
                     self._scatter_state(index)
                 elif not new.is_held:
                     self.shards.set_state(index, {})
+            for custom in shards.custom.values():
+                custom.close_state()
 
     def follow_machines(self, is_renumbered: bool) -> None:
         """Follow a new arrangement of the machines at once, since some may leave. All ranks call this."""
@@ -122,13 +127,19 @@ class WholeModel:
             scratch.evict(tensors[shard.name].detach().copy_(spares.copy(shard.name, shard.dtype, "cpu")))
         return [shard for shard in shards if shard not in known]
 
+    def receivers(self, name: str) -> list[int]:
+        """Return the ranks that hold a tensor or its optimizer state. Any rank may call this."""
+        index, shard = self._indices[name], self.shard(name)
+        return (self.shards.state_placement(index, shard) if index < len(self.spec.tensors) else shard).holders
+
     def load_locally(self, name: str, values: Tensor, state: State | None) -> None:
         """Overwrite this rank's copy of an unsplit tensor, and its optimizer state if one is given."""
         index = self._indices[name]
         is_parameter = index < len(self.spec.tensors)
         local = self.shards.parameters[index] if is_parameter else unversioned(self.shard(name).value)
-        local.detach().copy_(values)
-        self.shards.mark_written([index] if is_parameter else [])
+        if self.shard(name).is_held:
+            local.detach().copy_(values)
+            self.shards.mark_written([index] if is_parameter else [])
         if state is not None:
             self.shards.set_state(index, state)
 
@@ -153,8 +164,17 @@ class WholeModel:
         self._state = state
         self._write_state(index)
 
+    def write_snapshot(self, optimizer_index: int, data: Bytes) -> None:
+        """Restore the snapshot of a custom optimizer, after the state of its parameters."""
+        self._snapshot = data
+        self._write_snapshot(optimizer_index)
+
+    def _on_write_snapshot(self, optimizer_index: int) -> None:
+        data, self._snapshot = self._snapshot, b""
+        self.shards.custom[optimizer_index].restore(data)
+
     def _gather_state(self, index: int, shard: TensorShard) -> None:
-        local = self.shards.state(index)
+        local = self.shards.state(index) if shard.is_held else {}
         headers = self._mesh.all_gather("optimizer state", state_header(local) if local else b"")
         state, tensors = parse_header(next(filter(None, headers), state_header({})))
         for key, (dtype, shape) in tensors.items():
@@ -168,24 +188,11 @@ class WholeModel:
         self.shards.set_state(index, {})
         state, tensors = parse_header(self._mesh.broadcast(state_header(whole)))
         for key, (dtype, shape) in tensors.items():
-            like = _state_shard(self._split.shards[index], dtype, shape)
+            like = _state_shard(self.shards.state_placement(index, self._split.shards[index]), dtype, shape)
             local_shape = (0,) if like.region is None else like.region.local_shape
             state[key] = torch.empty(local_shape, dtype=dtype, device=self._mesh.device)
             _scatter(like, state[key], whole.get(key))
         self.shards.set_state(index, state)
-
-
-def state_header(state: State) -> bytes:
-    """Encode a `StateHeader`."""
-    tensors = {key: (dtype_name(v.dtype), tuple(v.shape)) for key, v in state.items() if is_per_element(key, v)}
-    entries, payload = pack({0: {key: value for key, value in state.items() if key not in tensors}})
-    return msgspec.msgpack.encode((entries, b"".join(payload), tensors))
-
-
-def parse_header(header: bytes) -> tuple[State, dict[str, tuple[torch.dtype, tuple[int, ...]]]]:
-    """Return the scalar state, and the dtype and shape of the other tensors."""
-    entries, payload, tensors = msgspec.msgpack.decode(header, type=StateHeader)
-    return unpack(entries, payload).get(0, {}), {key: (dtype_of(name), shape) for key, (name, shape) in tensors.items()}
 
 
 def _state_shard(shard: TensorShard, dtype: torch.dtype, shape: tuple[int, ...]) -> TensorShard:

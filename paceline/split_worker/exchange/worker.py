@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from torch.optim import Optimizer
 
 from paceline import job as jobs
 from paceline.artifacts.events.time_breakdown import Meter
+from paceline.costs.units import Bytes
 from paceline.errors import OptimizerError
 from paceline.exchange.allreduce.model_edits import encode_settings
 from paceline.exchange.allreduce.worker import AllReduceExchange
@@ -31,11 +33,13 @@ from paceline.model.describe import can_rebuild, check_step, is_standard
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.sparse.embedding import refuse_embeddings
 from paceline.model.spec import FROZEN
+from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
 from paceline.split_worker.exchange.checkpoints import WeightsFile
 from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
 from paceline.split_worker.exchange.local_sgd import ShardStepper
 from paceline.split_worker.exchange.mirror import Mirror
 from paceline.split_worker.exchange.pooled import PooledExchange
@@ -85,9 +89,10 @@ class SplitExchange(Exchange):
         """Choose the inner exchange. Raises ModelError or OptimizerError if the job cannot train this model."""
         job, commands, context = self._job, self._commands, (self._job, self._client, self._meter)
         refuse_embeddings(split.model, f"parallel = {job.parallel}", "use torch.nn.Embedding, which can be sharded")
-        on_servers = steps_on_servers(job, split)
+        custom = _local_optimizers(job, split)
+        on_servers = not custom and steps_on_servers(job, split)
         scratch.is_offloading = True
-        self.spec, self._shards = split.spec, RankShards(split)
+        self.spec, self._shards = split.spec, RankShards(split, custom)
         self._whole = whole = WholeModel(self._shards, commands)
         self._view, self._file = StateView(split, commands), WeightsFile(whole, commands)
         if split.pipeline is not None:
@@ -267,8 +272,9 @@ class SplitExchange(Exchange):
 
     def _inspect(self, optimizer_index: int) -> Inspection:
         self._shards.replica.check_identity()
-        settings = digest([encode_settings(self._shards.optimizers[optimizer_index])])
-        return settings, self._shards.first_nonfinite(optimizer_index)
+        custom = self._shards.custom.get(optimizer_index)
+        encoded = custom.settings() if custom else encode_settings(self._shards.optimizers[optimizer_index])
+        return digest([encoded]), self._shards.first_nonfinite(optimizer_index)
 
     def _contribute(self, contribution: Contribution) -> StepResult:
         self._collect_edits()
@@ -302,9 +308,19 @@ class SplitExchange(Exchange):
         return int(self._read_status()[0])
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
-        if optimizer_index not in self._view.open_optimizers:
+        if (custom := self._shards.custom.get(optimizer_index)) is not None:
+            if not custom.is_open:
+                self._whole.refresh_locally()
+                custom.open_state()
+        elif optimizer_index not in self._view.open_optimizers:
             self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
         return self._shards.split.optimizers[optimizer_index].state
+
+    def switching_mode(self, optimizer_index: int) -> contextlib.AbstractContextManager[object]:
+        if (custom := self._shards.custom.get(optimizer_index)) is None:
+            return super().switching_mode(optimizer_index)
+        self._whole.refresh_locally()
+        return custom.switching_mode()
 
     def _open_state(self, optimizer_index: int) -> None:
         indices = self._shards.trained(optimizer_index)
@@ -372,6 +388,40 @@ def _scalars(group: Mapping[str, Any]) -> dict[str, str]:
     return {key: str(value) for key, value in group.items() if key != "params"}
 
 
+def _local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
+    """Return the custom optimizers by index if the ranks can step them all, and otherwise none. All ranks call this."""
+    custom = {index: each for index, each in enumerate(split.optimizers) if not is_standard(each)}
+    has_whole_tensors = job.parallel.fsdp == job.parallel.tensor == 1
+    is_on_ranks = not job.uses_local_steps and (job.exchange.kind != "servers" or not _needs_servers(job, split))
+    if not (custom and has_whole_tensors and is_on_ranks) or job.max_workers > 1:
+        return {}
+    if job.exchange.kind == "servers" and any(map(can_rebuild, custom.values())):
+        return {}
+    for optimizer in custom.values():
+        check_step(optimizer)
+    found = {index: CustomOptimizer(split, index, may_be_pipelined=not job.parallel.shares) for index in custom}
+    if coupling := next((each.coupling for each in found.values() if each.coupling), None):
+        mesh, needed = split.mesh, sum(each.extra_bytes for each in found.values())
+        free = min(free_bytes(mesh.device), getattr(mesh, "memory_bytes", None) or math.inf)
+        if any(mesh.all_gather("free memory", needed > free)):
+            if mesh.is_leader:
+                notice(f"{coupling}, and the stages lack the memory to step all weights; a server's copy may differ")
+            return {}
+        if split.adaptive is not None:
+            split.adaptive.pipeline_drawback = coupling
+    for each in found.values():
+        each.start()
+    return found
+
+
+def _needs_servers(job: Job, split: SplitModel) -> bool:
+    """Return whether a job with `via = "servers"` keeps the model there, whatever its optimizers are."""
+    if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
+        return False
+    is_only_backup = job.on_failure == "restart" and not any(job.saves)
+    return bool(job.max_workers > 1 or is_only_backup or need_for_servers(job, split.model))
+
+
 def steps_on_servers(job: Job, split: SplitModel) -> bool:
     """Return True if the servers run the optimizers. Raises OptimizerError if neither they nor the ranks can."""
     for optimizer in split.optimizers:
@@ -386,11 +436,10 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
     if problem and job.autotune:
         raise OptimizerError(f"{problem}, so it cannot switch to local steps", f"{ELEMENTWISE}, or remove the preset")
     if problem and split.mesh.is_leader:
-        notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups")
-    if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
-        return bool(problem)
-    is_only_backup = job.on_failure == "restart" and not any(job.saves)
-    return bool(problem or job.max_workers > 1 or is_only_backup or need_for_servers(job, split.model))
+        trained = sum(shard.numel * shard.dtype.itemsize for shard in split.shards if shard.parameter.requires_grad)
+        cost = f"Each step sends them {Bytes(trained)} of gradients, and gets as much back"
+        notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups. {cost}")
+    return bool(problem) or _needs_servers(job, split)
 
 
 def _shard_problem(split: SplitModel) -> str | None:

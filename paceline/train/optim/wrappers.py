@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -60,6 +61,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
         forget: Callable[[], None],
         add_group: Callable[[AddGroup], object],
         home: OptimizerHome,
+        switching_mode: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Connect the optimizer to a training stage.
 
@@ -70,7 +72,9 @@ class PreparedOptimizer(torch.optim.Optimizer):
             forget: Reports a `zero_grad`.
             add_group: Starts another stage, and calls its argument to change the param groups in between.
             home: Where the optimizer steps.
+            switching_mode: Surrounds the optimizer's `train()` and `eval()`, and provides their state.
         """
+        self._switching_mode = switching_mode
         self._exchange = exchange
         self._fetch_state = fetch_state
         self._tables = tables
@@ -133,6 +137,9 @@ class PreparedOptimizer(torch.optim.Optimizer):
         return functools.partial(self._call, name) if callable(found) else found
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        if name in ("train", "eval"):
+            with self._switching_mode():
+                return self._methods.call(name, *args, **kwargs)
         self._fetch_state()  # the method may change the state
         return self._methods.call(name, *args, **kwargs)
 

@@ -1,0 +1,237 @@
+"""Step the script's own custom optimizer on ranks that hold whole tensors, as machines and pipeline stages do."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+
+import msgspec
+import torch
+import xxhash
+from torch import Tensor
+
+from paceline.costs import units
+from paceline.exchange.common.optimizer_control import step_optimizer
+from paceline.log import notice
+from paceline.model import scratch
+from paceline.model.dirty_tracking import PLAIN_DATA
+from paceline.model.optimizers import introspection as custom
+from paceline.model.optimizers import snapshot
+from paceline.model.optimizers.coupling import find_coupling
+from paceline.model.optimizers.small_copy import empty_like
+from paceline.model.serialization.optimizer_state import State, is_per_element, parse_header, state_header
+from paceline.model.spec import FROZEN
+from paceline.model.tensor_bytes import Bytes, as_bytes, from_bytes
+from paceline.parallel.shards import ParameterShard
+from paceline.parallel.sharing.memory import state_ratio
+from paceline.parallel.split_model import SplitModel
+
+
+class CustomOptimizer:
+    """Lends this rank's tensors to the script's parameter objects while the optimizer runs. All ranks make each call.
+
+    The optimizer thus sees the objects that it was built with, and keeps its attributes and wrapped optimizers. Each
+    stage steps its own tensors and holds their state, unless the optimizer couples tensors. Then every rank holds all
+    state, and gets the trained weights and gradients of the other stages at each step. Call `start` first.
+
+    Attributes:
+        coupling: Why the optimizer needs all of its tensors, or None if it does not or no pipeline can arise.
+        is_open: Whether the script has been given the state of the other stages.
+    """
+
+    def __init__(self, split: SplitModel, optimizer_index: int, may_be_pipelined: bool) -> None:
+        self._split, self._mesh, self._optimizer = split, split.mesh, split.optimizers[optimizer_index]
+        own = set(split.shards_of(custom.parameters_of(self._optimizer)))
+        self._shards = [shard for shard in split.shards if shard in own]
+        pairs = zip(split.shards, split.spec.tensors, strict=True)
+        self._trained = {shard for shard, tensor in pairs if shard in own and tensor.group != FROZEN}
+        self._has_said_cost = False
+        self.is_open = False
+        self._tried = [self._switches()]
+        self.coupling = self._find_coupling() if may_be_pipelined and self._mesh.size > 1 else None
+
+    def start(self) -> None:
+        """Take the leader's state, which may derive from its initial weights, and keep this rank's part."""
+        data = snapshot.snapshot(self._optimizer)
+        if len(set(self._mesh.all_gather("prepare()", xxhash.xxh3_128_hexdigest(data)))) > 1:
+            self.restore(data)
+        self.close_state()
+
+    def _find_coupling(self) -> str | None:
+        found = self._mesh.all_gather("a trial of the optimizer", find_coupling(self._optimizer, self._mesh.device))
+        return next((f"{type(self._optimizer).__name__} {reason}" for reason in found if reason), None)
+
+    @property
+    def _is_pipelined(self) -> bool:
+        return not all(shard.is_replicated for shard in self._shards)
+
+    @property
+    def extra_bytes(self) -> float:
+        """The memory that this rank needs for the tensors of other stages, with their gradients and state."""
+        others = [shard for shard in self._trained if self.coupling and not shard.is_held]
+        nbytes = sum(shard.numel * shard.dtype.itemsize for shard in others)
+        return nbytes and nbytes * (2 + state_ratio(self._optimizer, self._mesh.device))
+
+    # Settings ---------------------------------------------------------------------------------------------------------
+
+    def _group_settings(self) -> list[dict[str, object]]:
+        return custom.settings(self._optimizer)[1 : 1 + len(self._optimizer.param_groups)]
+
+    def settings(self) -> bytes:
+        """Encode the hyperparameters, which must be equal on all ranks."""
+        return msgspec.msgpack.encode(self._group_settings())
+
+    def _switches(self) -> dict[tuple[int, str], object]:
+        """Return the script's settings as far as they may turn a feature on. A schedule changes none of them."""
+        return {
+            (index, key): (value != 0, value == float("inf")) if type(value) in (int, float) else value
+            for index, space in enumerate(custom.settings(self._optimizer))
+            for key, value in space.items()
+            if key not in ("lr", "initial_lr") and type(value) is not tuple
+        }
+
+    def _follow_settings(self) -> None:
+        """Repeat the trial if the script has turned a feature on or off, which may couple the tensors."""
+        now = self._switches()
+        if any(all(tried.get(key, value) == value for key, value in now.items()) for tried in self._tried):
+            return
+        self._tried.append(now)
+        self.coupling = self._find_coupling()
+        for shard, state in self._receive_states() if self.coupling else ():
+            self.set_state(shard, state)
+
+    # Running the optimizer --------------------------------------------------------------------------------------------
+
+    def step(self, gradients: Mapping[ParameterShard, Tensor]) -> bool:
+        """Step with this rank's gradients. Return whether the optimizer has given a parameter other memory."""
+        self.close_state()
+        if self._is_pipelined and not self.coupling:
+            self._follow_settings()
+        if self._is_pipelined and self.coupling:
+            tensors = self._collect(gradients)
+        else:
+            tensors = {shard: (self._local(shard), gradients.get(shard)) for shard in self._shards}
+        with self._lending(tensors) as replaced:
+            step_optimizer(self._optimizer)
+        return bool(replaced)
+
+    @contextlib.contextmanager
+    def switching_mode(self) -> Iterator[None]:
+        """Surround `train()` or `eval()`, which need no communication where each rank has the state of its tensors."""
+        self.close_state()
+        shards = [] if self._is_pipelined and self.coupling else self._shards
+        with self._lending({shard: (self._local(shard), None) for shard in shards}):
+            yield
+
+    def _local(self, shard: ParameterShard) -> Tensor:
+        return shard.value if shard.is_held else empty_like(shard.handle, self._mesh.device)
+
+    def _collect(
+        self, gradients: Mapping[ParameterShard, Tensor]
+    ) -> dict[ParameterShard, tuple[Tensor, Tensor | None]]:
+        """Return all trained tensors with their gradients. Frozen ones stay stand-ins, which gather on demand."""
+        mesh, tensors, nbytes = self._mesh, {}, 0
+        present = mesh.all_gather("the optimizer's gradients", bytes(shard in gradients for shard in self._shards))
+        for index, shard in enumerate(self._shards):
+            if shard.is_replicated:
+                tensors[shard] = shard.value, gradients.get(shard)
+            elif shard in self._trained:
+                values = self._broadcast(shard, shard.value)
+                gradient = self._broadcast(shard, gradients.get(shard)) if present[shard.holders[0]][index] else None
+                tensors[shard], nbytes = (values, gradient), nbytes + 2 * values.nbytes * (mesh.size - 1)
+        if mesh.is_leader and nbytes and not self._has_said_cost:
+            self._has_said_cost = True
+            notice(
+                f"{self.coupling}, so every stage steps all trained weights and holds their state. Each step sends "
+                f"{units.Bytes(nbytes)}; `shares` or AdamW avoids that"
+            )
+        return tensors
+
+    def _broadcast(self, shard: ParameterShard, local: Tensor | None) -> Tensor:
+        if local is None or not shard.is_held:
+            local = torch.empty(shard.shape, dtype=shard.dtype, device=self._mesh.device)
+        self._mesh.broadcast_bytes(local.contiguous().view(-1).view(torch.uint8), shard.holders[0])
+        return local
+
+    @contextlib.contextmanager
+    def _lending(
+        self, tensors: Mapping[ParameterShard, tuple[Tensor, Tensor | None]]
+    ) -> Iterator[list[ParameterShard]]:
+        """Make the script's objects ordinary parameters. Afterwards, the list has those whose `.data` was assigned."""
+        bindings, replaced = self._split.whole.bindings, list[ParameterShard]()
+        versions = {}
+        try:
+            for shard, (values, gradient) in tensors.items():
+                if not bindings[shard].is_open:  # Inside `worker.whole_parameters()`, it is ordinary already.
+                    bindings[shard].open_with(values, gradient)
+                    versions[shard] = shard.handle._version
+            yield replaced
+        finally:
+            for shard, version in versions.items():
+                handle, (values, gradient) = shard.handle, tensors[shard]
+                if shard.is_held:
+                    if handle.data_ptr() != values.data_ptr():
+                        shard.parameter.data = PLAIN_DATA.__get__(handle)
+                        replaced.append(shard)
+                    if handle._version != version:
+                        torch.autograd.graph.increment_version(shard.parameter)
+                    if gradient is not None and handle.grad is not gradient:
+                        shard.gradient = handle.grad
+                bindings[shard].close()
+            self.close_state()
+
+    # State ------------------------------------------------------------------------------------------------------------
+
+    def _absent(self) -> list[Tensor]:
+        """Return the parameters whose state only other ranks hold."""
+        return [] if self.coupling else [shard.handle for shard in self._shards if not shard.is_held]
+
+    def state(self, shard: ParameterShard) -> State:
+        """Return the state of a parameter as plain tensors and scalars. Any rank may call this."""
+        return snapshot.flat_state(self._optimizer, shard.handle)
+
+    def set_state(self, shard: ParameterShard, state: State) -> None:
+        """Load the result of `state` if this rank should hold it. Any rank may call this."""
+        if not state or not (shard.is_held or self.coupling):
+            snapshot.drop_state(self._optimizer, [shard.handle])
+            return
+        moved = {key: value.to(self._mesh.device) for key, value in state.items() if is_per_element(key, value)}
+        snapshot.load_flat_state(self._optimizer, shard.handle, state | moved)
+
+    def open_state(self) -> None:
+        """Add copies of the other stages' state until the next step. Each rank's edits count for its own tensors."""
+        self._mesh.check_in("optimizer.state")
+        for shard, state in () if self.coupling else self._receive_states():
+            snapshot.load_flat_state(self._optimizer, shard.handle, state)
+        self.is_open = True
+
+    def _receive_states(self) -> Iterator[tuple[ParameterShard, State]]:
+        """Send this stage's state to the others, and yield theirs in file-backed tensors."""
+        mesh = self._mesh
+        for shard in (each for each in self._shards if not each.is_replicated):
+            own, source = self.state(shard) if shard.is_held else {}, shard.holders[0]
+            state, tensors = parse_header(mesh.broadcast(state_header(own), source, name="optimizer.state"))
+            for key, (dtype, shape) in tensors.items():
+                state[key] = own[key] if shard.is_held else scratch.empty(shape, dtype)
+                mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8), source)
+                scratch.evict(state[key])
+            if not shard.is_held:
+                yield shard, state
+
+    def close_state(self) -> None:
+        """Drop the state of the other stages."""
+        snapshot.drop_state(self._optimizer, self._absent())
+        self.is_open = False
+
+    def snapshot(self) -> bytes:
+        """Serialize all but the `state` of the parameters. Any rank may call this."""
+        return snapshot.snapshot(self._optimizer, is_common=True)
+
+    def restore(self, data: Bytes) -> None:
+        """Load the leader's snapshot, unless it is empty."""
+        mesh = self._mesh
+        if size := mesh.broadcast(len(data), name="the optimizer's snapshot"):
+            raw = from_bytes(data if mesh.is_leader else bytearray(size), torch.uint8, [size])
+            mesh.broadcast_bytes(raw)
+            snapshot.restore(self._optimizer, as_bytes(raw), self._absent())
+        self.close_state()

@@ -1,0 +1,83 @@
+"""Custom optimizers step on the machines, in every way, and give the result of one process."""
+
+import json
+import re
+
+import pytest
+
+import paceline
+from paceline.errors import WorkerLost
+from tests.machines import optimizer_script
+from tests.machines.pool import assert_weights
+
+TARGET = "tests.machines.optimizer_script:train"
+PER_TENSOR = ["schedule-free", "history", "lookahead", "adamw"]
+COUPLED = ["prodigy", "noisy"]
+
+
+def launch(folder, args, **settings):
+    return paceline.launch(TARGET, runs=folder, name="run", threads=1, progress=False, args=args, **settings)
+
+
+def one_process(names):
+    return optimizer_script.train(optimizers=names).state_dict()
+
+
+def events(run, kind):
+    lines = (run.folder / "events" / "worker-0.jsonl").read_text().splitlines()
+    return [event for event in map(json.loads, lines) if event["kind"] == kind]
+
+
+def test_state_follows_the_weights_through_every_way(tmp_path, capfd):
+    run = launch(tmp_path, {"optimizers": PER_TENSOR, "tour": "EVERY_WAY", "reloads": True}, machines=2)
+    assert_weights(run.weights(), one_process(PER_TENSOR), 1e-10)
+    assert sum("pipeline" in event["way"] for event in events(run, "arrangement") if "choosing_s" in event) >= 1
+    assert "Each step sends" not in capfd.readouterr().err
+
+
+def test_an_optimizer_that_couples_tensors_rules_out_a_pipeline_that_is_not_needed(tmp_path):
+    run = launch(tmp_path, {"optimizers": COUPLED, "tour": "EVERY_WAY"}, machines=2)
+    assert_weights(run.weights(), one_process(COUPLED), 1e-10)
+    ways = [event["way"] for event in events(run, "arrangement")]
+    assert "rows of each batch" in ways[0]
+    assert not any("pipeline" in way for way in ways)
+
+
+def kill(folder, names, on_servers=False, **settings):
+    (flag := folder / "kill").touch()
+    args = {"optimizers": names, "kill_at": 8 * len(names), "flag": str(flag)}
+    with pytest.raises(WorkerLost):
+        launch(folder, args | {"on_servers": on_servers}, save_every=7 * len(names), **settings)
+    flag.unlink()
+    return folder / "run", args
+
+
+def test_a_pipeline_resumes_to_the_same_bits_and_says_what_a_coupling_costs(tmp_path, capfd):
+    names, split = [*PER_TENSOR, *COUPLED, "clipping"], {"machines": 2, "pipeline": 2, "cuts": [2]}
+    whole = launch(tmp_path / "whole", {"optimizers": names}, **split).weights()
+    assert_weights(whole, one_process(names), 1e-10)
+    said = [line for line in capfd.readouterr().err.splitlines() if "Each step sends" in line]
+    assert [re.search("Prodigy|Noisy|Clipping|$", line)[0] for line in said] == ["Prodigy", "Noisy", "Clipping"]
+    folder, _ = kill(tmp_path, names, **split)
+    assert_weights(paceline.launch(TARGET, resume=folder, progress=False).weights(), whole)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"machines": 2, "shares": [1, 1]}, {"machines": 1, "parallel": "none"}),
+        ({"workers": 1}, {"parallel": {"pipeline": 2}}),
+    ],
+)
+def test_a_checkpoint_resumes_under_another_split(tmp_path, before, after):
+    names = [*PER_TENSOR[:3], "prodigy"]
+    folder, _ = kill(tmp_path, names, **before)
+    assert_weights(paceline.launch(TARGET, resume=folder, progress=False, **after).weights(), one_process(names), 1e-10)
+
+
+def test_machines_resume_a_checkpoint_of_a_server_that_has_stepped(tmp_path, capfd):
+    folder, args = kill(tmp_path, ["momentum"], on_servers=True, machines=2, pipeline=2)
+    assert "Each step sends them 344.1 kB of gradients" in capfd.readouterr().err
+    run = paceline.launch(TARGET, resume=folder, progress=False, args=args | {"on_servers": False})
+    assert_weights(run.weights(), one_process(["momentum"]), 1e-10)
+    assert "servers hold the model" not in capfd.readouterr().err
