@@ -70,7 +70,7 @@ integrations: $(READY)
 	$(PYTEST) -n 2 tests/integrations paceline/integrations --ignore=paceline/integrations/spark \
 		--ignore=paceline/integrations/keras
 
-## make deploy: the example that distils, prunes and quantizes a model, and runs it in ONNX Runtime
+## make deploy: the example that distils, prunes and quantizes a model for ONNX Runtime, and torchao's optimizers
 deploy: $(READY)
 	$(INSTALL_FOR_TESTS) -e '.[deploy]'
 	$(PYTEST) tests/deploy

@@ -1,5 +1,6 @@
 """Trainer's 8-bit and factored optimizers step on the machines, with the bits of one process."""
 
+import contextlib
 import os
 import signal
 from pathlib import Path
@@ -108,7 +109,8 @@ def test_a_killed_pipeline_exports_and_resumes_with_a_paged_optimizer(tmp_path):
     with pytest.raises(WorkerLost):
         launch(tmp_path, args, save_every=7, **STAGES)
     (tmp_path / "out" / "kill").unlink()
-    cli.main(["export", str(tmp_path / "run"), "--out", str(tmp_path / "exported.safetensors")])
+    with contextlib.suppress(SystemExit):
+        cli.main(["export", str(tmp_path / "run"), str(tmp_path / "exported.safetensors")])
     at_checkpoint = load_file(tmp_path / "plain" / "checkpoint-7" / "model.safetensors")
     assert_weights(load_file(tmp_path / "exported.safetensors"), at_checkpoint)
     assert_weights(paceline.launch(train, resume=tmp_path / "run", progress=False).weights(), expected)

@@ -63,7 +63,7 @@ class Noisy(Momentum):
     @torch.no_grad()
     def step(self, closure=None):
         super().step()
-        for p in self.param_groups[0]["params"]:
+        for p in (p for p in self.param_groups[0]["params"] if p.requires_grad):
             p.add_(torch.randn_like(p), alpha=1e-3)
 
 
@@ -80,10 +80,6 @@ def build(name, parameters):
         from pytorch_optimizer import Lookahead
 
         return Lookahead(torch.optim.Adam(parameters, 0.01), k=3)
-    if name.startswith("torchao."):
-        import torchao.optim
-
-        return getattr(torchao.optim, name.removeprefix("torchao."))(parameters, 0.01)
     own = {"momentum": Momentum, "history": History, "noisy": Noisy, "clipping": Clipping}
     return (own | {"adamw": torch.optim.AdamW})[name](parameters)
 
@@ -100,6 +96,10 @@ def train(worker=None, **args):
         tour.follow(getattr(tour, args["tour"]))
     torch.manual_seed(0)
     model = script.Model().double()
+    model.blocks[3].up.requires_grad_(False)
+    if worker and worker.process_rank:  # Lookahead copies these weights, which `prepare` then replaces.
+        for parameter in model.parameters():
+            parameter.detach().mul_(2)
     model.register_buffer("seen", torch.zeros(3, dtype=torch.float64))
     names, parameters = args["optimizers"], list(model.parameters())
     optimizers = [build(name, parameters[index :: len(names)]) for index, name in enumerate(names)]
@@ -120,7 +120,8 @@ def train(worker=None, **args):
             for optimizer in optimizers:
                 optimizer.step()
             model.zero_grad()
-        set_mode(optimizers, "eval")
+        with torch.inference_mode():
+            set_mode(optimizers, "eval")
         for optimizer in optimizers if epoch == 0 and args.get("reloads") else ():
             if not hasattr(optimizer, "optimizer"):  # Lookahead cannot load its own state dict.
                 saved = copy.deepcopy(optimizer.state_dict())

@@ -6,6 +6,7 @@ import re
 import pytest
 
 import paceline
+from paceline.costs.units import Bytes
 from paceline.errors import WorkerLost
 from tests.machines import optimizer_script
 from tests.machines.pool import assert_weights
@@ -32,7 +33,7 @@ def test_state_follows_the_weights_through_every_way(tmp_path, capfd):
     run = launch(tmp_path, {"optimizers": PER_TENSOR, "tour": "EVERY_WAY", "reloads": True}, machines=2)
     assert_weights(run.weights(), one_process(PER_TENSOR), 1e-10)
     assert sum("pipeline" in event["way"] for event in events(run, "arrangement") if "choosing_s" in event) >= 1
-    assert "Each step sends" not in capfd.readouterr().err
+    assert not re.search("Each step sends|was not given", capfd.readouterr().err)
 
 
 def test_an_optimizer_that_couples_tensors_rules_out_a_pipeline_that_is_not_needed(tmp_path):
@@ -77,7 +78,10 @@ def test_a_checkpoint_resumes_under_another_split(tmp_path, before, after):
 
 def test_machines_resume_a_checkpoint_of_a_server_that_has_stepped(tmp_path, capfd):
     folder, args = kill(tmp_path, ["momentum"], on_servers=True, machines=2, pipeline=2)
-    assert "Each step sends them 344.1 kB of gradients" in capfd.readouterr().err
+    nbytes = sum(
+        each.nbytes for each in optimizer_script.train(optimizers=["momentum"]).parameters() if each.requires_grad
+    )
+    assert f"Each step sends them {Bytes(nbytes)} of gradients" in capfd.readouterr().err
     run = paceline.launch(TARGET, resume=folder, progress=False, args=args | {"on_servers": False})
     assert_weights(run.weights(), one_process(["momentum"]), 1e-10)
     assert "servers hold the model" not in capfd.readouterr().err

@@ -8,6 +8,7 @@ import torch
 from prodigyopt import Prodigy
 from schedulefree import AdamWScheduleFree
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.model.optimizers.coupling import find_coupling
 from paceline.parallel.sharing.memory import state_ratio
@@ -131,7 +132,8 @@ def test_stages_may_step_their_own_tensors_and_the_trial_leaves_no_trace(name, s
         return [tensors, states, optimizer.param_groups[0]["lr"], getattr(optimizer, "count", 0), torch.get_rng_state()]
 
     before = copy.deepcopy(everything())
-    assert find_coupling(optimizer, CPU) is None
+    with register_optimizer_step_pre_hook(lambda *_: pytest.fail("a global hook has seen the trial")):
+        assert find_coupling(optimizer, CPU) is None
     torch.testing.assert_close(everything(), before, rtol=0, atol=0)
 
 

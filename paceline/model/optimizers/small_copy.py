@@ -12,12 +12,13 @@ import warnings
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from enum import Enum
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers.paged import is_page_registry
@@ -99,6 +100,10 @@ class SmallCopy:
             return value
         if type(value) in (dict, defaultdict, OrderedDict):
             return self._dict(value)
+        if isinstance(value, Tensor) and hasattr(value, "__tensor_flatten__"):  # torchao's cannot be cloned.
+            names, context = value.__tensor_flatten__()
+            parts = {name: self._copy(getattr(value, name)) for name in names}
+            return cast(Any, value).__tensor_unflatten__(parts, context, value.shape, value.stride())
         if isinstance(value, Tensor | np.ndarray | torch.Generator | random.Random):
             if isinstance(value, Tensor) and value.numel() > MAX_ELEMENTS:
                 raise NotCopyable("it holds a large tensor outside its state")
@@ -169,14 +174,18 @@ class SmallCopy:
 
 def empty_like(parameter: Tensor, device: torch.device) -> Tensor:
     """Return the values with which an optimizer sees a parameter of another rank."""
-    return torch.empty((0,) * max(1, parameter.ndim), dtype=parameter.dtype, device=device)
+    with torch.inference_mode(False):  # An evaluation may call `eval()` in that mode.
+        return torch.empty((0,) * max(1, parameter.ndim), dtype=parameter.dtype, device=device)
 
 
 @contextlib.contextmanager
 def without_traces(device: torch.device) -> Iterator[None]:
-    """Run a trial without warnings and compilation, and restore the random states afterwards."""
-    can_skip = hasattr(torch.compiler, "set_stance")
-    with warnings.catch_warnings(), seeded(0, device), torch.no_grad():
+    """Run a trial without warnings, compilation and global step hooks, and restore the random states afterwards."""
+    with warnings.catch_warnings(), seeded(0, device), torch.no_grad(), contextlib.ExitStack() as stack:
         warnings.simplefilter("ignore")
-        with torch.compiler.set_stance("force_eager") if can_skip else contextlib.nullcontext():
-            yield
+        if hasattr(torch.compiler, "set_stance"):
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        for hooks in (_global_optimizer_pre_hooks, _global_optimizer_post_hooks):
+            stack.callback(hooks.update, dict(hooks))
+            hooks.clear()
+        yield

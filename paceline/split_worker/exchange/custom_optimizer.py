@@ -35,6 +35,7 @@ class CustomOptimizer:
     state, and gets the trained weights and gradients of the other stages at each step. Call `start` first.
 
     Attributes:
+        shards: Its parameters, in the model's order.
         coupling: Why the optimizer needs all of its tensors, or None if it does not or no pipeline can arise.
         is_open: Whether the script has been given the state of the other stages.
     """
@@ -42,7 +43,7 @@ class CustomOptimizer:
     def __init__(self, split: SplitModel, optimizer_index: int, may_be_pipelined: bool) -> None:
         self._split, self._mesh, self._optimizer = split, split.mesh, split.optimizers[optimizer_index]
         own = set(split.shards_of(custom.parameters_of(self._optimizer)))
-        self._shards = [shard for shard in split.shards if shard in own]
+        self.shards = dict.fromkeys(shard for shard in split.shards if shard in own).keys()
         pairs = zip(split.shards, split.spec.tensors, strict=True)
         self._trained = {shard for shard, tensor in pairs if shard in own and tensor.group != FROZEN}
         self._has_said_cost = False
@@ -63,7 +64,7 @@ class CustomOptimizer:
 
     @property
     def _is_pipelined(self) -> bool:
-        return not all(shard.is_replicated for shard in self._shards)
+        return not all(shard.is_replicated for shard in self.shards)
 
     @property
     def extra_bytes(self) -> float:
@@ -110,7 +111,7 @@ class CustomOptimizer:
         if self._is_pipelined and self.coupling:
             tensors = self._collect(gradients)
         else:
-            tensors = {shard: (self._local(shard), gradients.get(shard)) for shard in self._shards}
+            tensors = {shard: (self._local(shard), gradients.get(shard)) for shard in self.shards}
         with self._lending(tensors) as replaced:
             step_optimizer(self._optimizer)
         return bool(replaced)
@@ -119,7 +120,7 @@ class CustomOptimizer:
     def switching_mode(self) -> Iterator[None]:
         """Surround `train()` or `eval()`, which need no communication where each rank has the state of its tensors."""
         self.close_state()
-        shards = [] if self._is_pipelined and self.coupling else self._shards
+        shards = () if self._is_pipelined and self.coupling else self.shards
         with self._lending({shard: (self._local(shard), None) for shard in shards}):
             yield
 
@@ -131,8 +132,8 @@ class CustomOptimizer:
     ) -> dict[ParameterShard, tuple[Tensor, Tensor | None]]:
         """Return all trained tensors with their gradients. Frozen ones stay stand-ins, which gather on demand."""
         mesh, tensors, nbytes = self._mesh, {}, 0
-        present = mesh.all_gather("the optimizer's gradients", bytes(shard in gradients for shard in self._shards))
-        for index, shard in enumerate(self._shards):
+        present = mesh.all_gather("the optimizer's gradients", bytes(shard in gradients for shard in self.shards))
+        for index, shard in enumerate(self.shards):
             if shard.is_replicated:
                 tensors[shard] = shard.value, gradients.get(shard)
             elif shard in self._trained:
@@ -184,7 +185,7 @@ class CustomOptimizer:
 
     def _absent(self) -> list[Tensor]:
         """Return the parameters whose state only other ranks hold."""
-        return [] if self.coupling else [shard.handle for shard in self._shards if not shard.is_held]
+        return [] if self.coupling else [shard.handle for shard in self.shards if not shard.is_held]
 
     def state(self, shard: ParameterShard) -> State:
         """Return the state of a parameter as plain tensors and scalars. Any rank may call this."""
@@ -208,7 +209,7 @@ class CustomOptimizer:
     def _receive_states(self) -> Iterator[tuple[ParameterShard, State]]:
         """Send this stage's state to the others, and yield theirs in file-backed tensors."""
         mesh = self._mesh
-        for shard in (each for each in self._shards if not each.is_replicated):
+        for shard in (each for each in self.shards if not each.is_replicated):
             own, source = self.state(shard) if shard.is_held else {}, shard.holders[0]
             state, tensors = parse_header(mesh.broadcast(state_header(own), source, name="optimizer.state"))
             for key, (dtype, shape) in tensors.items():

@@ -131,12 +131,13 @@ class RankShards:
         ]
 
     def _custom_of(self, index: int) -> CustomOptimizer | None:
-        return self.custom.get(self.split.spec.tensors[index].optimizer_index)
+        """A frozen parameter has no optimizer in the spec, but a custom one may keep state for it."""
+        return next((each for each in self.custom.values() if self.split.shards[index] in each.shards), None)
 
     def state_placement(self, index: int, shard: TensorShard) -> TensorShard:
         """Return which ranks hold the state of a parameter that is placed like `shard`."""
         custom = self._custom_of(index)
-        if custom is None or custom.coupling is None or self.split.spec.tensors[index].group == FROZEN:
+        if custom is None or custom.coupling is None:
             return shard
         regions = (Region.whole(shard.shape),) * self.mesh.size
         return TensorShard(shard.name, shard.shape, shard.dtype, regions, self.mesh)

@@ -12,7 +12,7 @@ from paceline.log import TransferProgress
 from paceline.model import scratch
 from paceline.model.replica.cpu import unversioned
 from paceline.model.serialization.optimizer_state import State, parse_header, state_header
-from paceline.model.spec import BufferSpec, TensorSpec
+from paceline.model.spec import FROZEN, BufferSpec, TensorSpec
 from paceline.model.tensor_bytes import Bytes, dtype_of
 from paceline.parallel.region import Region
 from paceline.parallel.shards import TensorShard
@@ -130,7 +130,8 @@ class WholeModel:
     def receivers(self, name: str) -> list[int]:
         """Return the ranks that hold a tensor or its optimizer state. Any rank may call this."""
         index, shard = self._indices[name], self.shard(name)
-        return (self.shards.state_placement(index, shard) if index < len(self.spec.tensors) else shard).holders
+        is_trained = index < len(self.spec.tensors) and self.spec.tensors[index].group != FROZEN
+        return (self.shards.state_placement(index, shard) if is_trained else shard).holders
 
     def load_locally(self, name: str, values: Tensor, state: State | None) -> None:
         """Overwrite this rank's copy of an unsplit tensor, and its optimizer state if one is given."""

@@ -437,8 +437,8 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
         raise OptimizerError(f"{problem}, so it cannot switch to local steps", f"{ELEMENTWISE}, or remove the preset")
     if problem and split.mesh.is_leader:
         trained = sum(shard.numel * shard.dtype.itemsize for shard in split.shards if shard.parameter.requires_grad)
-        cost = f"Each step sends them {Bytes(trained)} of gradients, and gets as much back"
-        notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups. {cost}")
+        cost = f". Each step sends them {Bytes(trained)} of gradients, and gets as much back" if job.is_pooled else ""
+        notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups{cost}")
     return bool(problem) or _needs_servers(job, split)
 
 

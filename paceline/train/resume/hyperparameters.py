@@ -17,7 +17,10 @@ class Hyperparameters:
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._initial = self._current()
+        self._initial = [  # A scheduler changes a learning rate that is a tensor in place.
+            {key: value.clone() if isinstance(value, Tensor) else value for key, value in group.items()}
+            for group in self._current()
+        ]
 
     def _current(self) -> list[dict[str, Any]]:
         groups = self._optimizer.param_groups
