@@ -4,11 +4,12 @@ import json
 import re
 
 import pytest
+import torch
 
 import paceline
 from paceline.costs.units import Bytes
-from paceline.errors import WorkerLost
-from tests.machines import optimizer_script
+from paceline.errors import OptimizerError, WorkerLost
+from tests.machines import optimizer_script, script
 from tests.machines.pool import assert_weights
 
 TARGET = "tests.machines.optimizer_script:train"
@@ -32,7 +33,8 @@ def events(run, kind):
 def test_state_follows_the_weights_through_every_way(tmp_path, capfd):
     run = launch(tmp_path, {"optimizers": PER_TENSOR, "tour": "EVERY_WAY", "reloads": True}, machines=2)
     assert_weights(run.weights(), one_process(PER_TENSOR), 1e-10)
-    assert sum("pipeline" in event["way"] for event in events(run, "arrangement") if "choosing_s" in event) >= 1
+    assert sum("pipeline" in event["way"] for event in events(run, "arrangement") if "choosing_s" in event) == 1
+    assert events(run, "step")[-1]["bytes_out"] < sum(each.nbytes for each in run.weights().values()) / 4
     assert not re.search("Each step sends|was not given", capfd.readouterr().err)
 
 
@@ -85,3 +87,17 @@ def test_machines_resume_a_checkpoint_of_a_server_that_has_stepped(tmp_path, cap
     run = paceline.launch(TARGET, resume=folder, progress=False, args=args | {"on_servers": False})
     assert_weights(run.weights(), one_process(["momentum"]), 1e-10)
     assert "servers hold the model" not in capfd.readouterr().err
+
+
+def step_with_sam(worker):
+    from pytorch_optimizer import SAM
+
+    model = script.Model()
+    model, optimizer = worker.prepare(model, SAM(model.parameters(), torch.optim.SGD, lr=0.1))
+    model(torch.ones(4, 8, dtype=torch.long)).loss.backward()
+    optimizer.first_step()
+
+
+def test_a_method_that_reads_gradients_is_refused(tmp_path):
+    with pytest.raises(OptimizerError, match=r"SAM.first_step"):
+        paceline.launch(step_with_sam, runs=tmp_path, threads=1, progress=False, machines=2, shares=[1, 1])

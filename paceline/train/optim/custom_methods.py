@@ -17,6 +17,7 @@ from paceline.exchange.common.optimizer_control import ONE_PASS, WeightSample
 from paceline.exchange.interfaces import OptimizerHome
 from paceline.model.describe import is_standard
 from paceline.model.optimizers import introspection as custom
+from paceline.parallel.whole.parameter import WholeParameter
 
 SYNCHRONOUS = 'use when = "bsp" and every = 1 with via = "servers" or "allreduce", without codec or rebuild_on_servers'
 
@@ -34,7 +35,9 @@ class OptimizerMethods:
         self._used = [(weakref.ref(gradient), gradient._version) for gradient in self._gradients()]
 
     def _gradients(self) -> list[Tensor]:
-        return [p.grad for p in custom.parameters_of(self._optimizer) if p.grad is not None]
+        """Leave out a split model's. They are the whole worker's, and reading them may wait for other ranks."""
+        parameters = (p for p in custom.parameters_of(self._optimizer) if not isinstance(p, WholeParameter))
+        return [p.grad for p in parameters if p.grad is not None]
 
     def _has_new_gradients(self) -> bool:
         used = {(id(gradient()), version) for gradient, version in self._used}
