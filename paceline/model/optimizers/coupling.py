@@ -157,7 +157,7 @@ class Dataflow(TorchDispatchMode):
     """
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.finding: str | None = None
         self.has_seen = False
         self._owners: dict[torch.UntypedStorage, int] = {}

@@ -82,7 +82,7 @@ class SmallCopy:
         parts = {id(part): part.nbytes for part in custom.plain_tensors(entries)}
         return sum(parts.values()) / sum(sample.nbytes for sample in self.samples)
 
-    def _empty(self, parameter: Tensor) -> Tensor:
+    def _empty(self, parameter: Tensor) -> nn.Parameter:
         own = nn.Parameter(empty_like(parameter, self._device), parameter.requires_grad)
         vars(own).update({key: value for key, value in vars(parameter).items() if custom.is_scalar(value)})
         return own
@@ -185,7 +185,8 @@ def without_traces(device: torch.device) -> Iterator[None]:
         warnings.simplefilter("ignore")
         if hasattr(torch.compiler, "set_stance"):
             stack.enter_context(torch.compiler.set_stance("force_eager"))
-        for hooks in (_global_optimizer_pre_hooks, _global_optimizer_post_hooks):
+        registries: list[Any] = [_global_optimizer_pre_hooks, _global_optimizer_post_hooks]
+        for hooks in registries:
             stack.callback(hooks.update, dict(hooks))
             hooks.clear()
         yield
