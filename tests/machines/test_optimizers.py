@@ -2,6 +2,7 @@
 
 import json
 import re
+from unittest import mock
 
 import pytest
 import torch
@@ -101,3 +102,15 @@ def step_with_sam(worker):
 def test_a_method_that_reads_gradients_is_refused(tmp_path):
     with pytest.raises(OptimizerError, match=r"SAM.first_step"):
         paceline.launch(step_with_sam, runs=tmp_path, threads=1, progress=False, machines=2, shares=[1, 1])
+
+
+def train_without_memory(worker):
+    with mock.patch("paceline.split_worker.exchange.worker.free_bytes", return_value=1000):
+        optimizer_script.train(worker)
+
+
+def test_stages_that_cannot_hold_a_coupled_optimizer_refuse_it(tmp_path, capfd):
+    settings = {"runs": tmp_path, "threads": 1, "progress": False, "machines": 2, "pipeline": 2}
+    with pytest.raises(OptimizerError, match="Prodigy cannot train a split model"):
+        paceline.launch(train_without_memory, args={"optimizers": ["prodigy"]}, **settings)
+    assert "lack the memory to step all weights" in capfd.readouterr().err
