@@ -179,8 +179,8 @@ class ModelState(Protocol):
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
         """Return an optimizer's current `state`."""
 
-    def switching_mode(self, optimizer_index: int) -> AbstractContextManager[object]:
-        """Surround an optimizer's `train()` or `eval()`, which may change its weights and its state."""
+    def switching_mode(self, optimizer_index: int, call: str) -> AbstractContextManager[object]:
+        """Surround a `call` of an optimizer's `train()` or `eval()`, which may change its weights and its state."""
         return nullcontext(self.optimizer_state(optimizer_index))
 
     def wait(self) -> None:

@@ -107,7 +107,7 @@ class LegacyAdapter:
     def save_stages(self, number: int) -> None:
         return None
 
-    def switching_mode(self, optimizer_index: int) -> AbstractContextManager[object]:
+    def switching_mode(self, optimizer_index: int, call: str) -> AbstractContextManager[object]:
         return nullcontext(self.optimizer_state(optimizer_index))
 
     def skip_to(self, steps: Sequence[int]) -> None:

@@ -115,7 +115,9 @@ def train(worker=None, **args):
         for ids in loader:
             if worker and worker.version == args.get("kill_at") and Path(args["flag"]).exists():
                 os.kill(os.getpid(), signal.SIGKILL)
-            model(ids).loss.backward()
+            for rows in ids.chunk(2):
+                set_mode(optimizers, "train")
+                model(rows).loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.5)
             for optimizer in optimizers:
                 optimizer.step()

@@ -46,7 +46,7 @@ class CustomOptimizer:
         self.shards = dict.fromkeys(shard for shard in split.shards if shard in own).keys()
         pairs = zip(split.shards, split.spec.tensors, strict=True)
         self._trained = {shard for shard, tensor in pairs if shard in own and tensor.group != FROZEN}
-        self._has_said_cost = False
+        self._has_said_cost, self._last_switch = False, ""
         self.is_open = False
         self._tried = [self._switches()]
         self.coupling = self._find_coupling() if may_be_pipelined and self._mesh.size > 1 else None
@@ -117,8 +117,11 @@ class CustomOptimizer:
         return bool(replaced)
 
     @contextlib.contextmanager
-    def switching_mode(self) -> Iterator[None]:
+    def switching_mode(self, call: str) -> Iterator[None]:
         """Surround `train()` or `eval()`, which need no communication where each rank has the state of its tensors."""
+        if call != self._last_switch:  # Trainer repeats `train()` before each pass, which must not stall a pipeline.
+            self._mesh.backlog.drain()
+        self._last_switch = call
         self.close_state()
         shards = () if self._is_pipelined and self.coupling else self.shards
         with self._lending({shard: (self._local(shard), None) for shard in shards}):
@@ -144,7 +147,7 @@ class CustomOptimizer:
             self._has_said_cost = True
             notice(
                 f"{self.coupling}, so every stage steps all trained weights and holds their state. Each step sends "
-                f"{units.Bytes(nbytes)}; `shares` or AdamW avoids that"
+                f"{units.Bytes(nbytes)}; `turns` or `shares` avoids that"
             )
         return tensors
 

@@ -316,11 +316,11 @@ class SplitExchange(Exchange):
             self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
         return self._shards.split.optimizers[optimizer_index].state
 
-    def switching_mode(self, optimizer_index: int) -> contextlib.AbstractContextManager[object]:
+    def switching_mode(self, optimizer_index: int, call: str) -> contextlib.AbstractContextManager[object]:
         if (custom := self._shards.custom.get(optimizer_index)) is None:
-            return super().switching_mode(optimizer_index)
+            return super().switching_mode(optimizer_index, call)
         self._whole.refresh_locally()
-        return custom.switching_mode()
+        return custom.switching_mode(call)
 
     def _open_state(self, optimizer_index: int) -> None:
         indices = self._shards.trained(optimizer_index)
@@ -399,7 +399,8 @@ def _local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]
         return {}
     for optimizer in custom.values():
         check_step(optimizer)
-    found = {index: CustomOptimizer(split, index, may_be_pipelined=not job.parallel.shares) for index in custom}
+    may_be_pipelined = not (job.parallel.shares or job.parallel.turns)
+    found = {index: CustomOptimizer(split, index, may_be_pipelined) for index in custom}
     if coupling := next((each.coupling for each in found.values() if each.coupling), None):
         mesh, needed = split.mesh, sum(each.extra_bytes for each in found.values())
         free = min(free_bytes(mesh.device), getattr(mesh, "memory_bytes", None) or math.inf)

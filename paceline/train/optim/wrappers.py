@@ -61,7 +61,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
         forget: Callable[[], None],
         add_group: Callable[[AddGroup], object],
         home: OptimizerHome,
-        switching_mode: Callable[[], AbstractContextManager[object]] = nullcontext,
+        switching_mode: Callable[[str], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Connect the optimizer to a training stage.
 
@@ -138,7 +138,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         if name in ("train", "eval"):
-            with self._switching_mode():
+            with self._switching_mode(f"{name}{args}{kwargs}"):
                 return self._methods.call(name, *args, **kwargs)
         self._fetch_state()  # the method may change the state
         return self._methods.call(name, *args, **kwargs)
