@@ -202,6 +202,8 @@ class ModelState:
                 if isinstance(table := value._parameters, dict):
                     seen.add(id(table))
                     self._parameter_names.append((table, {name: each is None for name, each in dict.items(table)}))
+                    for parameter in filter(_has_own_class, dict.values(table)):
+                        pending += self._keep_attributes(parameter)
                 for key, buffer in value._buffers.items():
                     if buffer is not None:
                         self._buffers[value, key] = buffer
@@ -291,6 +293,12 @@ def _has_values(now: Any, copied: Any) -> bool:
     if now.layout is not torch.strided or now.is_meta or now.equal(copied):
         return True
     return now.shape == copied.shape and now.allclose(copied, rtol=0, atol=0, equal_nan=True)
+
+
+def _has_own_class(parameter: Any) -> bool:
+    """The attributes of such a parameter belong to its layer's state, as the scales of a quantized weight do."""
+    kind = type(parameter)
+    return kind is not nn.Parameter and nn.Parameter in kind.__mro__ and _package(kind.__module__) not in _NEVER_ENTERED
 
 
 def _copy(value: Any) -> Any:
