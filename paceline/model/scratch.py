@@ -6,7 +6,8 @@ import ctypes
 import mmap
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import prod
 
@@ -62,6 +63,30 @@ def evict(tensor: Tensor) -> Tensor:
         storage = tensor.untyped_storage()
         _madvise(storage.data_ptr(), storage.nbytes(), mmap.MADV_DONTNEED)
     return tensor
+
+
+def without_files(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that take up memory of their own, because they map no file.
+
+    A mapped storage cannot be resized, but neither can one that has been hashed or sent. Only Linux tells them apart.
+    """
+    fixed = {name: each for name, each in tensors.items() if each.is_cpu and not each.untyped_storage().resizable()}
+    unknown = {name: each.data_ptr() for name, each in fixed.items() if not _is_mapped(each)}
+    if unknown and (edges := _edges_of_mapped_files()):
+        for name, address in unknown.items():
+            if bisect_right(edges, address) % 2 == 0:
+                del fixed[name]
+    return {name: each for name, each in tensors.items() if name not in fixed}
+
+
+def _edges_of_mapped_files() -> list[int]:
+    """Return the start and the end of each range of addresses that maps a file, in ascending order."""
+    try:
+        with open("/proc/self/maps", "rb") as file:
+            rows = [line.split(None, 5) for line in file]
+    except OSError:
+        return []
+    return [int(edge, 16) for span, _, _, _, inode, *_ in rows if int(inode) for edge in span.split(b"-")]
 
 
 def _is_mapped(tensor: Tensor) -> bool:

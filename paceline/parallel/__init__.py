@@ -5,7 +5,8 @@ This package knows no run: `paceline.split_worker` joins the ranks to one. Read 
 1. `mesh.py` defines the ranks' collectives, which `torch_mesh.py` and `link_mesh.py` implement.
 2. `split_model.py` finds the blocks with `blocks.py`, and applies `tensor/`, `recompute.py`, `pipeline/`, `fsdp/` and
    `precision.py`.
-3. `region.py` and `shards.py` describe the elements that each rank then holds.
+3. `region.py` and `shards.py` describe the elements that each rank then holds. `quantized.py` knows what
+   bitsandbytes keeps beside them.
 4. `whole/`, `state_dicts.py` and `rebinding.py` keep the script's parameters, state dicts and optimizers working.
 5. `sharing/` has what `pipeline/` has in common with `divided/` and `turns/`, the other ways of joined machines.
    `automatic/` chooses among them.

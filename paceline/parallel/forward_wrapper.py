@@ -32,7 +32,7 @@ class ForwardWrapper:
 
 
 def remove_wrappers(model: nn.Module) -> None:
-    """Undo the `precision` and `recompute` of an earlier run in this process."""
+    """Undo the wrappers of an earlier run in this process, such as those of `precision` and `recompute`."""
     for module in model.modules():
         while isinstance(wrapper := vars(module).get("forward"), ForwardWrapper):
             vars(module)["forward"] = wrapper.__wrapped__

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
 
+from paceline.errors import SaveError
+from paceline.log import notice
 from paceline.model import scratch
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.mesh import RankMesh
@@ -28,12 +30,15 @@ class SpareWeights:
         """Whether every rank has a copy of every parameter for the whole run."""
         return self._mesh.spans_hosts
 
-    def keep(self, name: str, tensor: Tensor) -> None:
-        """Keep a tensor that this rank no longer uses. Raises SaveError if the temporary folder is full."""
-        is_mapped = tensor.is_cpu and not tensor.untyped_storage().resizable()
-        if self.are_lasting and not is_mapped:
-            tensor = scratch.evict(scratch.empty(tensor.shape, tensor.dtype).copy_(tensor))
-        self._tensors[name] = tensor
+    def keep(self, tensors: Mapping[str, Tensor]) -> None:
+        """Keep tensors that this rank no longer uses. Those for which the temporary folder lacks room stay in RAM."""
+        self._tensors |= tensors
+        for name, tensor in scratch.without_files(tensors).items() if self.are_lasting else ():
+            try:
+                self._tensors[name] = scratch.evict(scratch.empty(tensor.shape, tensor.dtype).copy_(tensor))
+            except SaveError:
+                notice("the temporary folder is full, so other stages' weights stay in memory; set TMPDIR to a disk")
+                self._tensors[name] = tensor.cpu()
 
     def copy(self, name: str, dtype: torch.dtype, device: torch.device | str) -> Tensor:
         """Return a copy in ordinary memory."""

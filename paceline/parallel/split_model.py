@@ -20,6 +20,7 @@ from paceline.model.sparse.embedding import find_embeddings
 from paceline.model.spec import FROZEN, BufferSpec, ModelSpec, TensorSpec, difference
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
 from paceline.model.tensor_hashes import digest_of
+from paceline.parallel import quantized
 from paceline.parallel.automatic.adaptive_model import AdaptiveModel, starts_whole
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
@@ -69,6 +70,7 @@ class SplitModel:
         self.model, self.optimizers, self.mesh = model, optimizers, mesh
         self.averaging_buffers: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         _check_splittable(model)
+        quantized.keep_formats(model)
         dtypes = master_dtypes(model, optimizers, job.precision)
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
         self._trained_dtypes = {tensor.name: tensor.dtype for tensor in self.spec.tensors if tensor.group != FROZEN}
@@ -205,6 +207,7 @@ class SplitModel:
                 self.shared.gradients.after_backward.append(self._fsdp.end_pipelined_backward)
         for slot in slots:
             slot.materialize(mesh.device)
+        quantized.move_to(model, mesh.device)
         apply_autocast(model, job.precision, list(blocks.values()))
 
     def _is_held(self, name: str, rank: int) -> bool:
@@ -276,7 +279,7 @@ def _equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:
         if found := difference(specs[0], other):
             what = f"the model on rank {rank} of this worker differs from that on its rank 0: {found}"
             raise ModelError(what, "build the same model and optimizer in every process")
-    named = itertools.chain(model.named_parameters(), model.named_buffers())
+    named = itertools.chain(model.named_parameters(), model.named_buffers(), quantized.named_scales(model))
     tensors: dict[str, Tensor] = {name: each for name, each in named if each.layout is torch.strided}
     if name := next((name for name, tensor in tensors.items() if tensor.is_meta), None):
         raise ModelError(

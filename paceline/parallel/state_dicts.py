@@ -119,7 +119,7 @@ def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
             if (values := shard.gather(shard.value, start, stop, rank)) is not None:
                 whole.view(-1)[start:stop] = values
         if rank == mesh.rank:
-            spares.keep(shard.name, whole)
+            spares.keep({shard.name: whole})
     return scratch.evict(whole)
 
 

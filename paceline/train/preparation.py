@@ -25,6 +25,7 @@ from paceline.model.spec import FROZEN
 from paceline.model.tensor_bytes import remove_gradient_hooks
 from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.precision import apply_autocast, widen
+from paceline.parallel.quantized import keep_formats
 from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
 from paceline.train.checks.averaged_buffers import BlendedMaskCheck
@@ -102,6 +103,7 @@ class Preparation:
         job = self._context.job
         self._context.stage_cleanup.callback(remove_gradient_hooks, list(self._model.parameters()))
         remove_wrappers(self._model)
+        keep_formats(self._model)
         widen(self._model, self._optimizers, job.precision)
         apply_recompute(self._model, job.recompute, job.parallel.blocks)
         apply_autocast(self._model, job.precision)

@@ -21,6 +21,7 @@ from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.link_stages import StageQueue
 from paceline.parallel.pipeline.plan import Plan
+from paceline.parallel.quantized import set_values
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.dataflow import END
 from paceline.parallel.sharing.interception import Interceptor, Invocation
@@ -118,9 +119,8 @@ class StageAssignment:
                     channel.send((None if target in known else tensor.data, tensor.grad), target)
                 elif channel.rank == target:
                     values, gradient = channel.receive(source)
-                    tensor.data = (
-                        placement.spares.copy(name, tensor.dtype, channel.device) if values is None else values
-                    )
+                    values = placement.spares.copy(name, tensor.dtype, channel.device) if values is None else values
+                    set_values(placement.model, name, tensor, values)
                     tensor.grad = gradient
         placement.release_foreign_parameters(channel.rank)
         self.on_moved()

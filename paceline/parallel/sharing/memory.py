@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from paceline.comm import transport
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
-from paceline.model import trees
+from paceline.model import scratch, trees
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.small_copy import SmallCopy, without_traces
 from paceline.parallel.free_memory import free_bytes
@@ -82,8 +82,8 @@ class MemoryPlan:
             name: each.numel() * dtypes.get(name, each.dtype).itemsize * each.requires_grad
             for name, each in model.named_parameters()
         }
-        loaded = [each for each in model.parameters() if each.device == mesh.device]
-        own_bytes = sum(each.nbytes for each in loaded if each.untyped_storage().resizable())
+        loaded = {name: each for name, each in model.named_parameters() if each.device == mesh.device}
+        own_bytes = sum(each.nbytes for each in scratch.without_files(loaded).values())
         own = transport.host() + str(mesh.device), mesh.memory_bytes, free_bytes(mesh.device), own_bytes
         rows = mesh.all_gather("free memory", own)
         places = [place for place, *_ in rows]

@@ -17,6 +17,7 @@ from torch.nn.modules.dropout import _DropoutNd
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
 from paceline.log import notice
+from paceline.parallel.quantized import set_values
 from paceline.parallel.spare_weights import SpareWeights
 
 LARGE_LAYER_ELEMENTS = 2**20
@@ -124,15 +125,14 @@ class Placement:
         """Fill another rank's unit with copies of the spare weights, for a trial on this rank."""
         own = set(unit.module.parameters())
         named = [(name, each) for name, each in self.model.named_parameters() if each in own and not each.numel()]
-        empty = {each: each.data for name, each in named if name in self.spares}
+        empty = [(name, each, each.data) for name, each in named if name in self.spares]
         try:
-            for name, parameter in named:
-                if parameter in empty:
-                    parameter.data = self.spares.copy(name, parameter.dtype, device)
+            for name, parameter, _ in empty:
+                set_values(self.model, name, parameter, self.spares.copy(name, parameter.dtype, device))
             yield
         finally:
-            for parameter, data in empty.items():
-                parameter.data = data
+            for name, parameter, data in empty:
+                set_values(self.model, name, parameter, data)
 
     def holders(self, name: str) -> tuple[int, ...]:
         """Return the pipeline indices that hold the parameter or buffer called `name`."""
@@ -155,18 +155,20 @@ class Placement:
     def release_foreign_parameters(self, rank: int) -> None:
         """Empty other ranks' parameters in place."""
         replacements: dict[Tensor, nn.Parameter] = {}
+        released: dict[str, Tensor] = {}
         for name, parameter in list(self.model.named_parameters(remove_duplicate=False)):
             if rank not in self.holders(name):
                 empty = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
                 parameter.grad = None
                 if type(parameter.data) is Tensor:
                     if self.keeps_spares and parameter.numel():
-                        self.spares.keep(name, parameter.data)
-                    parameter.data = empty
+                        released[name] = parameter.data
+                    set_values(self.model, name, parameter, empty)
                 else:  # A DTensor cannot be emptied.
                     path, _, attribute = name.rpartition(".")
                     replacement = replacements.setdefault(parameter, nn.Parameter(empty, parameter.requires_grad))
                     setattr(self.model.get_submodule(path), attribute, replacement)
+        self.spares.keep(released)
 
     def _find_owners(self) -> dict[Tensor, Unit]:
         users: dict[Tensor, list[Unit | None]] = defaultdict(list)
