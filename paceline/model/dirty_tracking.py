@@ -49,8 +49,10 @@ class Alias:
 
     def on_assigned(self, parameter: Tensor) -> None:
         """Record an assignment to `.data`. In `p.data += 1`, the memory stays the same."""
-        self.writes += 1
-        if self.values.data_ptr() != parameter.data_ptr() or self.values.shape != parameter.shape:
+        is_moved = self.values.data_ptr() != parameter.data_ptr() or self.values.shape != parameter.shape
+        # An 8-bit layer of bitsandbytes assigns the same memory to its weight in every call.
+        self.writes += is_moved or type(parameter).__name__ != "Int8Params"
+        if is_moved:
             self.values = PLAIN_DATA.__get__(parameter)
             self._register()
 
