@@ -29,6 +29,8 @@ def keep_formats(model: nn.Module) -> None:
             if (dtype := getattr(layer, "compute_dtype", None)) not in (None, layer.bias.dtype):
                 layer.bias.data = layer.bias.data.to(dtype)
             _CastBias(layer)
+        if isinstance(layer, library.Linear8bitLt):
+            _ForgetMode(layer)
 
 
 class _CastBias(ForwardWrapper):
@@ -44,6 +46,18 @@ class _CastBias(ForwardWrapper):
             return self.__wrapped__(x)
         finally:
             del vars(layer)["bias"]
+
+
+class _ForgetMode(ForwardWrapper):
+    """An 8-bit layer notes its mode at each call, which after an evaluation would look like an effect of the pass."""
+
+    def __call__(self, /, x: Tensor) -> Any:
+        state: Any = self.module.state
+        before = state.is_training
+        try:
+            return self.__wrapped__(x)
+        finally:
+            state.is_training = before
 
 
 def named_scales(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
@@ -70,6 +84,14 @@ def set_values(model: nn.Module, name: str, tensor: Tensor, values: Tensor) -> N
     tensor.data = values
     if tensor.dtype is torch.int8:
         _follow_weight(model.get_submodule(name.rpartition(".")[0]))
+
+
+def is_rewrapped(weight: Tensor, other: Tensor | None) -> bool:
+    """Return whether `other` is the same 4-bit weight in a new object, as DoRA assigns in every call on a CPU."""
+    state = getattr(weight, "quant_state", None)
+    return (
+        other is not None and state is not None and state is vars(other).get("quant_state") and weight.is_set_to(other)
+    )
 
 
 def _follow_weight(layer: nn.Module) -> None:

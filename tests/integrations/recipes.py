@@ -5,14 +5,17 @@ Without a worker, each script is the plain one.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-import bitsandbytes  # noqa: F401 - The workers' fork server imports it once.
+import bitsandbytes
 import datasets
 import torch
 from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
@@ -186,6 +189,23 @@ def quantized_bytes(model: Any) -> int:
     return sum(each.nbytes() for each in storages)
 
 
+@contextlib.contextmanager
+def counting_products() -> Iterator[list[None]]:
+    """Yield a list with an item for each product with a quantized weight that needs a gradient."""
+    calls: list[None] = []
+
+    def counted(function: Any) -> Any:
+        def call(x: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+            calls.extend([None] * (torch.is_grad_enabled() and x.requires_grad))
+            return function(x, *args, **kwargs)
+
+        return call
+
+    functions = {name: counted(getattr(bitsandbytes, name)) for name in ("matmul", "matmul_4bit")}
+    with mock.patch.multiple(bitsandbytes, **functions):
+        yield calls
+
+
 def train(worker: Any) -> None:
     args, folder = worker.args, Path(worker.args["folder"])
     if "tour" in args:
@@ -196,6 +216,7 @@ def train(worker: Any) -> None:
             (folder / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    model, losses = fine_tune(Recipe(**args["recipe"]), Path(args["base"]), folder / "adapter", worker, kill_once)
-    result = {"losses": losses, "quantized_bytes": quantized_bytes(model)}
+    with counting_products() as products:
+        model, losses = fine_tune(Recipe(**args["recipe"]), Path(args["base"]), folder / "adapter", worker, kill_once)
+    result = {"losses": losses, "quantized_bytes": quantized_bytes(model), "products": len(products)}
     (folder / f"result-{worker.process_rank}.json").write_text(json.dumps(result))

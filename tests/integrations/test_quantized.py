@@ -5,12 +5,14 @@ import gc
 import bitsandbytes as bnb
 import pytest
 import torch
+from peft import LoraConfig, get_peft_model
 from torch import nn
 
 from paceline import Job
 from paceline.model import scratch
 from paceline.parallel.split_model import SplitModel
 from paceline.runtime.launch.threads import launch_threads
+from tests.integrations import recipes
 from tests.support.ranks import run_ranks
 from tests.support.ways import run_way
 
@@ -50,7 +52,7 @@ def assert_close(found, expected):
     torch.testing.assert_close(found, expected, atol=0.05, rtol=0.02)
 
 
-@pytest.mark.parametrize("parallel", [{"pipeline": 2}, {"shares": [1, 1]}], ids=str)
+@pytest.mark.parametrize("parallel", [{"pipeline": 2}, {"shares": [1, 1]}, {"turns": [1, 1]}], ids=str)
 @pytest.mark.parametrize("kind", LAYERS)
 def test_a_machine_with_other_weights_gets_the_scales_of_the_leader(kind, parallel):
     expected, job = gradients(build(kind)), Job(machines=2, parallel=parallel)
@@ -123,3 +125,26 @@ def test_a_worker_that_is_not_split_trains_with_a_bias_that_its_layer_casts(kind
 
     weights = launch_threads(train, workers=1, runs=str(tmp_path)).weights()
     torch.testing.assert_close(weights["0.scale"], train()[0].scale.detach())
+
+
+@pytest.mark.parametrize(
+    ("quantization", "use_dora", "way"),
+    [("double", False, "pipeline"), ("int8", False, "pipeline"), ("nf4", True, "turns")],
+)
+def test_an_adapter_merges_into_quantized_weights(quantization, use_dora, way, tmp_path):
+    recipes.save_base(tmp_path)
+    ids = torch.arange(12).view(2, 6)
+
+    def merged(split=lambda model: None):
+        base = recipes.load_base(tmp_path, recipes.Recipe(quantization=quantization))
+        torch.manual_seed(0)
+        split(model := get_peft_model(base, LoraConfig(r=2, init_lora_weights=False, use_dora=use_dora)))
+        before = model.train()(input_ids=ids, labels=ids).loss
+        before.backward()
+        model = model.merge_and_unload()
+        with torch.no_grad():
+            after = model(input_ids=ids, labels=ids).loss
+        return before.item(), after.item(), {name: each.clone() for name, each in model.state_dict().items()}
+
+    expected = merged()
+    run_way(way, lambda split: torch.testing.assert_close(merged(split), expected, atol=1e-5, rtol=1e-5))

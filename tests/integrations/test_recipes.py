@@ -22,6 +22,7 @@ from tests.support.raw_events import stream
 
 WAYS: dict[str, dict[str, Any]] = {
     "chosen": {},
+    "turns": {"turns": [1, 1]},
     "shares": {"shares": [1, 1]},
     "pipeline": {"pipeline": 2},
     "alone": {"tour": "alone"},
@@ -36,6 +37,7 @@ RECIPES = {
 CASES = [
     *(("sft", way) for way in WAYS if way != "tour"),
     ("sft packed bf16", "pipeline"),
+    ("trainer int8", "turns"),
     ("trainer int8", "tour"),
     ("plain", "tour"),
 ]
@@ -53,10 +55,10 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @functools.cache
-def in_one_process(base: Path, name: str) -> tuple[dict[str, Any], list[float], int]:
-    with mock.patch.dict(os.environ):
+def in_one_process(base: Path, name: str) -> tuple[dict[str, Any], list[float], int, int]:
+    with mock.patch.dict(os.environ), recipes.counting_products() as products:
         model, losses = recipes.fine_tune(RECIPES[name], base, base / name)
-    return adapter(base / name), losses, recipes.quantized_bytes(model)
+    return adapter(base / name), losses, recipes.quantized_bytes(model), len(products)
 
 
 def launch(base: Path, folder: Path, recipe: Recipe, way: str, kill_at: int = 0, **settings: Any) -> Path:
@@ -69,7 +71,7 @@ def launch(base: Path, folder: Path, recipe: Recipe, way: str, kill_at: int = 0,
 
 @pytest.mark.parametrize(("name", "way"), CASES)
 def test_a_recipe_equals_one_process(base: Path, name: str, way: str, tmp_path: Path) -> None:
-    weights, losses, quantized_bytes = in_one_process(base, name)
+    weights, losses, quantized_bytes, products = in_one_process(base, name)
     run, tolerance = launch(base, tmp_path, RECIPES[name], way), 6e-3 if RECIPES[name].bf16 else 1e-5
     results = [json.loads(path.read_text()) for path in tmp_path.glob("result-*.json")]
     assert results
@@ -80,6 +82,8 @@ def test_a_recipe_equals_one_process(base: Path, name: str, way: str, tmp_path: 
     assert difference(adapter(tmp_path / "exported"), adapter(tmp_path / "adapter")) == 0
     if way == "pipeline":
         assert [result["quantized_bytes"] for result in results] == [quantized_bytes / 2] * 2
+    if way == "turns":
+        assert sum(result["products"] for result in results) < 1.2 * products  # A first pass may be repeated.
     if way == "tour":
         ways = [
             each["way"] for each in stream(run / "events" / "worker-0.jsonl", "arrangement") if "choosing_s" in each

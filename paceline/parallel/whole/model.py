@@ -16,6 +16,7 @@ from paceline.errors import ModelError
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.quantized import is_rewrapped
 from paceline.parallel.region import Region
 from paceline.parallel.shards import ParameterShard, to_local, wrap_like
 from paceline.parallel.tensor.layers import TensorSplit
@@ -231,6 +232,10 @@ class _ParameterTable(dict[str, Any]):
 
     def register(self, module: nn.Module, name: str, param: nn.Parameter | None) -> None:
         """Stands in for `module.register_parameter`, through which `module.weight = ...` passes."""
+        if name in self and is_rewrapped(dict.__getitem__(self, name), param):
+            return
+        if name in self._bindings and param is not None and self._bindings[name].take_requantized(param):
+            return
         if param is not self.get(name):
             self._check_unbound(name)
             if isinstance(param, WholeParameter):

@@ -88,7 +88,8 @@ class Binding:
         with torch.inference_mode(False):
             blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype, device="cpu")
             PLAIN_DATA.__set__(handle, blank.to(shard.mesh.device).expand(shard.shape))
-        vars(handle)["binding"], handle.__class__, self.is_open = self, WholeParameter, False
+        stand_in = _QUANTIZED.get(self._class.__name__, WholeParameter)
+        vars(handle)["binding"], handle.__class__, self.is_open = self, stand_in, False
 
     def open(self) -> None:
         """Make the script's object an ordinary parameter, with gathered copies of the values and the gradient."""
@@ -113,6 +114,16 @@ class Binding:
             old.detach()
             WholeTensor(self.values).copy_(value.detach())
             self._watch("data", value)
+
+    def take_requantized(self, other: Tensor) -> bool:
+        """Take the values and scales of a quantized weight's successor, such as a merged one. Return whether it is."""
+        handle: Any = self.shard.handle
+        if not isinstance(handle, Params4bit | Int8Params) or type(other) is not self._class or is_using_shards():
+            return False
+        self.assign(other.data)
+        for key, value in vars(other).items():  # `CB` is a second reference to the values.
+            setattr(handle, key, self.shard.parameter.data if key == "CB" else value)
+        return True
 
     @property
     def gradient(self) -> WholeGradient | None:
@@ -290,7 +301,7 @@ class WholeParameter(nn.Parameter):
             parameters[id(found)] = found, parameter
             return found
 
-        args, kwargs = tree_map_only(cls, operand, (args, kwargs))
+        args, kwargs = tree_map_only(WholeParameter, operand, (args, kwargs))
         with contextlib.nullcontext() if parameters else plainly():  # It may be in a container that pytree lacks.
             result = func(*args, **kwargs)
         return parameters[id(result)][1] if id(result) in parameters else result
@@ -374,6 +385,16 @@ class WholeParameter(nn.Parameter):
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.__deepcopy__({}).__reduce_ex__(protocol)
 
+
+class Params4bit(WholeParameter):
+    """Stands in for bitsandbytes' class. PEFT goes by this name, and would otherwise take packed bytes for weights."""
+
+
+class Int8Params(WholeParameter):
+    """The same for 8-bit weights."""
+
+
+_QUANTIZED = {each.__name__: each for each in (Params4bit, Int8Params)}
 
 _EXPORTS = frozenset(
     {"numpy", "__array__", "tolist", "__format__", "item", "data_ptr", "untyped_storage", "storage", "share_memory_"}
