@@ -29,7 +29,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "tour": {"tour": "shares, pipeline, alone"},
 }
 RECIPES = {
-    "sft": Recipe(optimizer="adamw_torch"),
+    "sft": Recipe(optimizer="adamw_bnb_8bit"),
     "sft packed bf16": Recipe(rows=1, packing=True, bf16=True, prepares_for_kbit=True, checkpointing="reentrant"),
     "trainer int8": Recipe("trainer", quantization="int8", prepares_for_kbit=True, epochs=2),
     "plain": Recipe("plain", quantization="nf4", checkpointing="reentrant", epochs=2),

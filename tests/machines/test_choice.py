@@ -41,6 +41,41 @@ def test_all_weights_on_a_slow_link_form_a_pipeline_whose_cut_follows_speed():
     assert best(48, [4, 4], bits_per_s=100e9, latency_s=0).way.kind == "divided"
 
 
+def accumulated(*args, **kwargs):
+    """A step of eight passes, each of which is a single row."""
+    found = profile(*args, passes=8, passes_per_sum=8, **kwargs)
+    return replace(
+        found, rows=1, machines=[replace(each, passes_s=[(1, each.pass_s(ROWS))]) for each in found.machines]
+    )
+
+
+def test_passes_of_one_row_are_taken_in_turn_by_speed_and_summed_once():
+    equal, unequal = (prediction.candidates(accumulated(10, [2, s]))[0] for s in (2, 6))
+    assert (equal.way, unequal.way) == (Way("turns", (0, 1), (4, 4)), Way("turns", (0, 1), (6, 2)))
+    assert equal.step_s == pytest.approx(8, abs=0.2)  # The sum takes 0.8 s, and hides behind the last backward pass.
+
+
+def test_a_loop_that_reads_each_loss_waits_for_one_more_forward_pass():
+    way = Way("turns", (0, 1), (4, 4))
+    ahead, serial = (prediction.predict(accumulated(1, [3, 3], is_serial=each), way) for each in (False, True))
+    assert serial.step_s - ahead.step_s == pytest.approx(1, abs=0.1)
+
+
+def test_a_pipeline_overlaps_passes_only_if_it_has_room_for_two():
+    roomy = prediction.candidates(accumulated(480, [2, 2]))[0]
+    assert (roomy.way.kind, roomy.way.cuts) == ("pipeline", (6,))
+    assert 8 < roomy.step_s < 9.5
+    tight = accumulated(480, [2, 2], memory=[max(roomy.memory_bytes) / 0.85] * 2)
+    assert prediction.predict(tight, roomy.way).step_s > 13
+
+
+def test_a_review_learns_that_the_script_reads_the_gradients_after_each_pass():
+    start, way = accumulated(48, [0.5, 0.5]), Way("turns", (0, 1), (4, 4))
+    observed = [StepTimes(33, 2, 31, 8, 0, sums=8)] * 2
+    assert step_watch.corrected(start, way, observed).passes_per_sum == 1
+    assert step_watch.improvements(step_watch.corrected(start, way, observed), way, 33)[0].way == Way("alone")
+
+
 @pytest.mark.parametrize("passes_s", [[0.001, 0.001], [0.05, 0.2], [2, 100]])
 def test_short_steps_or_a_very_slow_partner_leave_the_leader_alone(passes_s):
     assert best(0.6, passes_s).way == Way("alone")
@@ -93,13 +128,19 @@ def test_reading_large_outputs_counts_against_using_the_link():
 
 
 @pytest.mark.parametrize(
-    "way", [Way("divided", (0, 1), (13, 3)), Way("pipeline", (0, 1, 2), (), (4, 9), 8, recomputes=True), Way("alone")]
+    "way",
+    [
+        Way("turns", (0, 1), (5, 3)),
+        Way("divided", (0, 1), (13, 3)),
+        Way("pipeline", (0, 1, 2), (), (4, 9), 8, recomputes=True),
+        Way("alone"),
+    ],
 )
 def test_the_flags_give_a_job_that_does_not_choose(way):
     words = shlex.split(way.flags)
     job = jobs.job(**{key[2:].replace("-", "_"): value for key, value in zip(words[::2], words[1::2], strict=True)})
     assert not job.chooses_split
-    found = job.machines, job.workers, job.parallel.shares, job.parallel.cuts, bool(job.recompute)
+    found = job.machines, job.workers, job.parallel.shares or job.parallel.turns, job.parallel.cuts, bool(job.recompute)
     assert found == (len(way.ranks), 1, way.shares, way.cuts, way.recomputes)
 
 
@@ -109,7 +150,14 @@ def test_machines_choose_unless_the_job_has_a_split():
     assert jobs.job(**jobs.to_table(job)) == job
     assert jobs.job(job, machines=1).parallel.ranks == 1
     assert jobs.job(job, machines=3).parallel.pipeline == 3
-    for split in {"pipeline": 2}, {"micro_batches": 4}, {"shares": "1,1"}, {"workers": 2}, {"automatic": False}:
+    for split in (
+        {"pipeline": 2},
+        {"micro_batches": 4},
+        {"shares": "1,1"},
+        {"turns": "1,1"},
+        {"workers": 2},
+        {"automatic": False},
+    ):
         assert not (fixed := jobs.job(job, **split)).chooses_split
         assert jobs.job(**jobs.to_table(fixed)) == fixed
 
@@ -124,6 +172,11 @@ def test_machines_choose_unless_the_job_has_a_split():
         ({"machines": 2, "shares": "1,1", "codec": "int8"}, "form a pipeline"),
         ({"machines": 2, "shares": "1,1", "cuts": "2"}, "leave one of them out"),
         ({"machines": 2, "automatic": True, "cuts": "2"}, "which it chooses"),
+        ({"machines": 2, "turns": "1,1,1"}, "with turns = 3,1"),
+        ({"machines": 2, "turns": "1,-1"}, "a positive number"),
+        ({"machines": 2, "turns": "1,1", "shares": "1,1"}, "excludes parallel.shares"),
+        ({"machines": 2, "turns": "1,1", "pipeline": 2}, "leave one of them out"),
+        ({"machines": 2, "turns": "1,1", "workers": 2}, "form a pipeline"),
         ({"automatic": True}, "set machines = 2"),
     ],
 )

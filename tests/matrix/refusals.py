@@ -59,7 +59,7 @@ REFUSALS = [
     Refusal("RemovePruning", SPLITS, ModelError, "after the model was split", IN_NEW_MODEL),
     Refusal(
         "RemoveParametrization",
-        f"{FSDP} {PIPELINES} {CHOSEN} {DIVIDED}",
+        f"{FSDP} {PIPELINES} {CHOSEN} {DIVIDED} {TURNS}",
         ModelError,
         "after the model was split",
         IN_NEW_MODEL,

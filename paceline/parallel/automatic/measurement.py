@@ -6,7 +6,9 @@ import contextlib
 import math
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Sequence
+from statistics import median
 from typing import Any
 
 import torch
@@ -38,6 +40,9 @@ MAX_REPEATS = 5
 
 MAX_GROWTH = 1 / 3
 """A CPU's first pass of a size waits for new pages, which the steps will reuse. At most this share is discounted."""
+
+SAMPLED_UNITS = 3
+"""Of equal blocks, only so many run their backward pass. The others' follows from their forward pass."""
 
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
@@ -117,12 +122,12 @@ class Profiler:
             has_room = size * (profile.outer.kept_bytes + max(each.kept_bytes for each in first.layers())) < (
                 MARGINS[0] * limit - sum(each.nbytes for each in model.parameters())
             )
-            expected_s = Machine(points).pass_s(size) if points else first.total_s
+            expected_s = (Machine(points).pass_s(size) if points else first.total_s) * (1 - first.skipped_share)
             if time.monotonic() - began_s + expected_s > BUDGET_S * (1 if points else 2) or (points and not has_room):
                 break
             passes = [self._pass(work, size, first.batched, first.has_backward)]
-            growth_s = passes[0].kernel_s if keeps_memory and passes[0].total_s >= REPEAT_S else 0.0
-            while len(passes) < MAX_REPEATS and sum(each.total_s for each in passes) < REPEAT_S:
+            growth_s = passes[0].kernel_s if keeps_memory and passes[0].spent_s >= REPEAT_S else 0.0
+            while len(passes) < MAX_REPEATS and sum(each.spent_s for each in passes) < REPEAT_S:
                 passes.append(self._pass(work, size, first.batched, first.has_backward))
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
@@ -246,11 +251,21 @@ class _Pass:
         self.rows, self.batched, self.has_backward = rows, batched, has_backward
         self.units: list[Unit] = []
         self.changes = Changes()
-        self.total_s = self.kernel_s = 0.0
+        self.total_s = self.kernel_s = self._skipped_s = 0.0
+        self._samples = defaultdict[Hashable, list[Layer]](list)
         self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
         self._layers: list[Layer] = []
         self._outputs: list[Tensor] = []
         self._inside_s, self._is_in_backward = 0.0, False
+
+    @property
+    def spent_s(self) -> float:
+        """`total_s` without the backward passes that were inferred."""
+        return self.total_s - self._skipped_s
+
+    @property
+    def skipped_share(self) -> float:
+        return self._skipped_s / (self.total_s or 1)
 
     def layers(self) -> list[Layer]:
         """Return one for each of `units`, and a last one for the outer code."""
@@ -273,7 +288,17 @@ class _Pass:
         inputs = trees.differentiable((invocation.args, invocation.kwargs))
         with self._placement.borrowed(unit, self._device):
             edges = [torch.autograd.graph.get_gradient_edge(each) for each in inputs]  # It may change them in place.
-            output = self._timed(invocation.compute, list(unit.module.parameters()), lambda: edges)
+            weights = list(unit.module.parameters())
+            tensors = *weights, *trees.dense_tensors((invocation.args, invocation.kwargs))
+            kind = type(unit.module).__name__, tuple((each.shape, each.dtype, each.requires_grad) for each in tensors)
+            is_sampled = len(samples := self._samples[kind]) < SAMPLED_UNITS
+            output = self._timed(invocation.compute, weights, lambda: edges, is_sampled)
+        if is_sampled:
+            samples.append(self._layers[-1])
+        elif self.has_backward:
+            ratio = median(each.backward / (each.forward or 1) for each in samples)
+            self._layers[-1].backward = ratio * self._layers[-1].forward
+            self._skipped_s += self._layers[-1].backward
         self.units.append(unit)
         leaves = trees.detach(output)
         self._outputs += trees.differentiable(leaves)
@@ -281,7 +306,7 @@ class _Pass:
         self._inside_s += read_clock(self._device) - began_s
         return output
 
-    def _timed(self, compute: Any, weights: list[nn.Parameter], sources: Any) -> Any:
+    def _timed(self, compute: Any, weights: list[nn.Parameter], sources: Any, is_sampled: bool = True) -> Any:
         began_s, kept = read_clock(self._device), [0]
         with saved_bytes(weights) if self._counts_bytes else contextlib.nullcontext(kept) as kept:
             output = compute()
@@ -289,7 +314,7 @@ class _Pass:
         roots = [each for each in results if not each.ndim] or results  # Of a loss and its logits, take the loss.
         gradients, inputs = [torch.ones_like(each) for each in roots], [*sources(), *trees.differentiable(weights)]
         backward_s, began_s = 2 * forward_s * bool(roots), read_clock(self._device)
-        if roots and inputs and self.has_backward:
+        if roots and inputs and self.has_backward and is_sampled:
             self._is_in_backward = True
             with torch.autocast(self._device.type, enabled=False):
                 torch.autograd.grad(roots, inputs, gradients, allow_unused=True)

@@ -20,8 +20,8 @@ WINDOW_STEPS, WINDOW_S, MAX_WINDOW_S = 5, 10.0, 160.0
 CHANGE = 1.25
 """The factor by which a step, or a machine's time in the model, must change to cause a review."""
 
-MIN_SWITCH_GAIN = 0.08
-"""Another way on several machines must save this share of a step."""
+MIN_SWITCH_GAIN, MIN_BALANCE_GAIN = 0.08, 0.04
+"""Another way on several machines must save this share of a step. Other cuts are predicted better, and need less."""
 
 
 class StepTimes(NamedTuple):
@@ -122,7 +122,8 @@ def improvements(profile: Profile, way: Way, step_s: float) -> list[Prediction]:
             is_faster = each.step_s < step_s
         else:
             each = replace(each, step_s=max(each.step_s + unexplained_s, max(each.busy_s)))
-            is_faster = each.step_s < (1 - MIN_SWITCH_GAIN) * step_s
+            is_alike = replace(each.way, cuts=way.cuts) == way
+            is_faster = each.step_s < (1 - (MIN_BALANCE_GAIN if is_alike else MIN_SWITCH_GAIN)) * step_s
         if is_faster and each.way != way and prediction.preference(each)[0] <= prediction.preference(current)[0]:
             found.append(each)
     return sorted(found, key=prediction.preference)

@@ -65,12 +65,17 @@ class Snapshot:
         )
 
     def weight_stamps(self) -> list[Any]:
-        """Return a value that changes with every write to a parameter."""
+        """Return a value that changes with every write to a parameter, and with every new attribute of one."""
         weights = [each for values in self._parameters for each in values if each is not None]
         aliases = list(map(dirty_tracking.aliases.get, map(id, weights)))
+        attributes = sum(map(len, map(vars, weights)))
         if not (dirty_tracking.is_access_reported and any(aliases)):  # A write through `.data` raises no counter.
-            return [digest_of(each.detach()) for each in weights if each.layout is torch.strided]
-        return [*map(_version, weights), *((each.values._version, each.writes) for each in aliases if each is not None)]
+            return [attributes, *(digest_of(each.detach()) for each in weights if each.layout is torch.strided)]
+        return [
+            attributes,
+            *map(_version, weights),
+            *((each.values._version, each.writes) for each in aliases if each is not None),
+        ]
 
     def effects(self) -> tuple[Effects, dict[str, Tensor]]:
         """Return what has changed since the snapshot, and the buffers among that."""

@@ -55,10 +55,12 @@ class History:
     Attributes:
         has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
             checkpoint repeats them.
+        backward_passes: Those that this machine has computed.
     """
 
     latest: Report | None = None
     has_plain_backward: bool = False
+    backward_passes: int = 0
 
     def must_repeat(self, effects: int) -> bool:
         """Return whether the other machines must compute a forward pass with these effects too."""
@@ -70,6 +72,7 @@ class Turn:
     """One pass on one machine.
 
     Attributes:
+        is_loss: Whether the output is known to be the scalar that will be differentiated.
         tensors: Those of the output, if this machine has computed it.
         snapshot: The model's state after that forward pass.
     """
@@ -79,6 +82,7 @@ class Turn:
     history: History
     forecast: Forecast
     may_queue: bool
+    is_loss: bool
     effects: int = Effects.NONE
     tensors: list[Tensor] | None = None
     snapshot: Snapshot | None = None
@@ -142,8 +146,10 @@ class PassesInTurn(WayRunner):
             self._gradients.before_forward()
             if mesh.rank == owner or repeats:
                 self._gradients.drain()
-            snapshot = shared.snapshots.current(module)
-            turn = Turn(owner, module, history, shared.forecasts.of(kind, called, snapshot), may_queue)
+            # A library's loss has one form, so a machine that skips it looks for the script's changes once in a step.
+            is_skipped = called is None and mesh.rank != owner and not repeats and self.rotation.taken > 1
+            snapshot = (is_skipped and shared.snapshots.get(module)) or shared.snapshots.current(module)
+            turn = Turn(owner, module, history, shared.forecasts.of(kind, called, snapshot), may_queue, called is None)
         attach = shared.collector.for_call(functools.partial(self._backward, turn), turn.forecast, "passes in turn")
         handover = Handover(shared.deliveries, owner, attach)
         advance = functools.partial(randomness.skip_ahead, mesh.device, shared.steps(), self.rotation.taken)
@@ -204,6 +210,8 @@ class PassesInTurn(WayRunner):
                 output = yield arguments
             effects, buffers = snapshot.effects()
             effects = max(effects, before.effects(given))
+        if turn.is_loss:  # Nothing else is differentiated.
+            effects = min(effects, Effects.OTHER)
         if effects == Effects.GRAPH or not outputs.can_send(output):
             return output, Report(None, int(Effects.GRAPH), {}, has_drawn())
         turn.tensors = trees.tensors(output)
@@ -248,10 +256,12 @@ class PassesInTurn(WayRunner):
 
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
         shared, device = self._shared, self._mesh.device
-        before = shared.snapshots.current(turn.module)
+        turn.history.backward_passes += 1
+        is_checked = turn.effects or turn.history.backward_passes.bit_count() == 1  # at growing intervals
+        before = shared.snapshots.current(turn.module) if is_checked else None
         with shared.interceptor.computing(), randomness.preserved(device), torch.autocast(device.type, enabled=False):
             outputs.differentiate(roots, values, keeps_graph)
-        is_plain = before.is_current
+        is_plain = before is None or before.is_current
         if not is_plain and (not turn.effects or turn.history.has_plain_backward):
             notice(LATE_EFFECTS.format("backward"))
         elif turn.effects:

@@ -312,6 +312,16 @@ class WholeParameter(nn.Parameter):
         if name in vars(self) and name != "binding" and "binding" in vars(self):
             vars(self.binding.shard.parameter)[name] = value
 
+    def __getattr__(self, name: str) -> Any:
+        """Show the script an attribute that the model's `forward` has given to the shard."""
+        if "binding" in vars(self) and name in (attributes := vars(self.binding.shard.parameter)):
+            return attributes[name]
+        raise AttributeError(f"'Parameter' object has no attribute {name!r}")
+
+    def numel(self) -> int:
+        """Trainer counts all weights at each pass, so this avoids `__torch_function__`."""
+        return self.binding.shard.numel
+
     def detach(self) -> Tensor:
         return self.binding.shard.parameter.detach() if is_using_shards() else WholeTensor(self.binding.values)
 
