@@ -334,7 +334,9 @@ def test_a_divided_batch_in_bfloat16_needs_the_weights_that_its_mean_counts():
 def test_a_pipeline_in_bfloat16_needs_them_too(links):
     def run(mesh):
         whole = copy.deepcopy(model := tagger())
-        backward = functools.partial(split(model, mesh).backward, functools.partial(token_loss, model), (IDS, LABELS))
+        backward = functools.partial(
+            split(model, mesh).shared.backward, functools.partial(token_loss, model), (IDS, LABELS)
+        )
         with pytest.raises(ModelError, match="takes a mean over"):
             backward()
         torch.testing.assert_close(backward(count_tokens), token_loss(whole, (IDS, LABELS)), rtol=1e-3, atol=0)

@@ -212,11 +212,12 @@ def _in_turns(profile: Profile, way: Way) -> tuple[float, list[float], list[floa
     """See `_unsplit`."""
     whole_s, work = [profile.machines[rank].pass_s(profile.rows) for rank in way.ranks], _work(profile, way)
     sending_s = (len(way.ranks) - 1) * profile.total("trained_bytes") * SEND_S_PER_BYTE
-    rotation, free_s, busy_s, script_s = Rotation(way.shares), [0.0] * len(whole_s), [sending_s] * len(whole_s), 0.0
+    passes = [profile.passes_per_sum * share / sum(way.shares) for share in way.shares]
+    busy_s = [sending_s + count * each * work for count, each in zip(passes, whole_s, strict=True)]
+    rotation, free_s, script_s = Rotation(way.shares), [0.0] * len(whole_s), 0.0
     for _ in range(round(profile.passes_per_sum)):
         start_s = max(script_s, free_s[index := rotation.take(1)])
         free_s[index] = start_s + whole_s[index] * work + TASK_S
-        busy_s[index] += whole_s[index] * work
         if profile.is_serial:
             script_s = start_s + whole_s[index] * profile.total("forward") + _send_s(profile, way, 0, 1)
     ends_s = [_sent_s(profile, way, end_s + sending_s, each) for end_s, each in zip(free_s, whole_s, strict=True)]
