@@ -119,18 +119,20 @@ def killed_once(worker):
     data = torch.randint(1, script.VOCABULARY, (22, script.LENGTH))
     loader = DataLoader(data, 2, shuffle=True, collate_fn=lambda rows: torch.stack(rows)[:, : 4 + rows[0][0] % 4])
     model, optimizer, loader = worker.prepare(model, optimizer, loader)
-    passes = 0
+    passes, total = 0, 0.0
     for _ in worker.epochs(3):
         for ids in loader:
             if worker.args["kill"] and worker.version == 5:
                 wait_for(lambda: list(Path(worker.job.runs).glob("*/cuts/*/manifest.json")))
                 os.kill(os.getpid(), signal.SIGKILL)
-            model(ids).loss.backward()
+            (loss := model(ids).loss).backward()
+            total += loss.detach()
             passes += 1
             if passes % len(loader) % PASSES == 0:
                 nn.utils.clip_grad_norm_(model.parameters(), 0.5)
                 optimizer.step()
                 optimizer.zero_grad()
+    Path(worker.job.runs, f"total-{worker.process_rank}").write_text(repr(float(total)))
 
 
 @pytest.mark.parametrize("way", [{"turns": [1, 1]}, {"shares": [1, 1]}, {"cuts": [2], "micro_batches": 1}], ids=str)
@@ -140,3 +142,5 @@ def test_a_killed_run_resumes_to_the_same_bits(tmp_path, way):
         launch(killed_once, tmp_path / "killed", args={"kill": True}, save_every=4, **way)
     (folder,) = (tmp_path / "killed").iterdir()
     assert_weights(paceline.launch(killed_once, resume=folder, args={"kill": False}).weights(), expected, 0)
+    assert len({path.read_text() for path in tmp_path.glob("*/total-*")}) == 1
+    assert len(list(tmp_path.glob("*/total-*"))) == 4

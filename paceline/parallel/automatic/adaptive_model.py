@@ -152,6 +152,7 @@ class AdaptiveModel(WayRunner):
 
     def _arrange(self, way: Way) -> None:
         mesh, shared = self._mesh, self._shared
+        shared.deliveries.receive_all()  # The ranks may get other numbers.
         self._place(way)
         with using_stand_ins():
             for callback in self.on_rearranged.values():

@@ -255,7 +255,8 @@ class Handover:
         def early(index: int, like: Tensor) -> Tensor:
             if like.nbytes > EAGER_BYTES:
                 return self._make(Placeholder(like.shape, like.dtype), None)
-            return LazyTensor(Values(lambda: delivery.result().tensors[index], [delivery]), like, device)
+            values = Values(lambda: delivery.result().tensors[index], [delivery])
+            return LazyTensor(values, like, getattr(expected.tensors[index], "device", device))
 
         for index, each in enumerate(expected.tensors):
             if shapes is None and len(each.shape):

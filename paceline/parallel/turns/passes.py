@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import random
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Hashable
@@ -53,12 +54,14 @@ class History:
     """What the passes of one kind of call have done so far.
 
     Attributes:
+        number: That of the pass with the `latest` report.
         has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
             checkpoint repeats them.
         backward_passes: Those that this machine has computed.
     """
 
     latest: Report | None = None
+    number: int = 0
     has_plain_backward: bool = False
     backward_passes: int = 0
 
@@ -110,7 +113,7 @@ class PassesInTurn(WayRunner):
     def __init__(self, shared: SharedModel) -> None:
         self.rotation, self.queue = Rotation([1]), _Queue()
         self._shared, self._mesh, self._gradients = shared, shared.mesh, shared.gradients
-        self._histories = defaultdict[Hashable, History](History)
+        self._histories, self._numbers = defaultdict[Hashable, History](History), itertools.count(1)
 
     def forward(self, call: Call) -> Any:
         # A checkpoint around the call, or an input with a graph, needs the gradient on every machine at once.
@@ -140,7 +143,7 @@ class PassesInTurn(WayRunner):
         owner = self.rotation.take(size_of(arguments))
         mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
         kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
-        history = self._histories[kind]
+        history, number = self._histories[kind], next(self._numbers)
         repeats = history.latest is not None and history.must_repeat(history.latest.effects)
         with using_shards():
             self._gradients.before_forward()
@@ -156,7 +159,8 @@ class PassesInTurn(WayRunner):
         shared.open_passes.add(turn)
 
         def learn(report: Report) -> Report:
-            history.latest = report
+            if number > history.number:  # The report of an earlier pass may arrive later.
+                history.latest, history.number = report, number
             if report.summary is not None:
                 turn.forecast.learn(snapshot, inputs, report.summary)
             return report
@@ -252,7 +256,10 @@ class PassesInTurn(WayRunner):
                     differentiate()
 
             gradients.drain()
-            self.queue.tasks.append(task) if is_queued else task()
+            if is_queued:
+                self.queue.tasks.append(task)
+            else:
+                task()
 
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
         shared, device = self._shared, self._mesh.device
