@@ -42,6 +42,12 @@ TRUE_WARNINGS = [
         "The script's counter of steps does fall behind, and only the script knows that it does not matter.",
     ),
     TrueWarning(
+        "DataclassBatch",
+        "resume machines_resume automatic_resume",
+        "batch cannot be restored",
+        "Only the script knows that the next batch replaces this object, which could also hold its state.",
+    ),
+    TrueWarning(
         "*",
         "resume split_resume machines_resume automatic_resume",
         "index is 0 after resuming",
