@@ -184,9 +184,10 @@ class SplitModel:
         is_adaptive = isinstance(mesh, LinkMesh) and bool(job.chooses_split or parallel.shares or parallel.turns)
         if parallel.pipeline > 1:
             is_whole = is_adaptive and self._memory is not None and starts_whole(len(blocks), parallel, self._memory)
-            shared = SharedModel(model, list(blocks.values()), mesh, parallel, job.codec == "int8", is_whole)
+            options = self._memory, job.codec == "int8", job.precision != "fp16", is_whole
+            self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
+            shared = self.shared = self.pipeline.shared
             shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.is_pooled and job.precision != "fp16"
-            self.shared, self.pipeline = shared, Pipeline(shared, parallel, self._memory, job.precision != "fp16")
             self.pipeline.enable_balancing(self._update_regions)
         if self.pipeline is not None and self._memory is not None and is_adaptive:
             self.adaptive = AdaptiveModel(self.pipeline, self.optimizers, job, self._memory)

@@ -17,7 +17,6 @@ from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.sharing import common_draws, randomness
 from paceline.parallel.sharing.micro_batches import Workload
-from paceline.parallel.sharing.shared_model import SharedModel
 from tests.devices import fake_device
 
 CPU, DEVICE = torch.device("cpu"), torch.device("fake", 0)
@@ -31,7 +30,7 @@ def trial(way, loss_of):
     work = Workload(loss_fn, x, is_loss=True, parts=[slice(0, 2), slice(2, 4)])
     if way == "divided":
         return find_division(model, work, mesh)
-    return Pipeline(SharedModel(model, list(model), mesh, Parallel()), Parallel())._probe.plan(work)
+    return Pipeline(model, list(model), mesh, Parallel())._probe.plan(work)
 
 
 @pytest.mark.parametrize("way", ["divided", "pipeline"])

@@ -42,10 +42,10 @@ def test_timing_does_not_change_a_bit(explicit):
             model, ids = language_model()
             pipeline = split(model, mesh, micro_batches=8)
             if explicit:
-                pipeline.shared.backward(lambda micro, model=model: model(micro).loss, ids)
+                pipeline.backward(lambda micro, model=model: model(micro).loss, ids)
             else:
                 model(ids).loss.backward()
-            pipeline.shared.finish_gradients()
+            pipeline.finish_gradients()
             found.append(gradients(model))
         for other in found[1:]:
             torch.testing.assert_close(other, found[0], atol=0, rtol=0)
@@ -59,7 +59,7 @@ def test_the_unchanged_loop_sends_no_logits_and_waits_for_one_control_message():
         pipeline, sent = split(model, mesh), []
         for step in (
             lambda: model(ids).loss.backward(),
-            lambda: pipeline.shared.backward(lambda x: model(x).loss, ids),
+            lambda: pipeline.backward(lambda x: model(x).loss, ids),
         ):
             step()
             before, waits = mesh.links.sent_bytes, mesh.waits
@@ -148,7 +148,7 @@ def test_weight_gradients_are_deferred_only_where_that_is_exact(block, change, i
         pipeline = split(model, mesh)
         for each in model, reference:
             square(each, x).backward()
-        pipeline.shared.finish_gradients()
+        pipeline.finish_gradients()
         own = gradients(model)
         torch.testing.assert_close(own, {name: gradients(reference)[name] for name in own}, atol=1e-12, rtol=0)
         assert sum("blocks" in name for name in own) == 4

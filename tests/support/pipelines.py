@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import Pipeline
-from paceline.parallel.sharing.shared_model import SharedModel
 
 VOCABULARY = 37
 
@@ -21,7 +20,7 @@ VOCABULARY = 37
 def split(model: nn.Module, mesh: RankMesh, memory: Any = None, uses_int8: bool = False, **settings: Any) -> Pipeline:
     parallel = dataclasses.replace(mesh.parallel, **{"micro_batches": 3} | settings)
     blocks = [block for each in find_block_lists(model, parallel.blocks) for block in each.values()]
-    return Pipeline(SharedModel(model, blocks, mesh, parallel, uses_int8), parallel, memory)
+    return Pipeline(model, blocks, mesh, parallel, memory, uses_int8)
 
 
 def token_batches(steps: int) -> Iterator[dict[str, Tensor]]:
@@ -54,10 +53,10 @@ def assert_trains_alike(
     for batch in batches:
         (expected := loss_of(reference, batch)).backward()
         if explicit:
-            loss = pipeline.shared.backward(lambda micro: loss_of(model, micro), batch, weight)
+            loss = pipeline.backward(lambda micro: loss_of(model, micro), batch, weight)
         else:
             (loss := loss_of(model, batch)).backward()
-        pipeline.shared.finish_gradients()
+        pipeline.finish_gradients()
         torch.testing.assert_close(loss, expected, atol=tolerance, rtol=10 * tolerance)
         for optimizer in optimizers:
             optimizer.step()

@@ -321,13 +321,13 @@ class AdaptiveModel(WayRunner):
             return result._replace(steps=self._watched(result.steps))
         return result
 
-    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+    def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)
         try:
-            return self._runner.backward(work, caller, scale)
+            return self._runner.run_loss(work, caller, scale)
         except PathChanged:
             self._passes -= 1
-            return self.backward(work, caller, scale)
+            return self.run_loss(work, caller, scale)
 
     def library_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
         """Return `function(batch)`, which is a scalar, and which only one machine needs to call.

@@ -66,7 +66,7 @@ class DividedBatch(WayRunner):
             self._evaluation = shared.kind(work, call.module), shared.deliveries.fetched_bytes
         return output
 
-    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+    def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         shared, count = self._shared, self.micro_batches
         if (found := self._divide(work, caller)) is None:
             return shared.whole_backward(work, scale)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import plain_loop
 from paceline.parallel.pipeline.buffers import BufferCopies
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, StageQueue
@@ -43,12 +44,17 @@ class Pipeline(WayRunner):
     """Pipelines a model in place. All ranks must then call it with the same inputs, and all get the same output.
 
     Args:
-        shared: Unless it starts whole, other stages' parameters become empty.
+        model: The model, with the same weights on all ranks. Other stages' parameters become empty.
+        blocks: The modules to divide into stages, in the order of their calls.
+        mesh: The worker's ranks.
         parallel: The settings.
         memory: The limits of joined machines.
+        uses_int8: Whether joined machines quantize activations and their gradients.
         may_defer: Whether joined machines may defer weight gradients, which bypasses the hooks of loss scaling.
+        is_shared: Whether all ranks keep the whole model for now. Only another way can run it then.
 
     Attributes:
+        shared: What the other ways of joined machines need too.
         assignment: Moves the blocks between the ranks.
         buffers: Updates this rank's copies of the other stages' buffers.
         queue: The backward passes that a joined machine has yet to run.
@@ -59,9 +65,18 @@ class Pipeline(WayRunner):
     """
 
     def __init__(
-        self, shared: SharedModel, parallel: Parallel, memory: MemoryPlan | None = None, may_defer: bool = True
+        self,
+        model: nn.Module,
+        blocks: Sequence[nn.Module],
+        mesh: RankMesh,
+        parallel: Parallel,
+        memory: MemoryPlan | None = None,
+        uses_int8: bool = False,
+        may_defer: bool = True,
+        is_shared: bool = False,
     ) -> None:
-        self.shared, self._parallel = shared, parallel
+        shared = self.shared = SharedModel(model, blocks, mesh, parallel, uses_int8, is_shared)
+        self.spares, self.after_backward, self._parallel = shared.spares, shared.gradients.after_backward, parallel
         self._mesh, self._channel, self._placement = shared.mesh, shared.channel, shared.placement
         placement, has_links = shared.placement, isinstance(shared.mesh, LinkMesh)
         if not placement.sharers:
@@ -134,6 +149,20 @@ class Pipeline(WayRunner):
 
     # The script's calls -----------------------------------------------------------------------------------------------
 
+    def backward(
+        self,
+        loss_fn: Callable[[Any], Tensor],
+        batch: Any,
+        weight: Callable[[Any], Any] | None = None,
+        scale: Scale | None = None,
+    ) -> Tensor:
+        """See `SharedModel.backward`."""
+        return self.shared.backward(loss_fn, batch, weight, scale)
+
+    def finish_gradients(self) -> None:
+        """See `SharedModel.finish_gradients`."""
+        self.shared.finish_gradients()
+
     def check(self, work: Workload, caller: object) -> None:
         if self.shared.kind(work, caller) not in self._plans:
             self.find_plan(work, caller)
@@ -142,7 +171,7 @@ class Pipeline(WayRunner):
         """Raise ModelError unless the current stages and micro-batches keep the result."""
         self._plan(work, caller, caller not in self._placement.units)
 
-    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+    def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         """By default, this follows the 1F1B schedule."""
         gradients, plan = self.shared.gradients, self._prepare(work, caller)
         if not plan.calls:

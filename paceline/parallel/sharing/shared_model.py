@@ -53,7 +53,7 @@ class WayRunner(ABC):
         """Return the call's output on every rank, or a `Resumable` that leads to it."""
 
     @abstractmethod
-    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+    def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         """Accumulate the gradient of the mean loss that `work` computes. Return that loss, detached and unscaled."""
 
 
@@ -131,7 +131,7 @@ class SharedModel:
             ScriptError: `loss_fn` does not call the model, or a weight is invalid.
         """
         work = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight)
-        loss = self.runner.backward(work, caller_of(loss_fn), scale or (lambda loss: loss))
+        loss = self.runner.run_loss(work, caller_of(loss_fn), scale or (lambda loss: loss))
         micro_batches.continue_backward(batch, work.batch)
         return loss
 
@@ -162,7 +162,7 @@ class SharedModel:
         return Resumable(steps(), call.forward)
 
     def whole_backward(self, work: Workload, scale: Scale) -> Tensor:
-        """Like `whole`, for `WayRunner.backward`."""
+        """Like `whole`, for `WayRunner.run_loss`."""
         self.gradients.drain()
         with self.gradients.timed(), self.interceptor.computing(), randomness.kept_in_step(self.mesh.device):
             torch.autograd.backward(scale(loss := work.function(work.batch)))

@@ -127,7 +127,7 @@ class PassesInTurn(WayRunner):
         loss: Tensor = run(Resumable(self._take_turn(None, caller, ((batch,), {}), may_queue), function))
         return loss
 
-    def backward(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+    def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         if trees.differentiable(work.batch):
             return self._shared.whole_backward(work, scale)
         torch.autograd.backward(scale(loss := self.loss(work.function, work.batch, caller, may_queue=True)))
