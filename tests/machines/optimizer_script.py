@@ -129,6 +129,9 @@ def train(worker=None, **args):
                 saved = copy.deepcopy(optimizer.state_dict())
                 optimizer.state.clear()
                 optimizer.load_state_dict(saved)
+        for state in optimizers[-1].state.values() if epoch == 0 and args.get("edits") else ():
+            if not worker or worker.process_rank == 0:
+                state["mean"].mul_(-3)
     states = [value for each in optimizers for state in each.state.values() for value in state.values()]
     model.seen[0] = sum(value.square().sum() for value in states if isinstance(value, torch.Tensor))
     model.seen[1] = sum(getattr(each, "count", 0) + each.param_groups[0].get("k", 0) for each in optimizers)

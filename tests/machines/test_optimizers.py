@@ -47,6 +47,14 @@ def test_an_optimizer_that_couples_tensors_rules_out_a_pipeline_that_is_not_need
     assert not any("pipeline" in way for way in ways)
 
 
+@pytest.mark.parametrize("way", [{"turns": [1, 1]}, {"cuts": [2]}], ids=str)
+def test_the_leaders_edits_of_the_state_count_on_every_machine(tmp_path, way):
+    args = {"optimizers": ["momentum"], "edits": True}
+    assert_weights(
+        launch(tmp_path, args, machines=2, **way).weights(), optimizer_script.train(**args).state_dict(), 1e-10
+    )
+
+
 def kill(folder, names, on_servers=False, **settings):
     (flag := folder / "kill").touch()
     args = {"optimizers": names, "kill_at": 8 * len(names), "flag": str(flag)}
@@ -105,7 +113,7 @@ def test_a_method_that_reads_gradients_is_refused(tmp_path):
 
 
 def train_without_memory(worker):
-    with mock.patch("paceline.split_worker.exchange.worker.free_bytes", return_value=1000):
+    with mock.patch("paceline.split_worker.exchange.optimizer_placement.free_bytes", return_value=1000):
         optimizer_script.train(worker)
 
 

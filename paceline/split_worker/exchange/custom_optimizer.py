@@ -25,6 +25,7 @@ from paceline.model.tensor_bytes import Bytes, as_bytes, from_bytes
 from paceline.parallel.shards import ParameterShard
 from paceline.parallel.sharing.memory import state_ratio
 from paceline.parallel.split_model import SplitModel
+from paceline.split_worker.exchange.state_view import state_digest
 
 
 class CustomOptimizer:
@@ -48,6 +49,8 @@ class CustomOptimizer:
         self._trained = {shard for shard, tensor in pairs if shard in own and tensor.group != FROZEN}
         self._has_said_cost, self._last_switch = False, ""
         self.is_open = False
+        self._digests: list[State] = []
+        """On the leader, those of the states that the script has been given."""
         self._tried = [self._switches()]
         self.coupling = self._find_coupling() if may_be_pipelined and self._mesh.size > 1 else None
 
@@ -122,6 +125,7 @@ class CustomOptimizer:
         if call != self._last_switch:  # Trainer repeats `train()` before each pass, which must not stall a pipeline.
             self._mesh.backlog.drain()
         self._last_switch = call
+        self.take_edits()
         self.close_state()
         shards = () if self._is_pipelined and self.coupling else self.shards
         with self._lending({shard: (self._local(shard), None) for shard in shards}):
@@ -203,24 +207,44 @@ class CustomOptimizer:
         snapshot.load_flat_state(self._optimizer, shard.handle, state | moved)
 
     def open_state(self) -> None:
-        """Add copies of the other stages' state until the next step. Each rank's edits count for its own tensors."""
+        """Add copies of the other stages' state until the next step. `take_edits` applies the leader's edits."""
         self._mesh.check_in("optimizer.state")
         for shard, state in () if self.coupling else self._receive_states():
             snapshot.load_flat_state(self._optimizer, shard.handle, state)
         self.is_open = True
+        self._digests = [state_digest(self.state(shard)) for shard in self.shards if self._mesh.is_leader]
+
+    def take_edits(self) -> None:
+        """Send the states that the leader's script has changed to the ranks that hold other values."""
+        if not self.is_open:
+            return
+        mesh, shards = self._mesh, list(self.shards)
+        before, self._digests = self._digests, [state_digest(self.state(each)) for each in shards if mesh.is_leader]
+        edited = [(index, str(now)) for index, now in enumerate(self._digests) if str(now) != str(before[index])]
+        if not (edited := mesh.broadcast(edited, name="edits of optimizer.state")):
+            return
+        differing = [index for index, theirs in edited if str(state_digest(self.state(shards[index]))) != theirs]
+        for index in sorted(set().union(*mesh.all_gather("edits of optimizer.state", differing))):
+            state = self._broadcast_state(shards[index], 0)
+            if not mesh.is_leader:
+                self.set_state(shards[index], state)
 
     def _receive_states(self) -> Iterator[tuple[ParameterShard, State]]:
         """Send this stage's state to the others, and yield theirs in file-backed tensors."""
-        mesh = self._mesh
         for shard in (each for each in self.shards if not each.is_replicated):
-            own, source = self.state(shard) if shard.is_held else {}, shard.holders[0]
-            state, tensors = parse_header(mesh.broadcast(state_header(own), source, name="optimizer.state"))
-            for key, (dtype, shape) in tensors.items():
-                state[key] = own[key] if shard.is_held else scratch.empty(shape, dtype)
-                mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8), source)
-                scratch.evict(state[key])
+            state = self._broadcast_state(shard, shard.holders[0])
             if not shard.is_held:
                 yield shard, state
+
+    def _broadcast_state(self, shard: ParameterShard, source: int) -> State:
+        mesh, is_source = self._mesh, self._mesh.rank == source
+        own = self.state(shard) if is_source else {}
+        state, tensors = parse_header(mesh.broadcast(state_header(own), source, name="optimizer.state"))
+        for key, (dtype, shape) in tensors.items():
+            state[key] = own[key] if is_source else scratch.empty(shape, dtype)
+            mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8), source)
+            scratch.evict(state[key])
+        return state
 
     def close_state(self) -> None:
         """Drop the state of the other stages."""

@@ -34,7 +34,7 @@ class StateView:
         """Put these states into the script's optimizer on all ranks."""
         self._states = states
         self._open(optimizer_index, [(index, state_header(state)) for index, state in states.items() if state])
-        self._digests |= {index: _digest(self._current(index)) for index in states}
+        self._digests |= {index: state_digest(self._current(index)) for index in states}
 
     def close(self) -> dict[int, State]:
         """Drop the copies, and return the edited states. Raises OptimizerError for a tensor that is not whole."""
@@ -61,7 +61,7 @@ class StateView:
                         f"the optimizer's state {key!r} of {tensor.name} is not a whole tensor of shape {tensor.shape}",
                         "change the state in place, or assign a tensor with the parameter's shape",
                     )
-            if _digest(state) != before:
+            if state_digest(state) != before:
                 yield index, state
 
     def _on_open(self, optimizer_index: int, headers: list[tuple[int, bytes]]) -> None:
@@ -81,7 +81,8 @@ class StateView:
         self.open_optimizers.clear()
 
 
-def _digest(state: State) -> State:
+def state_digest(state: State) -> State:
+    """Return the state with a hash in place of each tensor."""
     digests = dict(state)
     for key, value in state.items():
         if isinstance(value, Tensor):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -15,7 +14,6 @@ from torch.optim import Optimizer
 
 from paceline import job as jobs
 from paceline.artifacts.events.time_breakdown import Meter
-from paceline.costs.units import Bytes
 from paceline.errors import OptimizerError
 from paceline.exchange.allreduce.model_edits import encode_settings
 from paceline.exchange.allreduce.worker import AllReduceExchange
@@ -24,24 +22,18 @@ from paceline.exchange.factory import create_exchange
 from paceline.exchange.groups.step_metadata import digest
 from paceline.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
 from paceline.exchange.servers.backend_choice import may_propose, memory_obstacle, propose
-from paceline.exchange.servers.optimizer_placement import need_for_servers
-from paceline.exchange.servers.optimizer_rebuild_check import rebuild_problem
 from paceline.job import Job
-from paceline.log import notice
 from paceline.model import scratch
-from paceline.model.describe import can_rebuild, check_step, is_standard
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.sparse.embedding import refuse_embeddings
-from paceline.model.spec import FROZEN
-from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
 from paceline.split_worker.exchange.checkpoints import WeightsFile
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
 from paceline.split_worker.exchange.local_sgd import ShardStepper
 from paceline.split_worker.exchange.mirror import Mirror
+from paceline.split_worker.exchange.optimizer_placement import local_optimizers, shard_problem, steps_on_servers
 from paceline.split_worker.exchange.pooled import PooledExchange
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
@@ -52,8 +44,6 @@ Result = TypeVar("Result")
 
 Inspection = tuple[float, str | None]
 """A digest of a rank's hyperparameters, and the name of one of its gradients that is not finite."""
-
-ELEMENTWISE = "use an elementwise torch.optim optimizer, such as AdamW or SGD"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -89,12 +79,13 @@ class SplitExchange(Exchange):
         """Choose the inner exchange. Raises ModelError or OptimizerError if the job cannot train this model."""
         job, commands, context = self._job, self._commands, (self._job, self._client, self._meter)
         refuse_embeddings(split.model, f"parallel = {job.parallel}", "use torch.nn.Embedding, which can be sharded")
-        custom = _local_optimizers(job, split)
+        custom = local_optimizers(job, split)
         on_servers = not custom and steps_on_servers(job, split)
         scratch.is_offloading = True
         self.spec, self._shards = split.spec, RankShards(split, custom)
         self._whole = whole = WholeModel(self._shards, commands)
         self._view, self._file = StateView(split, commands), WeightsFile(whole, commands)
+        self._take_edits = commands.register("edits of state", self._on_take_edits)
         if split.pipeline is not None:
             self._share_buffers = commands.register_one_way("share buffers", split.pipeline.buffers.after_loading)
         if split.adaptive is not None:
@@ -121,7 +112,7 @@ class SplitExchange(Exchange):
     def _chooses_allreduce(self, split: SplitModel) -> bool:
         """Return whether this job has no `via`, and all its workers turn out to have their own accelerators."""
         job, mesh = self._job, split.mesh
-        if mesh.device.type == "cpu" or job.max_workers == 1 or _shard_problem(split):
+        if mesh.device.type == "cpu" or job.max_workers == 1 or shard_problem(split):
             return False
         if not may_propose(job, is_reported=self._is_leader and self._client.rank == 0):
             return False
@@ -165,6 +156,8 @@ class SplitExchange(Exchange):
                 self._lead("evaluate", self._evaluations.pop().close)
         if self._mirror is not None:
             self._mirror.gather_edits()
+        if any(each.is_open for each in self._shards.custom.values()):
+            self._take_edits()
         if edited := self._view.close():
             self._whole.refresh()
         for index, state in edited.items():
@@ -173,6 +166,10 @@ class SplitExchange(Exchange):
                 states[self._mirror.parameters[index]] = state
             else:
                 self._whole.write_state(index, state)
+
+    def _on_take_edits(self) -> None:
+        for custom in self._shards.custom.values():
+            custom.take_edits()
 
     def _read_status(self) -> Sequence[Any]:
         if self._is_leader and self._has_joined:
@@ -386,70 +383,3 @@ class SplitExchange(Exchange):
 
 def _scalars(group: Mapping[str, Any]) -> dict[str, str]:
     return {key: str(value) for key, value in group.items() if key != "params"}
-
-
-def _local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
-    """Return the custom optimizers by index if the ranks can step them all, and otherwise none. All ranks call this."""
-    custom = {index: each for index, each in enumerate(split.optimizers) if not is_standard(each)}
-    has_whole_tensors = job.parallel.fsdp == job.parallel.tensor == 1
-    is_on_ranks = not job.uses_local_steps and (job.exchange.kind != "servers" or not _needs_servers(job, split))
-    if not (custom and has_whole_tensors and is_on_ranks) or job.max_workers > 1:
-        return {}
-    if job.exchange.kind == "servers" and any(map(can_rebuild, custom.values())):
-        return {}
-    for optimizer in custom.values():
-        check_step(optimizer)
-    may_be_pipelined = not (job.parallel.shares or job.parallel.turns)
-    found = {index: CustomOptimizer(split, index, may_be_pipelined) for index in custom}
-    if coupling := next((each.coupling for each in found.values() if each.coupling), None):
-        mesh, needed = split.mesh, sum(each.extra_bytes for each in found.values())
-        free = min(free_bytes(mesh.device), getattr(mesh, "memory_bytes", None) or math.inf)
-        if any(mesh.all_gather("free memory", needed > free)):
-            if mesh.is_leader:
-                notice(f"{coupling}, and the stages lack the memory to step all weights; a server's copy may differ")
-            return {}
-        if split.adaptive is not None:
-            split.adaptive.pipeline_drawback = coupling
-    for each in found.values():
-        each.start()
-    return found
-
-
-def _needs_servers(job: Job, split: SplitModel) -> bool:
-    """Return whether a job with `via = "servers"` keeps the model there, whatever its optimizers are."""
-    if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
-        return False
-    is_only_backup = job.on_failure == "restart" and not any(job.saves)
-    return bool(job.max_workers > 1 or is_only_backup or need_for_servers(job, split.model))
-
-
-def steps_on_servers(job: Job, split: SplitModel) -> bool:
-    """Return True if the servers run the optimizers. Raises OptimizerError if neither they nor the ranks can."""
-    for optimizer in split.optimizers:
-        check_step(optimizer)
-        if not can_rebuild(optimizer) and (problem := rebuild_problem(optimizer)):
-            raise OptimizerError(f"{type(optimizer).__name__} cannot train a split model: {problem}", ELEMENTWISE)
-    problem = _shard_problem(split)
-    if job.exchange.kind != "servers" or job.uses_local_steps:
-        if problem:
-            raise OptimizerError(problem, f'{ELEMENTWISE}, or via = "servers" with every = 1')
-        return False
-    if problem and job.autotune:
-        raise OptimizerError(f"{problem}, so it cannot switch to local steps", f"{ELEMENTWISE}, or remove the preset")
-    if problem and split.mesh.is_leader:
-        trained = sum(shard.numel * shard.dtype.itemsize for shard in split.shards if shard.parameter.requires_grad)
-        cost = f". Each step sends them {Bytes(trained)} of gradients, and gets as much back" if job.is_pooled else ""
-        notice(f"{problem}, so the servers hold the model and rebuild the optimizer from its param groups{cost}")
-    return bool(problem) or _needs_servers(job, split)
-
-
-def _shard_problem(split: SplitModel) -> str | None:
-    """Return why stepping each rank's shards alone might differ from stepping the whole model."""
-    for optimizer in split.optimizers:
-        if not is_standard(optimizer):
-            return f"{type(optimizer).__name__} is a custom optimizer, which may need whole tensors"
-    for tensor, shard in zip(split.spec.tensors, split.shards, strict=True):
-        if tensor.group != FROZEN and shard.is_split and not split.spec.optimizers[tensor.optimizer_index].elementwise:
-            optimizer = split.optimizers[tensor.optimizer_index]
-            return f"{type(optimizer).__name__} needs whole tensors, but {tensor.name} is sharded"
-    return None
