@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness import Unavailable
 from benchmarks.pooled.tasks import BUILT_HERE, MODELS, Recipe
+from benchmarks.pooled.workload import POLL_S
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 from paceline.comm.emulation import namespaces
 from paceline.model import allocator
@@ -248,7 +249,8 @@ class Run(contextlib.ExitStack):
 
     def _allow(self, steps: float) -> None:
         draft = self.folder / "allowed-steps.new"
-        draft.write_text(str(steps))
+        from_s = time.monotonic() + 1.2 * POLL_S  # All processes have seen it by then, and start together.
+        draft.write_text(json.dumps({"steps": steps, "from_s": from_s}))
         draft.replace(self.folder / "allowed-steps")
 
     def _wait(self, condition: Callable[[], bool]) -> None:

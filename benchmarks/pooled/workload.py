@@ -21,7 +21,8 @@ from torch.utils.data import DataLoader, Subset
 
 from benchmarks.pooled.tasks import Recipe, build, collate
 
-POLL_S = 0.01
+POLL_S = 0.1
+"""Paused processes share the cores with the one that is timed, so they look for news only this often."""
 
 
 class Reporter:
@@ -44,8 +45,9 @@ class Reporter:
         self._pause()
 
     def _pause(self) -> None:
-        while self._steps >= float(self._allowed_steps.read_text()):
+        while self._steps >= (allowed := json.loads(self._allowed_steps.read_text()))["steps"]:
             time.sleep(POLL_S)
+        time.sleep(max(0.0, allowed["from_s"] - time.monotonic()))
         self._began_s = time.monotonic()
 
 

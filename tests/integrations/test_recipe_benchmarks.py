@@ -14,7 +14,7 @@ from examples import pooled
 
 def losses(recipe: tasks.Recipe, folder: Path) -> list[float]:
     folder.mkdir()
-    (folder / "allowed-steps").write_text("inf")
+    (folder / "allowed-steps").write_text(json.dumps({"steps": 1000, "from_s": 0}))
     workload.fit(recipe._replace(folder=str(folder)))
     reports = map(json.loads, (folder / f"machine-{recipe.part}.jsonl").read_text().splitlines())
     return [report["loss"] for report in reports if report["kind"] == "step"]
