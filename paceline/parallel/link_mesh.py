@@ -54,7 +54,7 @@ class LinkMesh(RankMesh):
         waited_s: The time that this rank has waited for messages.
         machines: The number under which the links and the user know each rank. It is the rank until `keep`.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
-        may_differentiate: Is asked at `torch.autograd.grad` for weights, which needs passes that are computed whole.
+        find_grad: Returns what carries out `torch.autograd.grad` for weights, or None if the current way cannot.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class LinkMesh(RankMesh):
         self.has_tunnel = False
         self.machines, self.waited_s = list(range(self.size)), 0.0
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
-        self.may_differentiate: Callable[[], bool] = lambda: False
+        self.find_grad: Callable[[], Callable[..., Sequence[torch.Tensor | None]] | None] = lambda: None
         self._is_closed = False
         self.peers = [peer for peer in range(self.size) if peer != rank]
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)

@@ -254,6 +254,65 @@ def test_a_pass_may_be_differentiated_twice():
     assert_like_one_process("turns", one_pass)
 
 
+def gradient_penalty(model, ids):
+    if ids[0, 0] % 2:
+        return unread(model, ids)
+    loss = F.cross_entropy(model(ids)["logits"], ids.flip(0).flatten()) + model.head.weight.square().mean()
+    penalty = sum(each.square().sum() for each in torch.autograd.grad(loss, model.parameters(), create_graph=True))
+    (loss + penalty).backward()
+    return penalty
+
+
+def gradient_norms(model, ids):
+    losses = model(ids)["loss"], model(ids.flip(1))["hidden"].square().mean()
+    weight = model.blocks[0].linear.weight
+    norms = [torch.autograd.grad(each, weight, retain_graph=True)[0].norm() for each in (*losses, sum(losses))]
+    (losses[0] + losses[1] * norms[0] / norms[2]).backward()
+    return norms[1]
+
+
+def assigned_gradients(model, ids):
+    gradients = torch.autograd.grad(loss := model(ids)["loss"], model.parameters())
+    for weight, gradient in zip(model.parameters(), gradients, strict=True):
+        weight.grad = gradient if weight.grad is None else weight.grad + gradient
+    return loss
+
+
+@pytest.mark.parametrize("middle", [nn.LayerNorm, nn.BatchNorm1d])
+@pytest.mark.parametrize("one_pass", [gradient_penalty, gradient_norms, assigned_gradients], ids=lambda f: f.__name__)
+def test_autograd_grad_differentiates_a_pass_of_any_machine(one_pass, middle):
+    assert_like_one_process("turns", one_pass, lambda: Model(middle=middle(WIDTH)))
+
+
+def test_autograd_grad_has_the_dropout_and_the_precision_of_the_pass():
+    def run(mesh, split):
+        torch.manual_seed(0)
+        split(model := Model(middle=nn.Dropout(0.5)))
+        for ids in batches()[0]:
+            with torch.autocast("cpu"):
+                loss = model(ids)["loss"]
+            (found,) = torch.autograd.grad(loss, model.head.weight, retain_graph=True)
+            loss.backward()
+            assert found.equal(model.head.weight.grad)
+            model.zero_grad()
+
+    on_machines("turns", run)
+
+
+@pytest.mark.parametrize(
+    ("reason", "middle"), [("overwritten", nn.Identity), ("changes attributes", lambda: Counting())]
+)
+def test_autograd_grad_refuses_a_pass_that_cannot_be_repeated(reason, middle):
+    def run(mesh, split):
+        split(model := Model(middle=middle()))
+        loss = model(ids := batches()[0][0])["hidden"].sum()
+        ids += reason == "overwritten"
+        torch.autograd.grad(loss, model.head.weight)
+
+    with pytest.raises(ModelError, match=reason):
+        on_machines("turns", run)
+
+
 # What is computed and sent --------------------------------------------------------------------------------------------
 
 

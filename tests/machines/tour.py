@@ -39,3 +39,4 @@ def follow(ways, reviews=True):
 
     prediction.candidates, step_watch.improvements = candidates, improvements
     step_watch.WARM_UP_STEPS = step_watch.FIRST_STEPS = 1 if reviews else 1000
+    step_watch.LONG_STEP_S = float("inf")

@@ -113,7 +113,7 @@ REFUSALS = [
     Refusal("SaveWholeModule", SPLITS, ModelError, "cannot be copied or pickled", "Save `model.state_dict()`."),
     Refusal(
         "GradientsFromAutograd",
-        f"{FSDP} pipeline {PLAIN_MACHINES}",
+        f"{FSDP} pipeline {PLAIN_MACHINES.replace('turns ', '')}",
         ModelError,
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",

@@ -78,7 +78,7 @@ class AdaptiveModel(WayRunner):
         self._marks = self._read_marks()
         pipeline.disable_balancing()
         shared.route_to(self)
-        mesh.may_differentiate = self._may_differentiate
+        mesh.find_grad = self._find_grad
         if not shared.placement.sharers:
             self._use(Way("pipeline", ranks, cuts=pipeline.cuts, micro_batches=MICRO_BATCHES_PER_RANK * mesh.size))
         elif parallel.turns:
@@ -149,6 +149,7 @@ class AdaptiveModel(WayRunner):
             held = sum(each.nbytes for each in self._placement.model.parameters())
             queue.spend(spare, max(0.0, need - held) / way.micro_batches, held)
         self._arrange(way)
+        self._marks = self._read_marks()[:3] + self._marks[3:]  # The choice's time is no part of the step.
 
     def _arrange(self, way: Way) -> None:
         mesh, shared = self._mesh, self._shared
@@ -245,14 +246,19 @@ class AdaptiveModel(WayRunner):
     def _is_watched(self) -> bool:
         return self.chooser is not None and self.chooser.awaits_step
 
-    def _may_differentiate(self) -> bool:
+    def _find_grad(self) -> Callable[..., Sequence[Tensor | None]] | None:
+        """Passes in turn serve `torch.autograd.grad` but gain nothing, so a first step that calls it excludes them."""
         if self._is_watched:
             self._rule_out(DIFFERENTIATES, "turns", "divided", "pipeline")
-        return self._is_watched
+        elif self._runner is self._turns:
+            self._rule_out(DIFFERENTIATES, "divided", "pipeline")
+        else:
+            return None
+        return self._shared.collector.grad
 
     def _rule_out(self, reason: str, *kinds: str) -> None:
-        assert self.chooser is not None
-        self.chooser.obstacles.update(dict.fromkeys(kinds, reason))
+        if self.chooser is not None:
+            self.chooser.rule_out(dict.fromkeys(kinds, reason))
 
     def _watched(self, steps: Steps) -> Steps:
         """Find out whether the script differentiates a pass in a way that only one machine can."""

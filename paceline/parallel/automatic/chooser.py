@@ -6,7 +6,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -44,6 +44,15 @@ class Arrangeable(Protocol):
         """Continue in this way. On a machine that it leaves out, the call does not return."""
 
 
+class _Review(NamedTuple):
+    """The figures with which the next training pass compares the ways. `only_balances` keeps the kind of way."""
+
+    profile: Profile
+    step_s: float
+    cause: str
+    only_balances: bool = False
+
+
 class Chooser:
     """All ranks call it together. They have the same figures, and the leader's ranking counts.
 
@@ -51,7 +60,6 @@ class Chooser:
         on_event: Receives the fields of an `arrangement` event on the leader.
         keeps_way: Whether the first choice is the current way, as that of a checkpoint is.
         has_trained: Whether moving a trained weight means sending it.
-        obstacles: Those that the script has shown while the machines watched its first step.
     """
 
     def __init__(self, model: Arrangeable, mesh: LinkMesh) -> None:
@@ -59,16 +67,17 @@ class Chooser:
         self.keeps_way = self.has_trained = False
         self._model, self._mesh, self._watch = model, mesh, StepWatch()
         self._profile: Profile | None = None
-        self._observed: list[StepTimes] | None = None
+        self._review: _Review | None = None
+        self._has_stepped = False
+        """Whether a step has ended since the first choice."""
         self._predicted_s: float | None = None
         """The prediction for the current way, until a measurement has been reported."""
         self._count, self._steps = mesh.size, 0
-        self.obstacles: dict[str, str] = {}
+        self._obstacles: dict[str, str] = {}
+        """Those that the script has shown while the machines watched its first step."""
         self._measured: dict[object, Profile] = {}
         """By caller, the passes of the step that the machines watch before they choose."""
         self._calls, self._watched_step, self._measuring_s = Counter[object](), -1, 0.0
-        self._recount: Profile | None = None
-        """The profile, if the first step has had other passes than the first choice assumed."""
 
     @property
     def has_chosen(self) -> bool:
@@ -86,9 +95,7 @@ class Chooser:
     @property
     def is_due(self) -> bool:
         """Whether the next training pass should call `decide`."""
-        return self._mesh.size > 1 and (
-            self._profile is None or self._observed is not None or self._recount is not None
-        )
+        return self._mesh.size > 1 and (self._profile is None or self._review is not None)
 
     @property
     def is_watching(self) -> bool:
@@ -97,15 +104,34 @@ class Chooser:
 
     def on_step(self, by_rank: Sequence[StepTimes]) -> None:
         self._steps += 1
-        if (profile := self._profile) is not None and profile.may_accumulate:
-            profile.may_accumulate = False
-            if (recounted := step_watch.recounted(profile, by_rank)).passes_per_sum > 1 and self._mesh.size > 1:
-                self._profile = self._recount = recounted
-        if self._profile is None or (observed := self._watch.add(by_rank)) is None:
+        if (profile := self._profile) is None:
+            return
+        way, step_s, is_first, self._has_stepped = self._model.way, by_rank[0].step_s, not self._has_stepped, True
+        may_accumulate, profile.may_accumulate = profile.may_accumulate, False
+        if may_accumulate and (recounted := step_watch.recounted(profile, by_rank)).passes_per_sum > 1:
+            self._profile = profile = recounted
+            self._predicted_s = prediction.predict(profile, way).step_s
+            self._plan_review(_Review(profile, self._predicted_s, f"a step of {profile.passes:g} passes"))
+        elif is_first and not self.keeps_way and step_watch.can_correct_balance(step_s, self._predicted_s or 0.0):
+            self._plan_review(_Review(step_watch.corrected(profile, way, by_rank), step_s, "the first step", True))
+        if (observed := self._watch.add(by_rank)) is None:
             return
         if self._predicted_s is not None:
             self._report_result(observed)
-        self._observed = observed if self._mesh.size > 1 else None
+        if self._mesh.size > 1:
+            profile, step_s = step_watch.corrected(profile, way, observed), observed[0].step_s
+            self._profile = with_links(profile, measure_links(self._mesh)) if self._watch.has_changed else profile
+            self._plan_review(_Review(self._profile, step_s, f"steps of {Seconds(step_s)}"))
+
+    def _plan_review(self, review: _Review) -> None:
+        """Involve the next pass only if a way seems faster, because that pass must then wait for all machines."""
+        if self._mesh.size > 1:
+            is_promising = self._mesh.is_leader and bool(self._improvements(review, review.profile))
+            self._review = review if self._mesh.broadcast(is_promising, name="a review of the way") else None
+
+    def _improvements(self, review: _Review, profile: Profile) -> list[Prediction]:
+        found = step_watch.improvements(profile, way := self._model.way, review.step_s)
+        return [each for each in found if not review.only_balances or step_watch.is_alike(way, each.way)]
 
     def decide(self, work: Workload, caller: object) -> None:
         """Choose or review the way. Raises ModelError if no way fits in the machines' memory."""
@@ -115,17 +141,17 @@ class Chooser:
             if caller not in self._measured and len(self._measured) < MAX_WATCHED_MODULES:
                 self._measured[caller] = self._model.measure(work)
         elif self._profile is None and self._measured:
-            self._profile = _whole_step(self._measured, self._calls, self.obstacles)
+            self._profile = _whole_step(self._measured, self._calls, self._obstacles)
             self._choose(work, caller, began_s - self._measuring_s)
         elif self._profile is None:
             self._choose_first(self._model.measure(work), work, caller, began_s)
-        elif self._recount is not None:
-            self._recount, step_s = None, prediction.predict(self._profile, self._model.way).step_s
-            self._predicted_s = step_s
-            self._improve(step_s, work, caller, began_s, f"a step of {self._profile.passes:g} passes")
-        elif (observed := self._observed) is not None:
-            self._observed = None
-            self._review(observed, work, caller, began_s)
+        elif (review := self._review) is not None:
+            self._review, self._profile = None, replace(review.profile, obstacles=self._profile.obstacles)
+            self._improve(review, work, caller, began_s)
+
+    def rule_out(self, obstacles: dict[str, str]) -> None:
+        """Keep later choices from the kinds of ways that these reasons exclude."""
+        (self._obstacles if self._profile is None else self._profile.obstacles).update(obstacles)
 
     def exclude(self, error: ModelError, work: Workload, caller: object) -> None:
         """Leave the current way, because it fails for this call. Raises `error` if no other way fits."""
@@ -163,26 +189,17 @@ class Chooser:
             assert self._profile is not None
             raise _memory_error(self._profile, self._mesh.machines)
 
-    def _review(self, observed: list[StepTimes], work: Workload, caller: object, began_s: float) -> None:
-        assert self._profile is not None
-        way, step_s = self._model.way, observed[0].step_s
-        profile = step_watch.corrected(self._profile, way, observed)
-        self._profile = with_links(profile, measure_links(self._mesh)) if self._watch.has_changed else profile
-        self._improve(step_s, work, caller, began_s, f"steps of {Seconds(step_s)}")
-
-    def _improve(self, step_s: float, work: Workload, caller: object, began_s: float, cause: str) -> None:
-        """Leave the current way, whose steps take `step_s`, if another is clearly faster."""
+    def _improve(self, review: _Review, work: Workload, caller: object, began_s: float) -> None:
+        """Leave the current way if another is clearly faster."""
         assert self._profile is not None
         way = self._model.way
 
         def ranking(profile: Profile) -> list[Prediction]:
-            return [
-                each for each in step_watch.improvements(profile, way, step_s) if self._with_moving_s(each) < step_s
-            ]
+            return [each for each in self._improvements(review, profile) if self._with_moving_s(each) < review.step_s]
 
-        if not self._switch(ranking, work, caller, began_s, cause):
+        if not self._switch(ranking, work, caller, began_s, review.cause):
             self._model.try_way(way, work, None)  # A rejected way may have moved the weights.
-            if step_watch.improvements(self._profile, way, step_s):  # Moving may pay after a longer time.
+            if self._improvements(review, self._profile):  # Moving may pay after a longer time.
                 self._watch.insist()
 
     def _with_moving_s(self, other: Prediction) -> float:
@@ -221,7 +238,7 @@ class Chooser:
         self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s)
         self._model.adopt(chosen)
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
-        self._predicted_s, self._observed = chosen.step_s, None
+        self._predicted_s, self._review = chosen.step_s, None
         self._watch.restart()
 
     def _report_result(self, observed: Sequence[StepTimes]) -> None:

@@ -14,6 +14,9 @@ from paceline.parallel.automatic.ways import Prediction, Profile, Way
 WARM_UP_STEPS, FIRST_STEPS = 2, 3
 """After a change of the way, the first steps allocate memory and are ignored. The next ones are reviewed."""
 
+LONG_STEP_S = 5.0
+"""A first step of this length times the machines better than their trial has, although it allocates memory."""
+
 WINDOW_STEPS, WINDOW_S, MAX_WINDOW_S = 5, 10.0, 160.0
 """Later steps are compared in windows of this length. It doubles after each review that changes nothing."""
 
@@ -21,7 +24,7 @@ CHANGE = 1.25
 """The factor by which a step, or a machine's time in the model, must change to cause a review."""
 
 MIN_SWITCH_GAIN, MIN_BALANCE_GAIN = 0.08, 0.04
-"""Another way on several machines must save this share of a step. Other cuts are predicted better, and need less."""
+"""Another way on several machines must save this share of a step. Another balance is predicted better."""
 
 
 class StepTimes(NamedTuple):
@@ -79,6 +82,16 @@ class StepWatch:
         return medians
 
 
+def can_correct_balance(first_step_s: float, predicted_s: float) -> bool:
+    """Return whether the first step is long, and yet near its prediction. A far longer one may have compiled code."""
+    return max(LONG_STEP_S, predicted_s / 2) <= first_step_s <= 2 * predicted_s
+
+
+def is_alike(way: Way, other: Way) -> bool:
+    """Return whether two ways differ only in how much each machine computes."""
+    return replace(other, cuts=way.cuts, shares=way.shares) == way
+
+
 def _has_changed(before: Sequence[StepTimes], now: Sequence[StepTimes]) -> bool:
     pairs = [(before[0].step_s, now[0].step_s), *((a.model_s, b.model_s) for a, b in zip(before, now, strict=True))]
     return any(max(pair) > CHANGE * min(pair) and max(pair) - min(pair) > 0.1 * now[0].step_s for pair in pairs)
@@ -122,8 +135,7 @@ def improvements(profile: Profile, way: Way, step_s: float) -> list[Prediction]:
             is_faster = each.step_s < step_s
         else:
             each = replace(each, step_s=max(each.step_s + unexplained_s, max(each.busy_s)))
-            is_alike = replace(each.way, cuts=way.cuts) == way
-            is_faster = each.step_s < (1 - (MIN_BALANCE_GAIN if is_alike else MIN_SWITCH_GAIN)) * step_s
+            is_faster = each.step_s < (1 - (MIN_BALANCE_GAIN if is_alike(way, each.way) else MIN_SWITCH_GAIN)) * step_s
         if is_faster and each.way != way and prediction.preference(each)[0] <= prediction.preference(current)[0]:
             found.append(each)
     return sorted(found, key=prediction.preference)

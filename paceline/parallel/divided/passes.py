@@ -20,7 +20,7 @@ from paceline.parallel.divided.division import Division, Rule, describe_terms, m
 from paceline.parallel.divided.path_guard import PathGuard
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver, Term
-from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness
+from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.deliveries import Deliveries
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, meta
 from paceline.parallel.sharing.messages import LinkChannel
@@ -57,7 +57,7 @@ def run_forward(
     guard: PathGuard,
     deliveries: Deliveries,
     arguments: Any,
-    summed: outputs.GradientScope,
+    summed: script_graph.GradientScope,
 ) -> Any:
     """Return the model's output for the whole batch. `work.parts` has each machine's rows.
 
@@ -95,10 +95,10 @@ def run_forward(
             pairs = [
                 pair for each, gradient in zip(trained, gradients, strict=True) for pair in each.take_roots(gradient)
             ]
-            outputs.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
+            script_graph.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
         return [tensor.grad for tensor in inputs]
 
-    attached = outputs.attach(backward, [each.joined for each in trained], arguments, "a divided batch")
+    attached = script_graph.attach(backward, [each.joined for each in trained], arguments, "a divided batch")
     joined = dict(zip(trained, attached, strict=True))
     values = {index: joined[each] if each in joined else each.joined() for index, each in parts.items()}
     return trees.with_leaves(output, [values.get(index, leaf) for index, leaf in enumerate(leaves)])
@@ -177,7 +177,7 @@ def run_loss(
     guard: PathGuard,
     channel: LinkChannel,
     count: int,
-    summed: outputs.GradientScope,
+    summed: script_graph.GradientScope,
     scale: Callable[[Tensor], Tensor],
 ) -> Tensor:
     """Accumulate the gradient of a batch's mean loss in `count` passes on each machine, and return that loss.

@@ -15,8 +15,9 @@ from torch import Tensor
 
 from paceline.model import trees
 from paceline.parallel.pipeline.stages import StageRunner
-from paceline.parallel.sharing import huggingface, outputs, randomness
-from paceline.parallel.sharing.outputs import Forecast, GradientScope, Handover, Summary, attach
+from paceline.parallel.sharing import huggingface, outputs, randomness, script_graph
+from paceline.parallel.sharing.outputs import Forecast, Handover, Summary
+from paceline.parallel.sharing.script_graph import CollectedCall, GradientScope, attach
 from paceline.parallel.sharing.shared_model import Call, SharedModel
 
 Layout = list[tuple[int | None, list[int]]]
@@ -63,11 +64,11 @@ def run_forward_on_last_stage(
     def backward(gradients: dict[int, Tensor], *_: Any) -> list[Tensor | None]:
         nonlocal leaves
         if (own := leaves) is None:
-            raise outputs.second_backward_error("a pipeline")
-        pairs, leaves = [(roots[index], outputs.plain(each)) for index, each in gradients.items() if roots], None
+            raise script_graph.second_backward_error("a pipeline")
+        pairs, leaves = [(roots[index], script_graph.plain(each)) for index, each in gradients.items() if roots], None
         with summed_gradients(inputs):
             with shared.gradients.computing(), torch.autocast(channel.device.type, enabled=False):
-                outputs.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
+                script_graph.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
             set_gradients(runner, layout, [leaf.grad for leaf in own])
             del roots[:], own[:], pairs[:]
             runner.run("backward")
@@ -83,7 +84,8 @@ def run_forward_on_last_stage(
         forecast.learn(state, shapes, summary)
         return summary
 
-    graph = attach_to_inputs if inputs else shared.collector.for_call(backward, forecast, "a pipeline")
+    collected = CollectedCall("a pipeline", backward, forecast.expect_large_gradients)
+    graph = attach_to_inputs if inputs else shared.collector.for_call(collected)
     handover = Handover(shared.deliveries, owner, graph)
     if channel.rank == owner:
         with randomness.preserved(channel.device), (observer := forecast.observer()) or contextlib.nullcontext():

@@ -7,7 +7,7 @@ Read the modules in this order:
 2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`.
 3. `gradients.py` lets `backward()` leave work for later, and `gradient_sums.py` adds the ranks' terms.
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,
-   and `lazy_tensor.py` stands for it meanwhile.
+   and `lazy_tensor.py` stands for it meanwhile. `script_graph.py` makes it differentiable.
 5. `snapshots.py` notices other effects of a pass. `dataflow.py` and `comparison.py` examine trial passes.
 6. `randomness.py`, `common_draws.py` and `huggingface.py` keep random streams and caches in step.
 """

@@ -1,4 +1,4 @@
-"""Give every machine the output of a call that one of them has computed, and attach it to the script's graph.
+"""Give every machine the output of a call that one of them has computed.
 
 Small tensors, such as the loss, are sent at once. A large one, such as the logits, stays where it is until the script
 uses it. A machine that knows the output's form from earlier calls need not wait even for the small ones.
@@ -7,17 +7,15 @@ uses it. A machine that knows the output's form from earlier calls need not wait
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from paceline.errors import ModelError, ScriptError
+from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.trees import Placeholder
 from paceline.parallel.model_state import is_script_class
@@ -25,12 +23,8 @@ from paceline.parallel.sharing import huggingface
 from paceline.parallel.sharing.deliveries import EAGER_BYTES, Deliveries, Delivery
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, Values, meta
 from paceline.parallel.sharing.messages import decode, encode
+from paceline.parallel.sharing.script_graph import Attach
 
-GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
-Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
-PassBackward = Callable[[dict[int, Tensor], bool], object]
-Attach = Callable[[Sequence[Callable[[], Tensor]], Sequence[int]], Sequence[Tensor]]
-"""Takes functions that create tensors, and their indices among an output's. Returns the tensors with a graph."""
 Shapes = tuple[tuple[int, ...], ...]
 
 MAX_SHAPES = 256
@@ -132,14 +126,11 @@ class Forecast:
 
     A library's model returns what its arguments and its configuration ask for. The script's own model is trusted only
     if it reads no values, because the form of its output then cannot depend on them.
-
-    Attributes:
-        has_large_gradients: Whether the script has differentiated more than scalars. It then needs the shapes.
     """
 
     def __init__(self, module: nn.Module | None) -> None:
         self.state: object = None
-        self.has_large_gradients = False
+        self._has_large_gradients = False
         self._is_trusted = module is None or not is_script_class(type(module))
         self._latest: Summary | None = None
         self._shapes: dict[Shapes, Shapes] = {}
@@ -149,6 +140,10 @@ class Forecast:
         """Start again if the script has changed the model."""
         if state is not self.state:
             self.state, self._latest, self._shapes = state, None, {}
+
+    def expect_large_gradients(self) -> None:
+        """Note that the script differentiates more than scalars. It then needs the shapes."""
+        self._has_large_gradients = True
 
     def observer(self) -> ValueReads | None:
         """Return the mode in which the pass must run, if `Summary.is_foreseeable` is not known yet."""
@@ -170,7 +165,7 @@ class Forecast:
         """Return an earlier output of the coming one's form, and that one's shapes if they are known too."""
         if (latest := self._latest) is None or not self._is_stable:
             return None
-        if self.has_large_gradients:
+        if self._has_large_gradients:
             is_known = inputs in self._shapes and self._agreements >= MIN_AGREEMENTS
             return (latest, self._shapes[inputs]) if is_known else None
         # A list may have an item for each row, or for each position.
@@ -189,37 +184,6 @@ class Forecasts(dict[Hashable, Forecast]):
         forecast = self.get(kind) or self.setdefault(kind, Forecast(module))
         forecast.follow(state)
         return forecast
-
-
-class Collector:
-    """Gives outputs a graph that only collects their gradients, and starts their passes when the script's has ended.
-
-    The outputs of one call can thus get their graphs at different times, as their shapes arrive.
-    """
-
-    def __init__(self) -> None:
-        self._calls = itertools.count()
-        self._collected: dict[int, dict[int, tuple[PassBackward, dict[int, Tensor]]]] = {}
-        """By the id of the script's backward pass and the number of the call."""
-
-    def for_call(self, backward: PassBackward, forecast: Forecast, way: str) -> Attach:
-        """`backward` gets the gradients by their outputs' indices, and whether the script keeps the graph."""
-        number = next(self._calls)
-
-        def collect(indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-            if (task := torch._C._current_graph_task_id()) not in self._collected:
-                self._collected[task], keeps_graph = {}, torch._C._autograd._get_current_graph_task_keep_graph()
-                torch.autograd.Variable._execution_engine.queue_callback(lambda: self._start(task, keeps_graph))
-            _, found = self._collected[task].setdefault(number, (backward, {}))
-            found.update({index: each for index, each in zip(indices, gradients, strict=True) if each is not None})
-            forecast.has_large_gradients |= any(each.ndim for each in found.values())
-            return []
-
-        return lambda makers, indices: attach(functools.partial(collect, indices), makers, (), way, is_repeatable=True)
-
-    def _start(self, task: int, keeps_graph: bool) -> None:
-        for _, (backward, gradients) in sorted(self._collected.pop(task).items()):
-            backward(gradients, keeps_graph)
 
 
 class Handover:
@@ -289,54 +253,3 @@ def check_foreseen(expected: Summary, shapes: Shapes | None, found: Summary) -> 
             "return the same keys and shapes for such batches, or count the calls in an attribute of the model",
         )
     return found
-
-
-def plain(gradient: Tensor) -> Tensor:
-    """Return the gradient of an output that this machine has computed."""
-    return gradient.held_here() if isinstance(gradient, LazyTensor) else gradient
-
-
-def differentiate(
-    roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None], keeps_graph: bool = False
-) -> None:
-    pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
-    torch.autograd.backward([root for root, _ in pairs], [plain(gradient) for _, gradient in pairs], keeps_graph)
-
-
-def attach(
-    backward: Backward,
-    makers: Sequence[Callable[[], Tensor]],
-    arguments: Any,
-    way: str = "a pipeline",
-    is_repeatable: bool = False,
-) -> Sequence[Tensor]:
-    """Return the tensors that `makers` create, with a graph that calls `backward` and continues into `arguments`."""
-    anchor, inputs = torch.empty(0, requires_grad=True, device="cpu"), trees.differentiable(arguments)
-    return _SharedBackward.apply(backward, makers, way, is_repeatable, anchor, *inputs) if makers else ()
-
-
-def second_backward_error(way: str) -> ScriptError:
-    what = f"{way} cannot run backward twice for one forward pass, even with retain_graph=True"
-    return ScriptError(what, "add the losses and call backward() once")
-
-
-class _SharedBackward(torch.autograd.Function):
-    """Represents all machines' work in the script's graph. `anchor` makes the outputs differentiable."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, backward: Any, makers: Any, way: str, is_repeatable: bool, anchor: Tensor, *inputs: Tensor
-    ) -> tuple[Tensor, ...]:
-        ctx.run_backward, ctx.way, ctx.is_repeatable = backward, way, is_repeatable
-        ctx.set_materialize_grads(False)
-        return tuple(make() for make in makers)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
-        if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
-            what = f"{ctx.way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
-            raise ScriptError(what, f"call loss.backward(), or train without {ctx.way}")
-        if (backward := ctx.run_backward) is None:
-            raise second_backward_error(ctx.way)
-        ctx.run_backward = backward if ctx.is_repeatable else None
-        return None, None, None, None, None, *backward(gradients)

@@ -111,6 +111,27 @@ def undone_draws(device: torch.device) -> Iterator[Callable[[], bool]]:
         after = fingerprint(device)
 
 
+def current_state(device: torch.device) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Return the states of PyTorch's generators for the CPU and for `device`."""
+    on_device = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
+    return torch.get_rng_state(), on_device
+
+
+@contextlib.contextmanager
+def from_state(state: tuple[torch.Tensor, torch.Tensor | None], device: torch.device) -> Iterator[Callable[[], bool]]:
+    """Repeat the draws of `undone_draws` from a `current_state`.
+
+    Yields:
+        A function that tells afterwards whether every rank has got the same numbers.
+    """
+    with torch_preserved(device):
+        torch.set_rng_state(state[0])
+        if state[1] is not None:
+            torch.get_device_module(device).set_rng_state(state[1], device)
+        with undone_draws(device) as has_drawn:
+            yield lambda: not (_marks and has_drawn())
+
+
 def skip_ahead(device: torch.device, *position: int) -> None:
     """Move all ranks' streams past the numbers of a pass, without knowing how many it has drawn.
 

@@ -21,8 +21,9 @@ from paceline.parallel.sharing.gradients import SharedGradients
 from paceline.parallel.sharing.interception import Interceptor, Resumable, Steps
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload
-from paceline.parallel.sharing.outputs import Collector, Forecasts
+from paceline.parallel.sharing.outputs import Forecasts
 from paceline.parallel.sharing.placement import Placement
+from paceline.parallel.sharing.script_graph import Collector
 from paceline.parallel.sharing.snapshots import Snapshots
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.whole.scope import using_shards

@@ -23,14 +23,16 @@ from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import trees
 from paceline.parallel.model_state import ModelState, numpy_state
-from paceline.parallel.sharing import micro_batches, outputs, randomness
+from paceline.parallel.sharing import micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.gradients import BackwardQueue
 from paceline.parallel.sharing.interception import Resumable, Steps, run
 from paceline.parallel.sharing.lazy_tensor import with_values
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.outputs import Forecast, Handover, Summary
+from paceline.parallel.sharing.script_graph import CollectedCall
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.sharing.snapshots import Effects, Snapshot, load_buffers
+from paceline.parallel.turns.replay import Replay
 from paceline.parallel.turns.rotation import Rotation
 from paceline.parallel.whole.scope import using_shards
 
@@ -65,6 +67,11 @@ class History:
     has_plain_backward: bool = False
     backward_passes: int = 0
 
+    @property
+    def repeats(self) -> bool:
+        """Whether every machine computes the next forward pass, without waiting for its report."""
+        return self.latest is not None and self.must_repeat(self.latest.effects)
+
     def must_repeat(self, effects: int) -> bool:
         """Return whether the other machines must compute a forward pass with these effects too."""
         return effects > Effects.BUFFERS or (effects == Effects.BUFFERS and not self.has_plain_backward)
@@ -75,20 +82,36 @@ class Turn:
     """One pass on one machine.
 
     Attributes:
+        number: Counts the passes of the run.
+        before: The model's state before the forward pass.
+        inputs: The shapes of its arguments.
         is_loss: Whether the output is known to be the scalar that will be differentiated.
         tensors: Those of the output, if this machine has computed it.
-        snapshot: The model's state after that forward pass.
+        after: The model's state after that forward pass.
     """
 
     owner: int
+    number: int
     module: nn.Module
+    before: Snapshot
+    inputs: outputs.Shapes
     history: History
     forecast: Forecast
+    replay: Replay
     may_queue: bool
     is_loss: bool
     effects: int = Effects.NONE
     tensors: list[Tensor] | None = None
-    snapshot: Snapshot | None = None
+    after: Snapshot | None = None
+
+    def learn(self, report: Report) -> Report:
+        if self.number > self.history.number:  # The report of an earlier pass may arrive later.
+            self.history.latest, self.history.number = report, self.number
+        if report.summary is not None:
+            self.forecast.learn(self.before, self.inputs, report.summary)
+        if report.effects >= Effects.OTHER:
+            self.replay.release("it changes attributes, variables or weights")
+        return report
 
 
 class _Queue(BackwardQueue):
@@ -120,11 +143,11 @@ class PassesInTurn(WayRunner):
         is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(False) is not None
         if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
             return self._shared.whole(call)
-        return Resumable(self._take_turn(call.module, call.module, call.arguments), call.forward)
+        return Resumable(self._take_turn(call.forward, call.module, call.module, call.arguments, True), call.forward)
 
     def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
         """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
-        loss: Tensor = run(Resumable(self._take_turn(None, caller, ((batch,), {}), may_queue), function))
+        loss: Tensor = run(Resumable(self._take_turn(function, None, caller, ((batch,), {}), may_queue), function))
         return loss
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
@@ -135,57 +158,35 @@ class PassesInTurn(WayRunner):
 
     # Forward ----------------------------------------------------------------------------------------------------------
 
-    def _take_turn(self, called: nn.Module | None, caller: object, arguments: Any, may_queue: bool = True) -> Steps:
-        shared, mesh, module = self._shared, self._mesh, called or self._shared.model
+    def _take_turn(
+        self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
+    ) -> Steps:
         if any(type(each) is not Tensor for each in trees.tensors(arguments)):
             arguments = trees.map_tensors(with_values, arguments)
-        inputs = outputs.shapes_of(arguments)
-        owner = self.rotation.take(size_of(arguments))
-        mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
-        kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
-        history, number = self._histories[kind], next(self._numbers)
-        repeats = history.latest is not None and history.must_repeat(history.latest.effects)
-        with using_shards():
-            self._gradients.before_forward()
-            if mesh.rank == owner or repeats:
-                self._gradients.drain()
-            # A library's loss has one form, so a machine that skips it looks for the script's changes once in a step.
-            is_skipped = called is None and mesh.rank != owner and not repeats and self.rotation.taken > 1
-            snapshot = (is_skipped and shared.snapshots.get(module)) or shared.snapshots.current(module)
-            turn = Turn(owner, module, history, shared.forecasts.of(kind, called, snapshot), may_queue, called is None)
-        attach = shared.collector.for_call(functools.partial(self._backward, turn), turn.forecast, "passes in turn")
-        handover = Handover(shared.deliveries, owner, attach)
-        advance = functools.partial(randomness.skip_ahead, mesh.device, shared.steps(), self.rotation.taken)
-        shared.open_passes.add(turn)
+        shared, turn = self._shared, self._begin(function, called, caller, arguments, may_queue)
+        history, is_owner, repeats = turn.history, self._mesh.rank == turn.owner, turn.history.repeats
+        backward, on_large_gradient = functools.partial(self._backward, turn), turn.forecast.expect_large_gradients
+        attach = shared.collector.for_call(CollectedCall("passes in turn", backward, on_large_gradient, turn.replay))
+        handover, latest = Handover(shared.deliveries, turn.owner, attach), history.latest
 
-        def learn(report: Report) -> Report:
-            if number > history.number:  # The report of an earlier pass may arrive later.
-                history.latest, history.number = report, number
-            if report.summary is not None:
-                turn.forecast.learn(snapshot, inputs, report.summary)
-            return report
+        if not is_owner and latest and not latest.effects and (found := turn.forecast.predict(turn.inputs)):
+            delivery = shared.deliveries.expect(turn.owner, lambda got: _as_foreseen(turn.learn(got), latest, *found))
+            self._skip_draws(latest)
+            return handover.build_ahead(*found, delivery)
 
         output = None
-        if mesh.rank == owner or repeats:
-            output, report = yield from self._compute(turn, snapshot, arguments)
-        if mesh.rank == owner:
-            shared.deliveries.send(learn(report))
-        elif (
-            (latest := history.latest) and not (repeats or latest.effects) and (found := turn.forecast.predict(inputs))
-        ):
-            delivery = shared.deliveries.expect(owner, lambda report: _as_foreseen(learn(report), latest, *found))
-            if latest.has_drawn:
-                advance()
-            return handover.build_ahead(*found, delivery)
+        if is_owner or repeats:
+            output, report = yield from self._compute(turn, arguments)
+        if is_owner:
+            shared.deliveries.send(turn.learn(report))
         else:
-            report = shared.deliveries.expect(owner, learn).result()
+            report = shared.deliveries.expect(turn.owner, turn.learn).result()
             if report.effects:
                 self._gradients.drain()
             if not repeats and history.must_repeat(report.effects):
-                output, _ = yield from self._compute(turn, snapshot, arguments)
-            load_buffers(module, report.buffers)
-        if report.has_drawn:
-            advance()
+                output, _ = yield from self._compute(turn, arguments)
+            load_buffers(turn.module, report.buffers)
+        self._skip_draws(report)
         if report.summary is None:
             shared.open_passes.discard(turn)
             turn.tensors = None
@@ -193,10 +194,37 @@ class PassesInTurn(WayRunner):
         turn.effects = report.effects
         if turn.tensors is not None:
             with using_shards():
-                turn.snapshot = shared.snapshots.current(module) if report.effects else snapshot
-        return handover.build(report.summary, output if mesh.rank == owner else None)
+                turn.after = shared.snapshots.current(turn.module) if report.effects else turn.before
+        return handover.build(report.summary, output if is_owner else None)
 
-    def _compute(self, turn: Turn, snapshot: Snapshot, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
+    def _begin(
+        self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
+    ) -> Turn:
+        """Assign the next pass to a machine, which first finishes its earlier one."""
+        shared, mesh, module = self._shared, self._mesh, called or self._shared.model
+        owner = self.rotation.take(size_of(arguments))
+        mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
+        kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
+        history = self._histories[kind]
+        computes = mesh.rank == owner or history.repeats
+        with using_shards():
+            self._gradients.before_forward()
+            if computes:
+                self._gradients.drain()
+            # A library's loss has one form, so a machine that skips it looks for the script's changes once in a step.
+            is_skipped = called is None and not computes and self.rotation.taken > 1
+            before = (is_skipped and shared.snapshots.get(module)) or shared.snapshots.current(module)
+        forecast, replay = shared.forecasts.of(kind, called, before), Replay(shared, function, arguments, before)
+        number, inputs = next(self._numbers), outputs.shapes_of(arguments)
+        turn = Turn(owner, number, module, before, inputs, history, forecast, replay, may_queue, called is None)
+        shared.open_passes.add(turn)
+        return turn
+
+    def _skip_draws(self, report: Report) -> None:
+        if report.has_drawn:
+            randomness.skip_ahead(self._mesh.device, self._shared.steps(), self.rotation.taken)
+
+    def _compute(self, turn: Turn, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
         """Run the forward pass here, and find out what it has changed."""
         shared, latest, given = self._shared, turn.history.latest, arguments
         # A queued pass needs inputs that the script cannot overwrite. A pass that changes them gets the real ones.
@@ -205,14 +233,14 @@ class PassesInTurn(WayRunner):
             arguments = trees.map_tensors(Tensor.clone, arguments)
         observer = turn.forecast.observer()
         with using_shards(), self._gradients.timed():
-            before = _Surroundings(snapshot, arguments)
+            before = _Surroundings(turn.before, arguments)
             with (
                 shared.interceptor.computing(),
                 randomness.undone_draws(self._mesh.device) as has_drawn,
                 observer or contextlib.nullcontext(),
             ):
                 output = yield arguments
-            effects, buffers = snapshot.effects()
+            effects, buffers = turn.before.effects()
             effects = max(effects, before.effects(given))
         if turn.is_loss:  # Nothing else is differentiated.
             effects = min(effects, Effects.OTHER)
@@ -230,6 +258,7 @@ class PassesInTurn(WayRunner):
         self._mesh.check_in("a backward pass")
         if not keeps_graph:
             shared.open_passes.discard(turn)
+            turn.replay.release("backward() has freed it")
             turn.tensors = [] if is_owner else None
         if tensors == [] and is_owner:
             raise RuntimeError("Trying to backward through the graph a second time. Specify retain_graph=True.")
@@ -240,7 +269,7 @@ class PassesInTurn(WayRunner):
             if tensors is None or (is_plain and not is_owner):
                 return
             roots = [tensors[index] for index in given]
-            values = list(map(outputs.plain, given.values()))
+            values = list(map(script_graph.plain, given.values()))
             differentiate = functools.partial(self._differentiate, turn, roots, values, keeps_graph)
             if not is_owner:
                 with gradients.discarded():
@@ -251,7 +280,7 @@ class PassesInTurn(WayRunner):
 
             def task() -> None:
                 with gradients.queued_task(
-                    number, turn.snapshot if is_queued else None, is_last and gradients.passes_left >= 0
+                    number, turn.after if is_queued else None, is_last and gradients.passes_left >= 0
                 ):
                     differentiate()
 
@@ -267,7 +296,7 @@ class PassesInTurn(WayRunner):
         is_checked = turn.effects or turn.history.backward_passes.bit_count() == 1  # at growing intervals
         before = shared.snapshots.current(turn.module) if is_checked else None
         with shared.interceptor.computing(), randomness.preserved(device), torch.autocast(device.type, enabled=False):
-            outputs.differentiate(roots, values, keeps_graph)
+            script_graph.differentiate(roots, values, keeps_graph)
         is_plain = before is None or before.is_current
         if not is_plain and (not turn.effects or turn.history.has_plain_backward):
             notice(LATE_EFFECTS.format("backward"))

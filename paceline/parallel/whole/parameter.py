@@ -428,19 +428,25 @@ def _register(tensor: Tensor, register: Callable[..., RemovableHandle], hook: Ca
 def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | None, ...]:
     """`torch.autograd.grad` for inputs that include the script's parameters, which the model's graph lacks."""
     shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
+    grad: Any = _plain_grad
     for shard in shards.values():
         is_in_graph = shard.is_replicated or shard.mesh.parallel.tensor == shard.mesh.size
-        is_divided = isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1 and not shard.mesh.may_differentiate()
-        if not is_in_graph or is_divided or (options.get("create_graph") and not shard.is_replicated):
+        if isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1:
+            grad = None if options.get("is_grads_batched") else shard.mesh.find_grad()
+        if not is_in_graph or grad is None or (options.get("create_graph") and not shard.is_replicated):
             what = f"torch.autograd.grad() cannot differentiate a split model with respect to {shard.name}"
             raise ModelError(what, "call backward() and read .grad; second derivatives need an unsplit model")
     leaves = [shards[index].parameter if index in shards else each for index, each in enumerate(inputs)]
     if shards:
         options |= {"allow_unused": True}
-    with plainly():
-        found = list(torch.autograd.grad(outputs, [*leaves, *(each.handle for each in shards.values())], **options))
+    found = list(grad(outputs, [*leaves, *(each.handle for each in shards.values())], **options))
     for (index, shard), direct in zip(shards.items(), found[len(leaves) :], strict=True):
         if (own := found[index]) is not None and not shard.is_replicated:
             own = SplitValues(f"the gradient of {shard.name}", shard, to_local(own)).gather()
         found[index] = direct if own is None else own if direct is None else own + direct
     return tuple(found[: len(leaves)])
+
+
+def _plain_grad(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor, ...]:
+    with plainly():
+        return torch.autograd.grad(outputs, inputs, **options)

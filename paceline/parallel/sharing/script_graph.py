@@ -1,0 +1,156 @@
+"""Represent the machines' work in the script's autograd graph, and collect the gradients that reach it."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from paceline.errors import ScriptError
+from paceline.model import trees
+from paceline.parallel.sharing.lazy_tensor import LazyTensor, with_values
+
+GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
+Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
+Attach = Callable[[Sequence[Callable[[], Tensor]], Sequence[int]], Sequence[Tensor]]
+"""Takes functions that create tensors, and their indices among an output's. Returns the tensors with a graph."""
+
+
+class CollectedCall(NamedTuple):
+    """What the `Collector` does with the gradients of one call's outputs.
+
+    Attributes:
+        way: Its name in errors.
+        backward: Gets the gradients by their outputs' indices, and whether the script keeps the graph.
+        on_large_gradient: Is called if the script differentiates more than scalars.
+        replay: Computes the call on this machine, and returns its output's tensors with their real graph.
+    """
+
+    way: str
+    backward: Callable[[dict[int, Tensor], bool], object]
+    on_large_gradient: Callable[[], object]
+    replay: Callable[[], Sequence[Tensor]] | None = None
+
+
+Collected = dict[int, tuple[CollectedCall, dict[int, Tensor]]]
+"""By the number of a call, the gradients of its outputs."""
+
+
+class Collector:
+    """Gives outputs a graph that only collects their gradients, and starts their passes when the script's has ended.
+
+    The outputs of one call can thus get their graphs at different times, as their shapes arrive.
+    """
+
+    def __init__(self) -> None:
+        self._numbers, self._anchor = itertools.count(), _new_anchor()
+        self._by_task: dict[int, Collected] = {}
+        self._captured: Collected | None = None
+
+    def for_call(self, call: CollectedCall) -> Attach:
+        number = next(self._numbers)
+
+        def collect(indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+            is_captured = self._captured is not None and call.replay is not None
+            collected = self._captured if is_captured else self._of_current_task(call.way)
+            assert collected is not None
+            _, found = collected.setdefault(number, (call, {}))
+            found.update({index: each for index, each in zip(indices, gradients, strict=True) if each is not None})
+            if any(each.ndim for each in found.values()):
+                call.on_large_gradient()
+            return []
+
+        return lambda makers, indices: _attached(functools.partial(collect, indices), makers, self._anchor)
+
+    def grad(self, outputs: Any, inputs: Sequence[Tensor], **options: Any) -> Sequence[Tensor | None]:
+        """Carry out `torch.autograd.grad` with `allow_unused`. Every machine replays the calls that it reaches."""
+        self._captured = captured = Collected()
+        try:
+            with torch._C.DisableTorchFunctionSubclass():
+                *found, _ = torch.autograd.grad(outputs, [*inputs, self._anchor], **options)
+        finally:
+            self._captured = None
+        for _, (call, gradients) in sorted(captured.items()):
+            assert call.replay is not None
+            with torch.set_grad_enabled(options["create_graph"]):
+                given = list(map(with_values, gradients.values()))
+            roots = list(map(call.replay().__getitem__, gradients))
+            with torch._C.DisableTorchFunctionSubclass(), torch.set_grad_enabled(options["create_graph"]):
+                terms = torch.autograd.grad(roots, inputs, **options | {"grad_outputs": given})
+                found = [a if b is None else b if a is None else a + b for a, b in zip(found, terms, strict=True)]
+        return found
+
+    def _of_current_task(self, way: str) -> Collected:
+        _check_plain_backward(way)
+        if (task := torch._C._current_graph_task_id()) not in self._by_task:
+            self._by_task[task], keeps_graph = {}, torch._C._autograd._get_current_graph_task_keep_graph()
+            torch.autograd.Variable._execution_engine.queue_callback(lambda: self._start(task, keeps_graph))
+        return self._by_task[task]
+
+    def _start(self, task: int, keeps_graph: bool) -> None:
+        for _, (call, gradients) in sorted(self._by_task.pop(task).items()):
+            call.backward(gradients, keeps_graph)
+
+
+def attach(
+    backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any, way: str = "a pipeline"
+) -> Sequence[Tensor]:
+    """Return what `makers` create, with a graph that calls `backward` once and continues into `arguments`."""
+    unused = [backward]
+
+    def once(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+        _check_plain_backward(way)
+        if not unused:
+            raise second_backward_error(way)
+        return unused.pop()(gradients)
+
+    return _attached(once, makers, _new_anchor(), *trees.differentiable(arguments))
+
+
+def plain(gradient: Tensor) -> Tensor:
+    """Return the gradient of an output that this machine has computed."""
+    return gradient.held_here() if isinstance(gradient, LazyTensor) else gradient
+
+
+def differentiate(
+    roots: Sequence[Tensor | None], gradients: Sequence[Tensor | None], keeps_graph: bool = False
+) -> None:
+    pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
+    torch.autograd.backward([root for root, _ in pairs], [plain(gradient) for _, gradient in pairs], keeps_graph)
+
+
+def second_backward_error(way: str) -> ScriptError:
+    what = f"{way} cannot run backward twice for one forward pass, even with retain_graph=True"
+    return ScriptError(what, "add the losses and call backward() once")
+
+
+def _check_plain_backward(way: str) -> None:
+    if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
+        what = f"{way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
+        raise ScriptError(what, f"call loss.backward(), or train without {way}")
+
+
+def _new_anchor() -> Tensor:
+    """Return a leaf that makes the outputs differentiable."""
+    return torch.empty(0, requires_grad=True, device="cpu")
+
+
+def _attached(backward: Backward, makers: Sequence[Callable[[], Tensor]], *inputs: Tensor) -> Sequence[Tensor]:
+    return _SharedBackward.apply(backward, makers, *inputs) if makers else ()
+
+
+class _SharedBackward(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, backward: Backward, makers: Any, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
+        ctx.run_backward = backward
+        ctx.set_materialize_grads(False)
+        return tuple(make() for make in makers)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
+        return None, None, None, *ctx.run_backward(gradients)

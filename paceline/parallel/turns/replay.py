@@ -1,0 +1,69 @@
+"""Compute a forward pass again on every machine, because `torch.autograd.grad` needs its graph where the script is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.errors import ModelError
+from paceline.model import trees
+from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing.shared_model import SharedModel
+from paceline.parallel.sharing.snapshots import Snapshot
+from paceline.parallel.whole.scope import using_shards
+
+
+class Replay:
+    """Create it just before the pass. It keeps the arguments without copying them, until `release`.
+
+    The machine that has computed the pass replays it too, because `backward()` will need its own graph later.
+    """
+
+    def __init__(self, shared: SharedModel, function: Callable[..., Any], arguments: Any, snapshot: Snapshot) -> None:
+        device = shared.mesh.device
+        self._shared, self._snapshot = shared, snapshot
+        self._call: tuple[Callable[..., Any], Any] | None = function, arguments
+        self._versions, self._random_state = _versions(arguments), randomness.current_state(device)
+        self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
+        self._tensors: list[Tensor] | None = None
+        self._obstacle = ""
+
+    def release(self, obstacle: str) -> None:
+        """Drop the arguments. `obstacle` says why the pass cannot be replayed any more."""
+        self._call, self._tensors, self._obstacle = None, None, obstacle
+
+    def __call__(self) -> list[Tensor]:
+        """Return the tensors of the output. Raises ModelError if they would not be the same as before."""
+        if self._tensors is not None:
+            return self._tensors
+        if self._call is None:
+            raise _error(self._obstacle)
+        shared, device, (function, (args, kwargs)) = self._shared, self._shared.mesh.device, self._call
+        if _versions((args, kwargs)) != self._versions:
+            raise _error("its input has been overwritten")
+        shared.gradients.drain()
+        with (
+            using_shards(),
+            self._snapshot.replayed(),
+            shared.interceptor.computing(),
+            randomness.from_state(self._random_state, device) as is_same_everywhere,
+            torch.enable_grad(),
+            torch.autocast(device.type, *self._autocast),
+        ):
+            tensors = trees.tensors(function(*args, **kwargs))
+        if not is_same_everywhere():
+            raise _error("the machines' devices draw different random numbers in it")
+        self._tensors = tensors
+        return tensors
+
+
+def _versions(arguments: Any) -> list[int]:
+    return [0 if each.is_inference() else each._version for each in trees.tensors(arguments)]
+
+
+def _error(reason: str) -> ModelError:
+    what = f"torch.autograd.grad() needs a forward pass that another machine may have computed, and {reason}"
+    return ModelError(what, "call backward() and read .grad, or use --workers 1")
