@@ -1,5 +1,6 @@
 """Whole runs of loops that accumulate gradients: what the machines choose, and that a resumed run has the same bits."""
 
+import math
 import os
 import signal
 import time
@@ -12,6 +13,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import WorkerLost
+from paceline.parallel.automatic import measurement, step_watch
 from tests.machines import script
 from tests.machines.pool import assert_weights
 from tests.machines.test_automatic import arrangements
@@ -52,7 +54,7 @@ def accumulating(worker=None, **args):
         model, optimizer, loader = worker.prepare(model, optimizer, loader)
     for index, x in enumerate(loader, 1):
         loss = model(x).square().mean()
-        if args.get("penalty"):
+        if index >= args.get("penalty_from", math.inf):
             loss = loss + torch.autograd.grad(loss, model.weight, create_graph=True)[0].square().sum()
         loss.backward()
         if worker:
@@ -72,8 +74,8 @@ def launch(train, folder, **settings):
 
 
 def test_a_loop_of_single_rows_is_watched_for_a_step_and_then_computed_in_turn(tmp_path, capfd):
-    run = launch(accumulating, tmp_path)
-    assert_weights(run.weights(), accumulating().state_dict(), 1e-12)
+    run = launch(accumulating, tmp_path, args={"penalty_from": 3 * PASSES - 1})
+    assert_weights(run.weights(), accumulating(penalty_from=3 * PASSES - 1).state_dict(), 1e-12)
     ((step, flags),) = choices(run)
     assert step == 1
     assert sum(map(int, flags.removeprefix("--machines 2 --turns ").split(","))) == PASSES
@@ -81,10 +83,54 @@ def test_a_loop_of_single_rows_is_watched_for_a_step_and_then_computed_in_turn(t
 
 
 def test_a_loop_that_only_one_machine_can_differentiate_stays_on_one(tmp_path, capfd):
-    run = launch(accumulating, tmp_path, args={"penalty": True})
-    assert_weights(run.weights(), accumulating(penalty=True).state_dict(), 1e-12)
+    run = launch(accumulating, tmp_path, args={"penalty_from": 1})
+    assert_weights(run.weights(), accumulating(penalty_from=1).state_dict(), 1e-12)
     assert choices(run) == [(1, "--workers 1")]
     assert "because the script calls torch.autograd.grad()" in "".join(capfd.readouterr())
+
+
+class Block(Large):
+    calls = 0
+
+    def forward(self, x):
+        Block.calls += 1
+        return super().forward(x)
+
+
+def misjudged(worker=None):
+    """Twelve equal blocks, on machines that are equal only during the trials."""
+    torch.manual_seed(0)
+    model = nn.Sequential(*(Block(4, 4) for _ in range(12))).double()
+    optimizer, data = torch.optim.SGD(model.parameters(), 0.1), torch.randn(2, 8, 4).double()
+    if worker:
+        measurement.SKIP_AFTER_S, measurement.MAX_REPEATS, Sleep.row_s = 0, 1, 0.01
+        measure, step_watch.can_correct_balance = measurement.Profiler.measure, lambda *_: True
+
+        def equal_for_now(self, work):
+            profile = measure(self, work)
+            assert Block.calls <= 4 * (1 + measurement.SAMPLED_UNITS)  # The first block's input needs no gradient.
+            assert profile.machines[0].pass_s(8) >= 12 * 8 * Sleep.row_s
+            Sleep.row_s *= 4 if worker.process_rank else 1
+            profile.obstacles["pipeline"], profile.machines[1].passes_s = "the test", profile.machines[0].passes_s
+            return profile
+
+        measurement.Profiler.measure = equal_for_now
+        model, optimizer = worker.prepare(model, optimizer)
+    for x in data:
+        model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model
+
+
+def test_a_short_trial_skips_equal_blocks_and_a_long_first_step_corrects_the_balance(tmp_path):
+    run = launch(misjudged, tmp_path)
+    assert_weights(run.weights(), misjudged().state_dict(), 1e-12)
+    first, (step, flags) = choices(run)
+    assert (first, step) == ((0, "--machines 2 --shares 4,4"), 1)
+    assert flags in ("--machines 2 --shares 7,1", "--machines 2 --shares 6,2", "--machines 2 --shares 5,3")
+    steps_s = {"short": (2, 2), "long": (20, 15), "compiling": (80, 15)}
+    assert [name for name, pair in steps_s.items() if step_watch.can_correct_balance(*pair)] == ["long"]
 
 
 def two_models(worker=None):

@@ -44,6 +44,9 @@ MAX_GROWTH = 1 / 3
 SAMPLED_UNITS = 3
 """Of equal blocks, only so many run their backward pass. The others' follows from their forward pass."""
 
+SKIP_AFTER_S = 1.0
+"""After this time in the first trial, blocks that equal the sampled ones are skipped, and count as their median."""
+
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
 
@@ -125,10 +128,10 @@ class Profiler:
             expected_s = (Machine(points).pass_s(size) if points else first.total_s) * (1 - first.skipped_share)
             if time.monotonic() - began_s + expected_s > BUDGET_S * (1 if points else 2) or (points and not has_room):
                 break
-            passes = [self._pass(work, size, first.batched, first.has_backward)]
+            passes = [self._pass(work, size, first.batched, first.has_backward, first.skips_from)]
             growth_s = passes[0].kernel_s if keeps_memory and passes[0].spent_s >= REPEAT_S else 0.0
             while len(passes) < MAX_REPEATS and sum(each.spent_s for each in passes) < REPEAT_S:
-                passes.append(self._pass(work, size, first.batched, first.has_backward))
+                passes.append(self._pass(work, size, first.batched, first.has_backward, first.skips_from))
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
                 self._check_weights(work, first, norms)
@@ -144,7 +147,7 @@ class Profiler:
         except ModelError:
             for _ in range(2):
                 norms = comparison.weight_norms(self._placement.model)
-                self._pass(work, first.rows, first.batched, False, carries_over=True)
+                self._pass(work, first.rows, first.batched, False, first.skips_from, carries_over=True)
             comparison.check_weights(self._placement.model, norms)
 
     def _first_pass(self, work: Workload, size: int, rows: int) -> _Pass:
@@ -152,14 +155,15 @@ class Profiler:
         attempts = [
             (size, each, has_backward) for has_backward in (True, False) for each in batched_choices(work.batch)
         ]
-        for attempt in [*attempts, (rows, [], True)]:
+        attempts.append((rows, [], True))
+        for attempt, skips_from in [(attempts[0], None), *((each, math.inf) for each in attempts)]:
             try:
-                return self._pass(work, *attempt, counts_bytes=True, is_timed=False)
+                return self._pass(work, *attempt, skips_from, counts_bytes=True, is_timed=False)
             except PacelineError:
                 raise
             except Exception:  # The last attempt is the script's own call, and shows its error.
                 continue
-        return self._pass(work, rows, [], False, counts_bytes=True)
+        return self._pass(work, rows, [], False, math.inf, counts_bytes=True)
 
     def _pass(
         self,
@@ -167,12 +171,13 @@ class Profiler:
         rows: int,
         batched: list[int],
         has_backward: bool,
+        skips_from: float | None,
         counts_bytes: bool = False,
         is_timed: bool = True,
         carries_over: bool = False,
     ) -> _Pass:
         model, device = self._placement.model, self._mesh.device
-        trial = _Pass(self._placement, device, rows, batched, has_backward, counts_bytes)
+        trial = _Pass(self._placement, device, rows, batched, has_backward, skips_from, counts_bytes)
         with (
             trial_pass(model, device, carries_over, is_timed) as trial.changes,
             randomness.own_draws(device),
@@ -237,6 +242,9 @@ class _Pass:
     """One trial pass. Each unit's backward pass follows its forward pass at once, and that of the outer code is last.
 
     The layers have seconds in place of shares. Without `has_backward`, a backward pass counts as two forward passes.
+
+    Attributes:
+        skips_from: The number of unit calls from which blocks may be skipped. If None is given, the clock decides it.
     """
 
     def __init__(
@@ -246,13 +254,18 @@ class _Pass:
         rows: int,
         batched: list[int],
         has_backward: bool,
+        skips_from: float | None,
         counts_bytes: bool,
     ) -> None:
         self.rows, self.batched, self.has_backward = rows, batched, has_backward
+        self.skips_from = math.inf if skips_from is None else skips_from
+        self._skips_at_s = time.perf_counter() + SKIP_AFTER_S if skips_from is None else math.inf
         self.units: list[Unit] = []
         self.changes = Changes()
         self.total_s = self.kernel_s = self._skipped_s = 0.0
         self._samples = defaultdict[Hashable, list[Layer]](list)
+        self._latest: tuple[Hashable, Any] = None, None
+        """The kind and the output of the latest call."""
         self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
         self._layers: list[Layer] = []
         self._outputs: list[Tensor] = []
@@ -260,7 +273,7 @@ class _Pass:
 
     @property
     def spent_s(self) -> float:
-        """`total_s` without the backward passes that were inferred."""
+        """`total_s` without the times that were inferred."""
         return self.total_s - self._skipped_s
 
     @property
@@ -279,7 +292,7 @@ class _Pass:
         self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
         self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
         self.total_s = sum(each.forward + each.backward for each in self._layers)
-        self._outputs = []
+        self._outputs, self._latest = [], (None, None)
 
     def __call__(self, invocation: Invocation) -> Any:
         if self._is_in_backward:
@@ -291,16 +304,22 @@ class _Pass:
             weights = list(unit.module.parameters())
             tensors = *weights, *trees.dense_tensors((invocation.args, invocation.kwargs))
             kind = type(unit.module).__name__, tuple((each.shape, each.dtype, each.requires_grad) for each in tensors)
+            if began_s > self._skips_at_s:
+                self.skips_from = min(self.skips_from, len(self.units))
             is_sampled = len(samples := self._samples[kind]) < SAMPLED_UNITS
-            output = self._timed(invocation.compute, weights, lambda: edges, is_sampled)
-        if is_sampled:
-            samples.append(self._layers[-1])
-        elif self.has_backward:
-            ratio = median(each.backward / (each.forward or 1) for each in samples)
+            if not is_sampled and len(self.units) >= self.skips_from and kind == self._latest[0]:
+                output = self._latest[1]
+                self._layers.append(replace(samples[-1], forward=median(each.forward for each in samples)))
+                self._skipped_s += self._layers[-1].forward
+            else:
+                output = self._timed(invocation.compute, weights, lambda: edges, is_sampled)
+                samples.append(self._layers[-1])
+        if not is_sampled:
+            ratio = median(each.backward / (each.forward or 1) for each in samples[:SAMPLED_UNITS])
             self._layers[-1].backward = ratio * self._layers[-1].forward
             self._skipped_s += self._layers[-1].backward
         self.units.append(unit)
-        leaves = trees.detach(output)
+        self._latest = kind, (leaves := trees.detach(output))
         self._outputs += trees.differentiable(leaves)
         output = trees.map_tensors(Tensor.clone, leaves)
         self._inside_s += read_clock(self._device) - began_s
