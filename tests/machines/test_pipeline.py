@@ -11,7 +11,9 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
+from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
+from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.sharing import deliveries
 from paceline.parallel.sharing.memory import MemoryPlan
@@ -155,6 +157,27 @@ def test_weight_gradients_are_deferred_only_where_that_is_exact(block, change, i
         assert any(weight is each.linear.weight for weight in deferred for each in model.blocks) == is_deferred
 
     run_machines(check)
+
+
+def test_a_tied_embedding_and_head_defer_their_gradients_too(monkeypatch):
+    """They are units themselves, and are often a third of a small language model's work."""
+    deferred = {}
+
+    def spy(name):
+        add = getattr(WeightGradients, name)
+        monkeypatch.setattr(WeightGradients, name, lambda *args: [deferred.update({name: args[1]}), add(*args)])
+
+    def check(mesh):
+        ends = nn.Embedding(50, WIDTH), nn.Linear(WIDTH, 50, bias=False)
+        ends[1].weight = weight = ends[0].weight
+        model = nn.Sequential(ends[0], nn.Tanh(), nn.LayerNorm(WIDTH), ends[1])
+        pipeline = Pipeline(model, list(model), mesh, Parallel(pipeline=2, cuts=(2,), micro_batches=1))
+        model(torch.arange(8).view(2, 4)).sum().backward()
+        pipeline.finish_gradients()
+        return sorted(name for name, each in deferred.items() if each is weight)
+
+    spy("add_lookup"), spy("add_product")
+    assert run_machines(check) == [["add_lookup", "add_product"], []]
 
 
 def test_int8_scales_each_block_of_channels():

@@ -87,8 +87,8 @@ class Pipeline(WayRunner):
         self.queue: StageQueue | None = None
         self._spans: deque[Span] = deque(maxlen=MAX_SPANS)
         if has_links:
-            layers = {module: None for unit in placement.units.values() for module in unit.module.modules()}
-            weights = WeightGradients(layers if may_defer else (), self._may_defer)
+            layers = [module for unit in placement.units.values() for module in unit.module.modules() if may_defer]
+            weights = WeightGradients({each: shared.interceptor.own_class(each) for each in layers}, self._may_defer)
             self.queue = shared.gradients.queue = StageQueue(weights, self._record_weight_gradients)
         self._probe = Probe(placement, shared.interceptor, self._channel, can_send if has_links else lambda _: False)
         self.assignment = StageAssignment(placement, shared.interceptor, self._channel, parallel, memory)

@@ -12,7 +12,7 @@ import copy
 import functools
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -52,6 +52,7 @@ class WeightGradients:
     """Wraps the plain layers among `modules`. Call `finish` after the last backward pass.
 
     Args:
+        modules: Each with its own class, which the interception of a unit hides.
         may_defer: Returns whether this rank alone holds a weight, and no hook but the pipeline's watches it.
 
     Attributes:
@@ -59,7 +60,7 @@ class WeightGradients:
         layouts: Speeds up the products of the wrapped layers.
     """
 
-    def __init__(self, modules: Iterable[nn.Module], may_defer: Callable[[Tensor], bool]) -> None:
+    def __init__(self, modules: Mapping[nn.Module, type], may_defer: Callable[[Tensor], bool]) -> None:
         self.limit_bytes, self.layouts = math.inf, WeightLayouts()
         self.is_active = self.is_collecting = False
         self.excluded: Collection[Tensor] = ()
@@ -68,8 +69,8 @@ class WeightGradients:
         self._lookups: list[Term] = []
         self._bytes = 0
         self._changed: dict[Tensor, None] = {}
-        for module in modules:
-            if "forward" not in vars(module) and (wrapper := _wrapper_of(module)) is not None:
+        for module, kind in modules.items():
+            if "forward" not in vars(module) and (wrapper := _wrapper_of(kind)) is not None:
                 wrapper(module, self)
 
     @contextlib.contextmanager
@@ -199,8 +200,7 @@ class _DeferringEmbedding(_Deferring):
         return output.view(*args[0].shape, output.shape[1])
 
 
-def _wrapper_of(module: nn.Module) -> type[_Deferring] | None:
-    kind = type(module)
+def _wrapper_of(kind: type) -> type[_Deferring] | None:
     is_gpt2_linear = (kind.__module__, kind.__name__) == ("transformers.pytorch_utils", "Conv1D")
     return (
         _DeferringLinear

@@ -109,6 +109,10 @@ class Interceptor:
             if type(module) in (original, patched):
                 module.__class__ = patched if intercepts and not self.is_bypassed else original
 
+    def own_class(self, module: nn.Module) -> type:
+        """Return the class that a module had before it was patched."""
+        return self._classes[module][0] if module in self._classes else type(module)
+
     def computing(self) -> contextlib.AbstractContextManager[None]:
         """Let the model and its units run as they are in this block."""
         return self.routed_to(_compute)
