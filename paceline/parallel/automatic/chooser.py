@@ -112,7 +112,12 @@ class Chooser:
             self._profile = profile = recounted
             self._predicted_s = prediction.predict(profile, way).step_s
             self._plan_review(_Review(profile, self._predicted_s, f"a step of {profile.passes:g} passes"))
-        elif is_first and not self.keeps_way and step_watch.can_correct_balance(step_s, self._predicted_s or 0.0):
+        elif (
+            is_first
+            and way.shares
+            and not self.keeps_way
+            and step_watch.can_correct_balance(step_s, self._predicted_s or 0.0)
+        ):
             self._plan_review(_Review(step_watch.corrected(profile, way, by_rank), step_s, "the first step", True))
         if (observed := self._watch.add(by_rank)) is None:
             return

@@ -8,7 +8,7 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
-from statistics import median
+from statistics import fmean, median
 from typing import Any
 
 import torch
@@ -47,6 +47,9 @@ SAMPLED_UNITS = 3
 SKIP_AFTER_S = 1.0
 """After this time in the first trial, blocks that equal the sampled ones are skipped, and count as their median."""
 
+NOISE = 1.25
+"""Machines with one kind of device count as equal if their trials differ by less than this factor."""
+
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
 
@@ -82,6 +85,15 @@ def with_links(profile: Profile, links: Sequence[tuple[float, float]]) -> Profil
     return replace(profile, machines=[replace(each, latency_s=s, bits_per_s=bits) for each, (s, bits) in pairs])
 
 
+def _mean_shares(fastest: Profile, equals: Sequence[Profile]) -> list[Layer]:
+    """Return the layers and the outer code of `fastest`, with their mean shares of a pass on these machines."""
+    alike = [[*each.layers, each.outer] for each in (*equals, fastest) if len(each.layers) == len(fastest.layers)]
+    return [
+        replace(own, forward=fmean(x.forward for x in same or [own]), backward=fmean(x.backward for x in same or [own]))
+        for *same, own in zip(*alike, strict=True)
+    ]
+
+
 class Profiler:
     """Runs the whole model on every machine, one unit at a time, so that it need not fit in memory."""
 
@@ -109,7 +121,13 @@ class Profiler:
             each.machines[0].extended(fastest.machines[0]) if kind == kinds[ranks.index(fastest)] else each.machines[0]
             for each, kind in zip(ranks, kinds, strict=True)
         ]
-        return with_links(replace(fastest, machines=machines), links)
+        kind, fastest_s = kinds[ranks.index(fastest)], fastest.machines[0].pass_s(rows)
+        times_s = [each.pass_s(rows) for each in machines]
+        equal = [rank for rank, each in enumerate(times_s) if kinds[rank] == kind and each <= NOISE * fastest_s]
+        for rank in equal:
+            machines[rank] = machines[rank].scaled(fmean(times_s[each] for each in equal) / (times_s[rank] or 1))
+        layers = _mean_shares(fastest, [ranks[rank] for rank in equal])
+        return with_links(replace(fastest, machines=machines, layers=layers[:-1], outer=layers[-1]), links)
 
     def _measure_here(self, work: Workload, rows: int) -> Profile:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()

@@ -15,7 +15,7 @@ WARM_UP_STEPS, FIRST_STEPS = 2, 3
 """After a change of the way, the first steps allocate memory and are ignored. The next ones are reviewed."""
 
 LONG_STEP_S = 5.0
-"""A first step of this length times the machines better than their trial has, although it allocates memory."""
+"""A first step of this length corrects the shares. It allocates memory, which misleads too much to move blocks."""
 
 WINDOW_STEPS, WINDOW_S, MAX_WINDOW_S = 5, 10.0, 160.0
 """Later steps are compared in windows of this length. It doubles after each review that changes nothing."""
