@@ -15,14 +15,15 @@ ROOT = Path(__file__).parent.parent
 README, SPEED, REFERENCE = ROOT / "README.md", ROOT / "docs" / "speed.md", ROOT / "docs" / "reference" / "benchmarks.md"
 BLOCK = re.compile(r"<!-- (\w+) -->\n.*?<!-- /\1 -->", re.DOTALL)
 
-STEPS = {
-    "LoRA on distilgpt2": "LoRA, equal machines, 100 Mbit/s",
-    "the same at 1 Gbit/s": "LoRA, equal machines, 1 Gbit/s",
-    "full fine-tuning of DistilBERT": "full fine-tuning, equal machines, 100 Mbit/s",
-    "the same, if one machine is four times slower": "full fine-tuning, unequal machines, 100 Mbit/s",
-    "a tiny MLP": "a tiny MLP, equal machines, 100 Mbit/s",
-}
-"""The README's labels, and how the names of their rows in `automatic_steps` begin."""
+STEPS = (
+    ("SFTTrainer with LoRA on SmolLM2-135M, 8 passes of one row", "recipes_sft", "SFTTrainer with LoRA"),
+    ("the same, if one machine has half the speed", "recipes_sft", "SFTTrainer with LoRA, one machine at half speed"),
+    ("the same with QLoRA and an 8-bit optimizer, on equal machines", "recipes_qlora", "SFTTrainer with QLoRA"),
+    ("full fine-tuning of that model with Trainer", "recipes_full", "full fine-tuning with Trainer"),
+    ("LoRA on distilgpt2, one pass of 8 rows", "automatic_steps", "LoRA, equal machines, 100 Mbit/s"),
+    ("a tiny MLP", "automatic_steps", "a tiny MLP, equal machines, 100 Mbit/s"),
+)
+"""The README's labels, each with its benchmark and its job."""
 
 COMMANDS = (
     ("LoRA on distilgpt2", "--machines 2", "automatic_lora"),
@@ -54,9 +55,10 @@ def names_on(page: Path) -> list[str]:
 
 def _summary(results: Path) -> str:
     lines = ["| job | setting | speed against one plain process | time of the whole command |", "|---|---|---|---|"]
-    steps = report.load("automatic_steps", results)["rows"]
-    for label, start in STEPS.items():
-        (row,) = (row for row in steps if row["name"].startswith(start))
+    for label, name, job in STEPS:
+        (row,) = (
+            row for row in report.load(name, results)["rows"] if row["name"].startswith(f"{job}: one process / `")
+        )
         lines.append(f"| {label} | `--machines 2` | {_speed(row)} per step | |")
     for label, flags, name in COMMANDS:
         rows = report.load(name, results)["rows"]
