@@ -38,8 +38,11 @@ REPEAT_S = 0.3
 
 MAX_REPEATS = 5
 
-MAX_GROWTH = 1 / 3
-"""A CPU's first pass of a size waits for new pages, which the steps will reuse. At most this share is discounted."""
+MIN_GROWTH_S, MAX_GROWTH = 0.025, 0.9
+"""A CPU's first pass of a size waits in the kernel for new pages, which the steps will reuse.
+
+The kernel counts that time in ticks, so a layer is credited only with several of them, and with at most this share.
+"""
 
 SAMPLED_UNITS = 3
 """Of equal blocks, only so many run their backward pass. The others' follows from their forward pass."""
@@ -94,6 +97,23 @@ def _mean_shares(fastest: Profile, equals: Sequence[Profile]) -> list[Layer]:
     ]
 
 
+def faster_layers(layers: Sequence[Layer], others: Sequence[Layer]) -> list[Layer]:
+    """Return the layers of two passes, in the proportions of each one's faster time, with the faster pass's total.
+
+    Their plain sum would flatter a throttled machine, which pauses in other layers each time.
+
+    >>> [each.forward for each in faster_layers([Layer(0, 1.0), Layer(1, 5.0)], [Layer(0, 3.0), Layer(1, 1.0)])]
+    [2.0, 2.0]
+    """
+    pairs = [(min(a.forward, b.forward), min(a.backward, b.backward)) for a, b in zip(layers, others, strict=True)]
+    scale = min(_total_s(layers), _total_s(others)) / (sum(map(sum, pairs)) or 1)
+    return [replace(each, forward=scale * f, backward=scale * b) for each, (f, b) in zip(layers, pairs, strict=True)]
+
+
+def _total_s(layers: Sequence[Layer]) -> float:
+    return sum(each.forward + each.backward for each in layers)
+
+
 class Profiler:
     """Runs the whole model on every machine, one unit at a time, so that it need not fit in memory."""
 
@@ -138,6 +158,7 @@ class Profiler:
         held_bytes, row_bytes = profile.total("held_bytes"), profile.total("kept_bytes")
         if keeps_memory := 2 * (held_bytes + rows * row_bytes) < limit:
             self._mesh.on_ample_memory()
+            first.discount_growth()
         points: list[tuple[int, float]] = []
         for size in sorted({smallest, max(smallest, rows // 2), rows}):
             has_room = size * (profile.outer.kept_bytes + max(each.kept_bytes for each in first.layers())) < (
@@ -147,13 +168,16 @@ class Profiler:
             if time.monotonic() - began_s + expected_s > BUDGET_S * (1 if points else 2) or (points and not has_room):
                 break
             passes = [self._pass(work, size, first.batched, first.has_backward, first.skips_from)]
-            growth_s = passes[0].kernel_s if keeps_memory and passes[0].spent_s >= REPEAT_S else 0.0
             while len(passes) < MAX_REPEATS and sum(each.spent_s for each in passes) < REPEAT_S:
                 passes.append(self._pass(work, size, first.batched, first.has_backward, first.skips_from))
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
+            if len(passes) == 1:
+                if keeps_memory:
+                    latest.discount_growth()
+                latest.take_faster(first)
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
                 self._check_weights(work, first, norms)
-            points.append((size, latest.total_s - min(growth_s, MAX_GROWTH * latest.total_s)))
+            points.append((size, latest.total_s))
         profile = self._profile(work, rows, first, latest)
         profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
         return profile
@@ -280,7 +304,9 @@ class _Pass:
         self._skips_at_s = time.perf_counter() + SKIP_AFTER_S if skips_from is None else math.inf
         self.units: list[Unit] = []
         self.changes = Changes()
-        self.total_s = self.kernel_s = self._skipped_s = 0.0
+        self.total_s = self._skipped_s = 0.0
+        self._growth_s: dict[int, tuple[float, float]] = {}
+        """By layer, the time that its forward and its backward pass have spent in the kernel."""
         self._samples = defaultdict[Hashable, list[Layer]](list)
         self._latest: tuple[Hashable, Any] = None, None
         """The kind and the output of the latest call."""
@@ -303,14 +329,29 @@ class _Pass:
         return self._layers
 
     def run(self, work: Workload, batch: Any) -> None:
-        outer, kernel_s = self._placement.outer_parameters(), os.times().system
-        self._timed(lambda: work.function(batch), outer, lambda: self._outputs)
-        if self._device.type == "cpu":
-            self.kernel_s = (os.times().system - kernel_s) / torch.get_num_threads()
+        self._timed(lambda: work.function(batch), self._placement.outer_parameters(), lambda: self._outputs)
+        forward_s, backward_s = self._growth_s.pop(len(self.units))
+        self._growth_s[len(self.units)] = forward_s - sum(map(sum, self._growth_s.values())), backward_s
         self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
         self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
-        self.total_s = sum(each.forward + each.backward for each in self._layers)
+        self.total_s = _total_s(self._layers)
         self._outputs, self._latest = [], (None, None)
+
+    def discount_growth(self) -> None:
+        """Take the wait for new pages out of the layers' times."""
+        for index, growth_s in self._growth_s.items() if self._device.type == "cpu" else ():
+            layer = self._layers[index]
+            layer.forward, layer.backward = (
+                own_s - min(kernel_s, MAX_GROWTH * own_s) if kernel_s >= MIN_GROWTH_S else own_s
+                for own_s, kernel_s in zip((layer.forward, layer.backward), growth_s, strict=True)
+            )
+        self.total_s = _total_s(self._layers)
+
+    def take_faster(self, other: _Pass) -> None:
+        """Combine two passes, because other programs only ever add time to one."""
+        if (self.rows, self.units) == (other.rows, other.units):
+            self._layers = faster_layers(self._layers, other.layers())
+            self.total_s = _total_s(self._layers)
 
     def __call__(self, invocation: Invocation) -> Any:
         if self._is_in_backward:
@@ -344,21 +385,27 @@ class _Pass:
         return output
 
     def _timed(self, compute: Any, weights: list[nn.Parameter], sources: Any, is_sampled: bool = True) -> Any:
-        began_s, kept = read_clock(self._device), [0]
+        began_s, kept, kernel_s = read_clock(self._device), [0], [_kernel_s()]
         with saved_bytes(weights) if self._counts_bytes else contextlib.nullcontext(kept) as kept:
             output = compute()
         forward_s, results = read_clock(self._device) - began_s, trees.differentiable(output)
         roots = [each for each in results if not each.ndim] or results  # Of a loss and its logits, take the loss.
         gradients, inputs = [torch.ones_like(each) for each in roots], [*sources(), *trees.differentiable(weights)]
+        kernel_s.append(_kernel_s())
         backward_s, began_s = 2 * forward_s * bool(roots), read_clock(self._device)
         if roots and inputs and self.has_backward and is_sampled:
             self._is_in_backward = True
             with torch.autocast(self._device.type, enabled=False):
                 torch.autograd.grad(roots, inputs, gradients, allow_unused=True)
             self._is_in_backward, backward_s = False, read_clock(self._device) - began_s
+        self._growth_s[len(self._layers)] = kernel_s[1] - kernel_s[0], _kernel_s() - kernel_s[1]
         output_bytes = sum(each.nbytes for each in trees.dense_tensors(output))
         self._layers.append(Layer(0, forward_s, backward_s, 0, 0, kept[0] / self.rows, output_bytes / self.rows))
         return output
+
+
+def _kernel_s() -> float:
+    return os.times().system / torch.get_num_threads()
 
 
 @contextlib.contextmanager
