@@ -6,7 +6,7 @@ import copy
 import functools
 import numbers
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar, cast
 
 import torch
@@ -116,6 +116,7 @@ class DistributedTrainer(TrainerFiles):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._window: deque[BatchInfo] = deque()
         self._window_tokens: float | None = None
+        self._ops_per_element: int | None = None
         self._losses = LossHistory(self._lockstep)
         self._progress = TrainerProgress(self)
         for each in (*args, *kwargs.values()):
@@ -191,7 +192,7 @@ class DistributedTrainer(TrainerFiles):
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
         batches, tokens = super().get_batch_samples(epoch_iterator, num_batches, device)
         pending = self.callback_handler.train_dataloader.pending
-        self._window = deque(pending.popleft() for _ in batches)
+        self._window, self._ops_per_element = deque(pending.popleft() for _ in batches), None
         real = [batch for batch, info in zip(batches, self._window, strict=True) if info.examples]
         if tokens is not None and 0 < len(real) < len(batches):
             _, tokens = super().get_batch_samples(iter(real), len(real), device)
@@ -228,9 +229,19 @@ class DistributedTrainer(TrainerFiles):
         # TRL adds keys to the inputs.
         return self._lockstep.loop.compute_loss(lambda batch: inherited(model, copy.copy(batch), **kwargs), inputs)
 
-    def floating_point_ops(self, inputs: Any) -> int:
+    def floating_point_ops(self, inputs: Any) -> Any:
         """Leave out a filler, which repeats another worker's batch."""
-        return super().floating_point_ops(inputs) if self._lockstep.batch.examples else 0
+        if not self._lockstep.batch.examples:
+            return 0
+        inherited, name = super().floating_point_ops, getattr(self.model, "main_input_name", "input_ids")
+        main = inputs.get(name) if isinstance(inputs, Mapping) else None
+        is_trainers = getattr(inherited, "__func__", None) is transformers.Trainer.floating_point_ops
+        if not (is_trainers and self.worker.job.is_pooled and isinstance(main, Tensor) and main.numel()):
+            return inherited(inputs)
+        # Trainer counts the model's parameters in each call, and every machine would do that for all passes.
+        if self._ops_per_element is None:
+            self._ops_per_element = inherited(inputs) // main.numel()
+        return self._ops_per_element * main.numel()
 
     def _weigh(self, loss: Tensor) -> float:
         tokens = self._window_tokens if ObservedCount.was_used else None

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 import torch
 from torch import Tensor
+
+_hook_tables = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class ScriptHook:
@@ -48,7 +52,9 @@ def postponed_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
 
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:
-    return any(_own(each._backward_hooks) or _own(each._post_accumulate_grad_hooks) for each in parameters)
+    """Every pass asks this, so it avoids a Python call for each parameter."""
+    tables = filter(None, chain.from_iterable(map(_hook_tables, parameters)))
+    return ScriptHook in map(type, chain.from_iterable(each.values() for each in tables))
 
 
 def _own(table: dict[int, Any] | None) -> list[ScriptHook]:
