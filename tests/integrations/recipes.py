@@ -125,7 +125,7 @@ class AfterStep(TrainerCallback):
 
 
 def fine_tune(recipe: Recipe, base: Path, out: Path, worker: Any = None, after_step: Any = lambda: None) -> Any:
-    """Train, save the adapter in `out`, and return the model and its losses."""
+    """Train, save the adapter in `out`, and return the model, and its losses with Trainer's count of operations."""
     model = load_base(base, recipe)
     options = {"use_reentrant": recipe.checkpointing == "reentrant"}
     if recipe.prepares_for_kbit:
@@ -150,8 +150,8 @@ def fine_tune(recipe: Recipe, base: Path, out: Path, worker: Any = None, after_s
     trainer.train()
     trainer.evaluate()
     trainer.save_model()
-    history = trainer.state.log_history
-    return trainer.model, [entry[name] for entry in history for name in ("loss", "eval_loss") if name in entry]
+    history, names = trainer.state.log_history, ("loss", "eval_loss", "total_flos")
+    return trainer.model, [entry[name] for entry in history for name in names if name in entry]
 
 
 def plain_loop(recipe: Recipe, model: Any, data: Any, out: Path, worker: Any, after_step: Any) -> Any:

@@ -54,6 +54,7 @@ class Binding:
     """Connects the script's parameter object, `shard.handle`, to the shard that the model trains.
 
     Attributes:
+        script_class: The class that the script's object has while it is open.
         has_gradient: Whether the parameter's pipeline stage has a gradient, or None if the ranks have yet to ask it.
         is_open: Whether the script's object is an ordinary parameter for now, with a gathered copy.
         is_gradient_edited: Is set whenever the script writes to this rank's part of the gradient.
@@ -67,7 +68,7 @@ class Binding:
         self._gradient: Callable[[], WholeGradient | None] = lambda: None
         self._assigned: dict[str, tuple[Tensor, int]] = {}
         """The version counter of the plain tensors that are `.data` and `.grad` now, as far as the script knows."""
-        handle, self._class = shard.handle, type(shard.handle)
+        handle, self.script_class = shard.handle, type(shard.handle)
         vars(shard.parameter).update(vars(handle) | vars(shard.parameter))
         after_accumulation = handle._post_accumulate_grad_hooks or {}
         for hook in (handle._backward_hooks or {}).values():
@@ -88,7 +89,7 @@ class Binding:
         with torch.inference_mode(False):
             blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype, device="cpu")
             PLAIN_DATA.__set__(handle, blank.to(shard.mesh.device).expand(shard.shape))
-        stand_in = _QUANTIZED.get(self._class.__name__, WholeParameter)
+        stand_in = _QUANTIZED.get(self.script_class.__name__, WholeParameter)
         vars(handle)["binding"], handle.__class__, self.is_open = self, stand_in, False
 
     def open(self) -> None:
@@ -99,7 +100,7 @@ class Binding:
     def open_with(self, values: Tensor, whole_gradient: Tensor | None) -> None:
         """Make the script's object an ordinary parameter that uses the memory of these tensors."""
         handle = self.shard.handle
-        handle.__class__, self.is_open = self._class, True
+        handle.__class__, self.is_open = self.script_class, True
         del vars(handle)["binding"]
         PLAIN_DATA.__set__(handle, values)
         handle.requires_grad, handle.grad = self.shard.parameter.requires_grad, whole_gradient
@@ -118,7 +119,7 @@ class Binding:
     def take_requantized(self, other: Tensor) -> bool:
         """Take the values and scales of a quantized weight's successor, such as a merged one. Return whether it is."""
         handle: Any = self.shard.handle
-        if not isinstance(handle, Params4bit | Int8Params) or type(other) is not self._class or is_using_shards():
+        if not isinstance(handle, _QuantizedParameter) or type(other) is not self.script_class or is_using_shards():
             return False
         self.assign(other.data)
         for key, value in vars(other).items():  # `CB` is a second reference to the values.
@@ -396,11 +397,23 @@ class WholeParameter(nn.Parameter):
         return self.__deepcopy__({}).__reduce_ex__(protocol)
 
 
-class Params4bit(WholeParameter):
+class _QuantizedParameter(WholeParameter):
+    """Passes for bitsandbytes' class in `isinstance`, by which Transformers counts two weights in a byte."""
+
+    @property
+    def __class__(self) -> type:
+        return self.binding.script_class
+
+    @__class__.setter
+    def __class__(self, value: type) -> None:
+        vars(object)["__class__"].__set__(self, value)
+
+
+class Params4bit(_QuantizedParameter):
     """Stands in for bitsandbytes' class. PEFT goes by this name, and would otherwise take packed bytes for weights."""
 
 
-class Int8Params(WholeParameter):
+class Int8Params(_QuantizedParameter):
     """The same for 8-bit weights."""
 
 
