@@ -9,7 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from statistics import fmean, median
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -88,6 +88,44 @@ def with_links(profile: Profile, links: Sequence[tuple[float, float]]) -> Profil
     return replace(profile, machines=[replace(each, latency_s=s, bits_per_s=bits) for each, (s, bits) in pairs])
 
 
+class Trial(NamedTuple):
+    """One machine's measurement.
+
+    Attributes:
+        profile: It has only this machine.
+        device: Its device type.
+        first_pass_s: The time of its first pass, which includes warming up.
+        is_warm: Whether it has had the time for a further pass.
+    """
+
+    profile: Profile
+    device: str
+    first_pass_s: float
+    is_warm: bool
+
+
+def combined(trials: Sequence[Trial]) -> Profile:
+    """Return the profile of all machines."""
+    ranks, rows = [each.profile for each in trials], trials[0].profile.rows
+    # The fastest machine has timed the largest pass, in which fixed costs distort the layers' shares the least.
+    fastest = min(ranks, key=lambda each: each.machines[0].pass_s(rows))
+    best, machines = trials[ranks.index(fastest)], [each.machines[0] for each in ranks]
+    is_alike = [each.device == best.device for each in trials]
+    for rank, trial in enumerate(trials):
+        if is_alike[rank] and trial.is_warm:
+            machines[rank] = machines[rank].extended(fastest.machines[0])
+        elif is_alike[rank]:  # Its first pass can be compared only with another first pass.
+            warm = fastest.machines[0].scaled(trial.first_pass_s / (best.first_pass_s or 1))
+            machines[rank] = replace(machines[rank], passes_s=warm.passes_s)
+    times_s = [each.pass_s(rows) for each in machines]
+    limit_s = NOISE * min(each for rank, each in enumerate(times_s) if is_alike[rank])
+    equal = [rank for rank, each in enumerate(times_s) if is_alike[rank] and each <= limit_s]
+    for rank in equal:
+        machines[rank] = machines[rank].scaled(fmean(times_s[each] for each in equal) / (times_s[rank] or 1))
+    layers = _mean_shares(fastest, [ranks[rank] for rank in equal])
+    return replace(fastest, machines=machines, layers=layers[:-1], outer=layers[-1])
+
+
 def _mean_shares(fastest: Profile, equals: Sequence[Profile]) -> list[Layer]:
     """Return the layers and the outer code of `fastest`, with their mean shares of a pass on these machines."""
     alike = [[*each.layers, each.outer] for each in (*equals, fastest) if len(each.layers) == len(fastest.layers)]
@@ -133,28 +171,14 @@ class Profiler:
         links, rows = measure_links(self._mesh), count_rows(work.batch)
         with undone(self._placement.model, work.function):
             own = self._measure_here(work, rows)
-        ranks: list[Profile] = self._mesh.all_gather("the machines' speeds", own, Profile)
-        # The fastest machine has timed the largest pass, in which fixed costs distort the layers' shares the least.
-        fastest = min(ranks, key=lambda each: each.machines[0].pass_s(rows))
-        kinds = self._mesh.all_gather("the machines' devices", self._mesh.device.type)
-        machines = [
-            each.machines[0].extended(fastest.machines[0]) if kind == kinds[ranks.index(fastest)] else each.machines[0]
-            for each, kind in zip(ranks, kinds, strict=True)
-        ]
-        kind, fastest_s = kinds[ranks.index(fastest)], fastest.machines[0].pass_s(rows)
-        times_s = [each.pass_s(rows) for each in machines]
-        equal = [rank for rank, each in enumerate(times_s) if kinds[rank] == kind and each <= NOISE * fastest_s]
-        for rank in equal:
-            machines[rank] = machines[rank].scaled(fmean(times_s[each] for each in equal) / (times_s[rank] or 1))
-        layers = _mean_shares(fastest, [ranks[rank] for rank in equal])
-        return with_links(replace(fastest, machines=machines, layers=layers[:-1], outer=layers[-1]), links)
+        return with_links(combined(self._mesh.all_gather("the machines' speeds", own, Trial)), links)
 
-    def _measure_here(self, work: Workload, rows: int) -> Profile:
+    def _measure_here(self, work: Workload, rows: int) -> Trial:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()
         smallest = min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size)))
         first = self._first_pass(work, smallest, rows)
         norms, latest, smallest = comparison.weight_norms(model), first, first.rows
-        profile = self._profile(work, rows, first, first)
+        profile, first_pass_s = self._profile(work, rows, first, first), first.total_s
         held_bytes, row_bytes = profile.total("held_bytes"), profile.total("kept_bytes")
         if keeps_memory := 2 * (held_bytes + rows * row_bytes) < limit:
             self._mesh.on_ample_memory()
@@ -180,7 +204,7 @@ class Profiler:
             points.append((size, latest.total_s))
         profile = self._profile(work, rows, first, latest)
         profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
-        return profile
+        return Trial(profile, self._mesh.device.type, first_pass_s, bool(points))
 
     def _check_weights(self, work: Workload, first: _Pass, norms: dict[str, float]) -> None:
         """Raise ModelError if every pass changes a weight further, and not only one that finds a flag unset."""
