@@ -47,6 +47,10 @@ class LibraryLoop:
         """Return a small value of each process of this worker."""
         return [value]
 
+    def from_leader(self, value: Any) -> Any:
+        """Return the small value of this worker's first process, which does not wait for the others."""
+        return value
+
     def begin_batch(self, epoch: int, share: float | None) -> None:
         """Report for the display that the next micro-batch completes a `share` of an epoch, if that has a length."""
 
@@ -92,6 +96,9 @@ class RunLoop(LibraryLoop):
 
     def from_all_ranks(self, value: Any) -> list[Any]:
         return self._in_flight.pool("a value of each rank", value)
+
+    def from_leader(self, value: Any) -> Any:
+        return self._in_flight.from_leader(value)
 
     def begin_batch(self, epoch: int, share: float | None) -> None:
         self._progress.on_batch(epoch, share)

@@ -57,7 +57,8 @@ class LossHistory:
 
     def recent_mean(self) -> float:
         """Return the mean loss of all workers over the steps since the last call."""
-        by_worker, self._unlogged = self._lockstep.gather("logging", self._unlogged), []
+        lockstep, own, self._unlogged = self._lockstep, self._unlogged, []
+        by_worker = {0: lockstep.loop.from_leader(own)} if lockstep.world == 1 else lockstep.gather("logging", own)
         totals = torch.tensor(list(by_worker.values()), dtype=torch.float64, device="cpu").sum(0).tolist()
         means = [loss / weight for loss, weight in totals if weight]
         self._means += means

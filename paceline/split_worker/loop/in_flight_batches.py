@@ -120,6 +120,9 @@ class SplitInFlightBatches(InFlightBatches):
         )
         self._logged = []
 
+    def from_leader(self, value: Any) -> Any:
+        return self._mesh.broadcast(value, name="the leader's value")
+
     def pool(self, place: str, extra: Any = None) -> list[Any]:
         """Share the observations, and return each rank's `extra`. Raises ScriptError if a rank is at another place."""
         self._mesh.backlog.settle()

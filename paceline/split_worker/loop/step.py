@@ -125,6 +125,11 @@ class SplitStepper(Stepper):
         spans, mesh = pipeline.take_spans(), self.split.mesh
         if self.count.bit_count() > 1 and self.count % SAMPLE_EVERY:
             return
+        if self.split.adaptive is not None and self.split.adaptive.way.kind != "pipeline":
+            if self._has_timeline:
+                self._context.log.write("pipeline", step=self.count, spans=[], stages=[])
+            self._has_timeline = False
+            return
         mesh.barrier("the pipeline's timeline")
         own = RankSpans(socket.gethostname(), time.time(), spans if 0 in mesh.ranks("pipeline") else [])
         if names := pipeline.local_block_names:

@@ -142,6 +142,10 @@ class InFlightBatches:
             batch.grant = None
         return (*self.pop_skipped_grants(), *grants)
 
+    def from_leader(self, value: Any) -> Any:
+        """Return the value of the worker's first rank."""
+        return value
+
     def pool(self, place: str, extra: Any = None) -> list[Any]:
         """Let the ranks of a split worker share what they have observed. Return each rank's `extra`."""
         return [extra]
