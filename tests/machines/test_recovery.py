@@ -43,7 +43,7 @@ def test_a_killed_machine_resumes_from_its_own_disk(tmp_path, uninterrupted, ran
         machines[disk] = pool.join(disk, is_far=disk == "far" or rank == 0)
         assert_weights(pool.serving.wait().weights(), uninterrupted)
         assert [process.wait(60) for process in machines.values()] == [0, 0]
-        assert restarts(pool) == ["from checkpoint 2 at update 6, repeating 1 updates"]
+        assert restarts(pool) == ["from checkpoint 2 at update 6, repeating 1 update"]
         assert not list(tmp_path.glob("*/runs/.stages/*"))
 
 

@@ -176,9 +176,7 @@ def test_stop_names_the_problem(tmp_path, monkeypatch, capsys):
     assert "runs/absent is not the folder" in said
 
 
-@pytest.mark.parametrize(
-    ("lacks", "reason"), [("loader", "save_every without"), ("shard", "worker 0 has its own data")]
-)
+@pytest.mark.parametrize(("lacks", "reason"), [("loader", "without a loader"), ("shard", "worker 0 has its own data")])
 def test_a_script_without_default_checkpoints_trains_and_keeps_its_weights_at_sigterm(machines, lacks, reason):
     server, worker = machines.serve("--workers", 1, f"--args.{lacks}", "false"), machines.join("worker")
     machines.wait_until_training()

@@ -152,7 +152,7 @@ def test_unserializable_state_raises_early(tmp_path: Path) -> None:
         model = nn.Linear(1, 1)
         worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
 
-    with pytest.raises(DataError, match="save_every without a loader"):
+    with pytest.raises(DataError, match="without a loader, a checkpoint could not"):
         launch_threads(alone, workers=1, save_every="10 s", runs=tmp_path)
 
     def odd(worker: Any) -> None:

@@ -102,7 +102,7 @@ def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list
     fastest = min(range(len(alone)), key=lambda rank: alone[rank].step_s)
     if fastest and alone[fastest].load <= 1 and HINT_GAIN * alone[fastest].step_s < chosen.step_s:
         found.append(
-            f"machine {machines[fastest]} would take {Seconds(alone[fastest].step_s)} for a step by itself: "
-            "run `paceline train --workers 1` there"
+            f"machine {machines[fastest]} would take {Seconds(alone[fastest].step_s)} for a step if it did not "
+            "have to wait for machine 0: run `paceline train --workers 1` there"
         )
     return found

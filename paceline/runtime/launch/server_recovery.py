@@ -47,10 +47,10 @@ class ServerRecovery:
         except JobError:  # nothing is saved yet
             _clear_events(self._folder)
             self.checkpoint = ""
-            return f"from the beginning: there is no checkpoint yet, so {known} updates are lost"
+            return f"from the beginning: there is no checkpoint, so {known} updates are lost"
         self.checkpoint = str(again.folder)
-        lost = max(0, known - sum(again.manifest.versions))
-        return f"from checkpoint {number} at update {sum(again.manifest.versions)}, repeating {lost} updates"
+        lost = max(0, known - (saved := sum(again.manifest.versions)))
+        return f"from checkpoint {number} at update {saved}, repeating {lost} update{'s' * (lost != 1)}"
 
 
 def _updates(folder: Path) -> int:

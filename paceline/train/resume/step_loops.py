@@ -61,7 +61,7 @@ class StepLoops:
         """Raise DataError if nothing would take the snapshots that checkpoints need."""
         if self.loader is None and not self._was_used:
             raise DataError(
-                "save_every without a loader: a checkpoint could not record the position of the loop",
+                "without a loader, a checkpoint could not record the position of the loop",
                 "pass the loader to prepare(), or loop with `for step in worker.steps(1000)`",
             )
 
