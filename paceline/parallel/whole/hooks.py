@@ -52,7 +52,7 @@ def postponed_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
 
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:
-    """Every pass asks this, so it avoids a Python call for each parameter."""
+    """Return whether the script has a gradient hook on a parameter. Every pass asks, so the loops run in C."""
     tables = filter(None, chain.from_iterable(map(_hook_tables, parameters)))
     return ScriptHook in map(type, chain.from_iterable(each.values() for each in tables))
 
