@@ -12,6 +12,7 @@ from torch import Tensor
 
 from paceline.errors import ModelError
 from paceline.parallel.divided import passes
+from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.divided.division import Division, find_division
 from paceline.parallel.divided.path_guard import PathGuard
 from paceline.parallel.sharing import micro_batches, randomness
@@ -49,9 +50,10 @@ class DividedBatch(WayRunner):
             self._divisions[kind] = None
             self.find_division(work, caller)
 
-    def find_division(self, work: Workload, caller: object) -> None:
-        """Raise ModelError unless this kind of call can be divided."""
+    def find_division(self, work: Workload, caller: object) -> DivisionCost:
+        """Return the same cost on all ranks. Raises ModelError unless this kind of call can be divided."""
         self._divisions[self._shared.kind(work, caller)] = self._try_division(work, caller)
+        return DivisionCost()
 
     def forward(self, call: Call) -> Any:
         shared, work = self._shared, call.work
