@@ -21,6 +21,7 @@ QUOTIENTS = {torch.div, Tensor.div, Tensor.div_, Tensor.__truediv__}
 PRODUCTS = {torch.mul, Tensor.mul, Tensor.mul_, Tensor.__mul__, Tensor.__rmul__}
 SIGNS = {torch.add: 1, Tensor.add: 1, Tensor.add_: 1, torch.sub: -1, Tensor.sub: -1, Tensor.sub_: -1}
 CASTS = {Tensor.to, Tensor.float, Tensor.clone, Tensor.mean, torch.mean}
+CONDITIONS = {Tensor.__bool__, Tensor.item, Tensor.is_nonzero, Tensor.equal, torch.equal, torch.allclose}
 
 
 class Term(NamedTuple):
@@ -36,6 +37,7 @@ class PassObserver(TorchFunctionMode):
 
     Attributes:
         calls: How often the pass has called each function.
+        reads: The values of the conditions that it has tested, and the lengths to which it has unpacked sequences.
 
     >>> with PassObserver() as observer:
     ...     loss = functional.cross_entropy(torch.zeros(3, 2), torch.tensor([0, -100, 1])) / 2 - torch.ones(5).mean()
@@ -46,6 +48,7 @@ class PassObserver(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self.calls: Counter[object] = Counter()
+        self.reads: list[int] = []
         self._known: dict[int, tuple[Tensor, int, list[Term]]] = {}
         """By id, each sum of means, its version and its terms. Keeping the tensor keeps its id unique."""
         self._sums: dict[int, tuple[Tensor, Tensor]] = {}
@@ -64,6 +67,10 @@ class PassObserver(TorchFunctionMode):
         self.calls[getattr(func, "__self__", func)] += 1  # A property's getter is a new object each time.
         operands = [self.terms(each) for each in args[:2]] if self._known else [[], []]
         result = func(*args, **(kwargs := kwargs or {}))
+        if func in CONDITIONS and isinstance(result, bool):
+            self.reads.append(result)
+        elif func is torch._pad_packed_sequence:
+            self.reads.append(result[0].numel() // len(result[1]))
         if type(result) is not Tensor or result.ndim or not args:
             return result
         if any(operands):

@@ -326,7 +326,9 @@ def test_each_pass_is_computed_once_and_its_logits_stay_where_they_are(one_pass)
 
 
 @pytest.mark.parametrize("way", ["turns", "shares"])
-def test_gradients_are_sent_once_in_a_step_and_during_the_last_backward_pass(way):
+def test_gradients_are_sent_once_in_a_step_and_during_the_last_backward_pass(way, monkeypatch):
+    monkeypatch.setattr("paceline.parallel.divided.bodies.CHEAP_BYTES", 0)  # The model stays one body.
+
     def run(mesh, split):
         split, sent = split(model := Model().double()), []
         for _ in range(3):

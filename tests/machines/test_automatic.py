@@ -156,8 +156,8 @@ def train_changing(worker=None):
     return model
 
 
-def test_a_model_that_starts_to_mix_examples_is_no_longer_divided(tmp_path):
+def test_a_model_that_starts_to_mix_examples_keeps_its_body_divided(tmp_path):
     run = paceline.launch(train_changing, machines=2, threads=1, runs=tmp_path, progress=False)
     assert_weights(run.weights(), train_changing().state_dict(), 1e-12)
     ways = [(event["step"], event["flags"]) for event in arrangements(run.folder) if "choosing_s" in event]
-    assert ways == [(0, "--machines 2 --shares 5,3"), (4, "--workers 1")]
+    assert ways == [(0, "--machines 2 --shares 5,3")]

@@ -73,6 +73,12 @@ def test_rows_sums_and_constants():
     assert rules(outputs) == [0, 1, 0, "sum", "same", "same"]
 
 
+def test_a_squeezed_output_needs_two_rows_in_each_part():
+    work = Workload(lambda x: MODEL(x)[:, 0, 0].squeeze(), X)
+    division = find_division(MODEL, work, LinkMesh(Parallel(), 0, None, torch.device("cpu")))
+    assert (division.rules, division.min_rows) == ([0], 2)
+
+
 kept = []
 
 
@@ -87,7 +93,6 @@ kept = []
         ),
         (lambda logits, y: F.cross_entropy(logits.mT, y) * logits.mean(), "no sum of means"),
         (lambda logits, y: logits.max(), "no sum of means"),
-        (lambda logits, y: logits[:, 0, 0].squeeze(), "squeeze"),
         (lambda logits, y: logits[torch.randperm(len(y))], "permutation"),
         (lambda logits, y: logits * torch.rand(()), "depends on the other examples"),
         (lambda logits, y: logits.flip(0) if torch.rand(()) < 0.05 else logits, "depends on the other examples"),

@@ -80,14 +80,6 @@ REFUSALS = [
         FREEZE_OBSERVERS,
         in_pairs="ObserveLater CalibrateAfterTraining",
     ),
-    Refusal("ObserveActivations", DIVIDED, ModelError, "updates the buffer", "Leave `shares` out."),
-    Refusal(
-        "FrozenObservers ObserveWeights ObserveLater CalibrateAfterTraining",
-        DIVIDED,
-        ModelError,
-        "a hook or an attribute",
-        "Leave `shares` out.",
-    ),
     Refusal(
         "RateFromGatheredLoss",
         "federation",
@@ -121,21 +113,21 @@ REFUSALS = [
     Refusal("RoundInForward", FSDP, ModelError, "the forward pass changes", "Compute with a rounded copy."),
     Refusal(
         "ShrinkInForward",
-        f"{FSDP} {PIPELINES} {CHOSEN} {DIVIDED}",
+        f"{FSDP} {PIPELINES} {CHOSEN}",
         ModelError,
         "forward pass changes",
         "Change it in the loop.",
     ),
     Refusal(
         "RoundInForward",
-        f"{PIPELINES} {CHOSEN} {DIVIDED}",
+        f"{PIPELINES} {CHOSEN}",
         ModelError,
         "forward() stores a tensor",
         "Compute with a rounded copy.",
     ),
     Refusal(
         "TwoBackwardPasses",
-        f"{PIPELINES} {CHOSEN} {DIVIDED}",
+        f"{PIPELINES} {CHOSEN}",
         ScriptError,
         "backward twice",
         "Add the losses, and call `backward` once.",
@@ -155,8 +147,6 @@ REFUSALS = [
     Refusal(
         "ClipThenDrop", WORKERS, ScriptError, "after clipping", AVERAGE_FIRST, warns=True, in_pairs="ClipNorm ClipValue"
     ),
-    Refusal("FeatureFromHook", DIVIDED, ModelError, "a hook or an attribute", "Leave `shares` out."),
-    Refusal("SumInBuffer", DIVIDED, ModelError, "updates the buffer", "Leave `shares` out."),
     Refusal("SumInBuffer", PIPELINES, ModelError, "updates the buffer", "Set `micro_batches = 1`."),
     Refusal(
         "SumInBuffer",

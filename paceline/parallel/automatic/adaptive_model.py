@@ -22,7 +22,6 @@ from paceline.parallel.automatic.measurement import Profiler
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
 from paceline.parallel.divided.divided_batch import DividedBatch
-from paceline.parallel.divided.path_guard import PathChanged
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
@@ -293,7 +292,8 @@ class AdaptiveModel(WayRunner):
 
     def _read_marks(self) -> tuple[float, ...]:
         gradients, deliveries = self._shared.gradients, self._shared.deliveries
-        times_s = time.perf_counter(), gradients.model_s, self._mesh.waited_s
+        audit_s = self._divided.bodies.trial_s
+        times_s = time.perf_counter() - audit_s, gradients.model_s, self._mesh.waited_s - audit_s
         return *times_s, self._passes, deliveries.fetched_bytes, gradients.sums, deliveries.waits
 
     def take_times(self) -> StepTimes | None:
@@ -318,22 +318,14 @@ class AdaptiveModel(WayRunner):
     def forward(self, call: Call) -> Any:
         if call.is_training and not call.has_cache:
             self._before_pass(call.work, call.module)
-        try:
-            result = self._runner.forward(call)
-        except PathChanged:
-            self._passes -= call.is_training
-            return self.forward(Call(call.module, call.forward, *call.arguments))
+        result = self._runner.forward(call)
         if self._is_watched and call.is_training and isinstance(result, Resumable):
             return result._replace(steps=self._watched(result.steps))
         return result
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)
-        try:
-            return self._runner.run_loss(work, caller, scale)
-        except PathChanged:
-            self._passes -= 1
-            return self.run_loss(work, caller, scale)
+        return self._runner.run_loss(work, caller, scale)
 
     def library_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
         """Return `function(batch)`, which is a scalar, and which only one machine needs to call.

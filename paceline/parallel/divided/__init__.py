@@ -1,8 +1,12 @@
 """Data parallelism that the script does not see: each machine computes some rows of every call of the model.
 
-1. `divided_batch.py` handles the script's calls, and remembers which kinds of them can be divided.
-2. `division.py` finds out from trial passes how a call's outputs for some rows combine into those for all.
-3. `../pass_observer.py` tells it what a mean loss has counted.
-4. `passes.py` runs the forward and backward passes.
-5. `path_guard.py` repeats the trial when a later pass runs other code.
+A *body* is a module whose call is divided in one piece. It is the whole model, if that treats each row alone. Otherwise
+every machine runs the model's own code on the whole batch, and the larger modules that it calls are tried as bodies.
+
+1. `divided_batch.py` handles the script's calls, and `submodules.py` brings it those inside the model.
+2. `division.py` finds out from trial passes whether a call is a body. `mixing.py` follows the rows through its code,
+   and `../pass_observer.py` tells what a mean loss has counted.
+3. `passes.py` runs a body's forward and backward passes, and `rows.py` joins their results only where that is needed.
+4. `audits.py` decides when to repeat the trial on a real batch.
+5. `cost.py` describes the result to the machines' choice.
 """

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
+from collections.abc import Iterator
+
 from msgspec import Struct
+
+from paceline.parallel.link_mesh import LinkMesh
 
 
 class DivisionCost(Struct, frozen=True):
@@ -21,3 +27,37 @@ class DivisionCost(Struct, frozen=True):
     joins: int = 0
     norm_exchanges: int = 0
     reason: str = ""
+
+
+class Tally:
+    """Adds up the cost of one of the script's calls.
+
+    Attributes:
+        is_open: Whether the model's own code is running on the whole batch.
+        bodies: The calls that were divided.
+    """
+
+    def __init__(self, mesh: LinkMesh) -> None:
+        self.is_open, self.reason = False, ""
+        self.bodies = self.joins = self.norm_exchanges = 0
+        self.joined_bytes = self.body_s = 0.0
+        self._mesh = mesh
+        self._began_s = self._busy_s()
+
+    def _busy_s(self) -> float:
+        return time.perf_counter() - self._mesh.waited_s
+
+    @contextlib.contextmanager
+    def in_body(self) -> Iterator[None]:
+        began_s = self._busy_s()
+        yield
+        self.body_s += self._busy_s() - began_s
+
+    def add_join(self, nbytes: float) -> None:
+        self.joins, self.joined_bytes = self.joins + 1, self.joined_bytes + nbytes
+
+    def cost(self) -> DivisionCost:
+        """Return the cost of a call that has just ended, in which all machines have had equal shares."""
+        whole_s = max(0.0, self._busy_s() - self._began_s - self.body_s)
+        share = whole_s / (whole_s + self._mesh.size * self.body_s)
+        return DivisionCost(share, self.joined_bytes, self.joins + self.bodies - 1, self.norm_exchanges, self.reason)

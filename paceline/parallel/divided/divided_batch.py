@@ -4,29 +4,37 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Hashable, Iterator, Sequence
-from typing import Any
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from typing import Any, TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from paceline.errors import ModelError
-from paceline.parallel.divided import passes
-from paceline.parallel.divided.cost import DivisionCost
-from paceline.parallel.divided.division import Division, find_division
-from paceline.parallel.divided.path_guard import PathGuard
-from paceline.parallel.sharing import micro_batches, randomness
+from paceline.errors import ModelError, PacelineError
+from paceline.log import notice
+from paceline.model import trees
+from paceline.parallel.divided import passes, rows, submodules
+from paceline.parallel.divided.bodies import Bodies, Body, Site
+from paceline.parallel.divided.cost import DivisionCost, Tally
+from paceline.parallel.divided.division import UNDIVIDED
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.model_state import ModelState
+from paceline.parallel.sharing import huggingface, micro_batches, randomness
 from paceline.parallel.sharing.deliveries import NOTICE_BYTES
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
+from paceline.parallel.trials import trial_pass, undone
+
+Pass = TypeVar("Pass", bound=passes.DividedPass)
 
 
 class DividedBatch(WayRunner):
-    """A call that cannot be divided is computed whole on every machine. Its methods may raise `PathChanged`.
+    """Whatever cannot be divided is computed whole on every machine.
 
     Args:
         seed: The job's seed.
-        is_required: Whether a training pass that cannot be divided is an error, because the job has asked for this way.
+        is_required: Whether the job has asked for this way. It then warns about a training pass that it cannot divide.
 
     Attributes:
         shares: The proportions of the machines' rows. Without any, every machine computes all.
@@ -34,115 +42,209 @@ class DividedBatch(WayRunner):
     """
 
     def __init__(self, shared: SharedModel, seed: int, is_required: bool) -> None:
+        assert isinstance(shared.mesh, LinkMesh)
         self.shares: Sequence[float] = ()
         self.micro_batches = 1
+        self.bodies = Bodies(shared)
         self._shared, self._mesh, self._seed, self._is_required = shared, shared.mesh, seed, is_required
-        self._divisions: dict[Hashable, tuple[Division, PathGuard] | None] = {}
-        """By kind of call. None computes it whole on every machine."""
-        self._failures: dict[Hashable, ModelError] = {}
-        self._drawn: set[str] = set()
-        """The random tensors that the model has built in a pass which every machine has computed whole."""
-        self._evaluation: tuple[Hashable, float] | None = None
-        """The kind of the latest call if it was divided without gradients, and the bytes fetched before it."""
+        self._checked: dict[Hashable, int] = {}
+        """By kind of call, the number of failed audits before its cost was found."""
+        self._is_in_body = self._is_survey = False
+        self._evaluation: tuple[Body, float, float, float] | None = None
+        """The latest call if it was divided without gradients, its time, and the bytes and seconds of earlier reads."""
+        self._backward_passes, self._expected, self._sums = Counter[nn.Module](), Counter[nn.Module](), 0
 
-    def check(self, work: Workload, caller: object) -> None:
-        if self._has_enough_rows(work) and (kind := self._shared.kind(work, caller)) not in self._divisions:
-            self._divisions[kind] = None
-            self.find_division(work, caller)
+    # For the machines' choice -----------------------------------------------------------------------------------------
+
+    def check(self, work: Workload, caller: object) -> DivisionCost | None:
+        """Return the cost if a failed audit has changed it."""
+        site, failures = self._site(work, caller), self.bodies.failures
+        if not self._can_divide(site) or (known := self._checked.get(site.kind)) == failures:
+            return None
+        cost = self.find_division(work, caller)
+        return None if known is None else cost
 
     def find_division(self, work: Workload, caller: object) -> DivisionCost:
-        """Return the same cost on all ranks. Raises ModelError unless this kind of call can be divided."""
-        self._divisions[self._shared.kind(work, caller)] = self._try_division(work, caller)
-        return DivisionCost()
+        """Return the same cost on all ranks. Raises ModelError if no part of this kind of call can be divided."""
+        site = self._site(work, caller)
+        self._checked[site.kind] = self.bodies.failures
+        if (body := self.bodies.find(site)).division is not None:
+            return DivisionCost(norm_exchanges=2 * body.division.norms)
+        if self._mesh.size == 1 or site.has_micro_batches or (cost := self._survey(site, body.reason)) is None:
+            raise ModelError(body.reason, UNDIVIDED)
+        return cost
+
+    def _survey(self, site: Site, reason: str) -> DivisionCost | None:
+        """Divide the submodules in a trial pass. Return None if there are none to divide."""
+        shares, self.shares, self._is_survey = self.shares, [1] * self._mesh.size, True
+        module, work, cost = site.module, site.work, None
+        try:
+            with (
+                self._shared.gradients.paused(),
+                undone(module, work.function),
+                trial_pass(module, self._mesh.device),
+                torch.set_grad_enabled(site.has_gradients),
+            ):
+                batch = trees.map_tensors(Tensor.clone, rows.for_trial(work.batch))
+                with self._dividing_inside(site, reason) as tally:
+                    work.function(batch)
+                cost = tally.cost() if tally.bodies else None
+        except PacelineError:
+            raise
+        except Exception:  # The script's own call will show it.
+            cost = None
+        finally:
+            self.shares, self._is_survey = shares, False
+        found: DivisionCost | None = self._mesh.broadcast(cost, name="a division's cost", kind=DivisionCost | None)
+        return found
+
+    # The script's calls -----------------------------------------------------------------------------------------------
 
     def forward(self, call: Call) -> Any:
-        shared, work = self._shared, call.work
-        if call.is_recomputation or call.fills_cache or (found := self._divide(work, call.module)) is None:
+        shared = self._shared
+        if not self.shares or call.is_recomputation or call.fills_cache or submodules.is_checkpointed():
             return shared.whole(call)
-        summed = functools.partial(self._plain_backward, work)
+        self._review_evaluation()
+        site, tally = self._site(Workload(call.work.function, call.arguments), call.module), Tally(self._mesh)
+        if not self._can_divide(site):
+            return shared.whole(call)
         with shared.gradients.timed(call.is_training), shared.interceptor.computing():
-            output = passes.run_forward(shared.model, work, *found, shared.deliveries, call.arguments, summed)
-        if call.is_training:
-            shared.open_passes.add(work)
-        else:
-            self._evaluation = shared.kind(work, call.module), shared.deliveries.fetched_bytes
-        return output
+            if (started := self._start(site, passes.ForwardPass, tally)) is not None:
+                if not call.is_training:
+                    reads = shared.deliveries.fetched_bytes, shared.deliveries.fetched_s
+                    self._evaluation = self.bodies.find(site), tally.body_s, *reads
+                return self._finish(started, site)
+            if (body := self.bodies.find(site)).is_whole:
+                return shared.whole(call)
+            with self._dividing_inside(site, body.reason):
+                return site.work.function(call.arguments)
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
-        shared, count = self._shared, self.micro_batches
-        if (found := self._divide(work, caller)) is None:
+        shared, site, count = self._shared, self._site(work, caller), self.micro_batches
+        if not (self.shares or count > 1) or not self._can_divide(site):
             return shared.whole_backward(work, scale)
-        summed = functools.partial(self._backward_pass, sends_early=count == 1)
         with shared.gradients.timed(), shared.interceptor.computing():
-            return passes.run_loss(shared.model, work, *found, shared.deliveries.channel, count, summed, scale)
+            if (started := self._start(site, passes.LossPass, Tally(self._mesh), count)) is not None:
+                return started.finish(functools.partial(self._backward_pass, shared.model, count == 1), scale)
+            if self.shares and not (body := self.bodies.find(site)).is_whole:
+                with self._dividing_inside(site, body.reason):
+                    loss: Tensor = work.function(work.batch)
+                torch.autograd.backward(scale(loss))
+                return loss.detach()
+        return shared.whole_backward(work, scale)
+
+    def _site(self, work: Workload, caller: object) -> Site:
+        module = self._shared.model if work.is_loss else caller
+        assert isinstance(module, nn.Module)
+        return Site(module, caller, work, has_micro_batches=work.is_loss and self.micro_batches > 1)
+
+    def _can_divide(self, site: Site) -> bool:
+        return micro_batches.count_rows(site.work.batch) >= max(2, self._mesh.size)
+
+    def _review_evaluation(self) -> None:
+        """Compute a call without gradients everywhere, if the script has read large outputs that were slow to send."""
+        if self._evaluation is None:
+            return
+        (body, body_s, earlier_bytes, earlier_s), self._evaluation = self._evaluation, None
+        deliveries = self._shared.deliveries
+        if deliveries.fetched_bytes - earlier_bytes > NOTICE_BYTES and not body.was_read:
+            is_slow = self._is_required or deliveries.fetched_s - earlier_s > body_s
+            body.was_read = True
+            body.is_read_slowly = self._mesh.broadcast(is_slow, name="the time of reading an output")
+
+    # The calls inside the model ---------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _plain_backward(self, work: Workload, inputs: list[Tensor]) -> Iterator[None]:
-        self._mesh.check_in("a backward pass")
-        with self._shared.interceptor.computing(), self._backward_pass(inputs, sends_early=True):
-            yield
-        self._shared.open_passes.discard(work)
+    def _dividing_inside(self, site: Site, reason: str) -> Iterator[Tally]:
+        """Surround code that every machine runs on the whole batch."""
+        shared, tally, large = self._shared, Tally(self._mesh), self.bodies.large_modules(site.module)
+        tally.is_open, tally.reason, joined = True, reason, shared.deliveries.joined
+
+        def on_call(module: nn.Module, forward: Callable[..., Any], arguments: Any) -> Any:
+            work = Workload(lambda batch: forward(*batch[0], **batch[1]), arguments)
+            if (
+                not self._is_in_body
+                and (module in large or any(map(rows.is_divided, trees.leaves(arguments))))
+                and not (submodules.is_checkpointed() or huggingface.find_caches(arguments))
+                and torch._C._current_graph_task_id() == -1
+                and self._can_divide(inner := Site(module, module, work, is_inner=True))
+                and (started := self._start(inner, passes.ForwardPass, tally)) is not None
+            ):
+                return self._finish(started, inner)
+            return work.function(arguments)
+
+        shared.gradients.drain()
+        try:
+            with (
+                shared.interceptor.computing(),
+                randomness.kept_in_step(self._mesh.device),
+                submodules.routed_to(on_call, site.module),
+            ):
+                yield tally
+        finally:
+            tally.is_open = False
+        tally.joins += shared.deliveries.joined[0] - joined[0]
+        tally.joined_bytes += shared.deliveries.joined[1] - joined[1]
+        if self._is_required and site.has_gradients and reason and not tally.bodies:
+            notice(f"every machine computes the whole batch, because {reason}; {UNDIVIDED}")
+
+    # Bodies -----------------------------------------------------------------------------------------------------------
+
+    def _start(self, site: Site, kind: type[Pass], tally: Tally, *options: int) -> Pass | None:
+        """Compute this machine's rows of a call, and audit that if it is due. Return None if the call is no body."""
+        shared, work, size = self._shared, site.work, micro_batches.count_rows(site.work.batch)
+        work.parts, self._is_in_body = passes.divide_rows(size, self.shares or [1]), True
+        # An audit must not need more memory than two micro-batches.
+        audited = [each for own in passes.micro_ranges(work.parts, *options or [1]) for each in own]
+        audited = audited[:2] if site.has_micro_batches else audited
+        try:
+            while (body := self.bodies.find(site)).admits(work, self._is_survey):
+                division, audits, was_due = body.division, body.audits, body.audits.is_due and not self._is_survey
+                assert division is not None
+                self._mesh.check_in(f"a pass over {size} rows")
+                if was_due and not self.bodies.audit(site, audited, is_scheduled=True):
+                    continue
+                shared.micro_batches_run += self._mesh.size * (not self._is_survey)
+                work.seed = randomness.draw_seed() if division.is_random else self._seed + shared.micro_batches_run
+                before = ModelState(site.module).copy_values()
+                started = kind(site.module, work, division, shared.deliveries, tally)
+                started.start(audits, *options)  # type: ignore[attr-defined]
+                is_new = not self._is_survey and not started.problem and audits.is_new(started.paths)
+                if started.problem or (is_new and not was_due):
+                    with before.replayed():
+                        holds = self.bodies.audit(site, audited, problem=started.problem)
+                    if not holds:
+                        before.restore()
+                        continue
+                if not self._is_survey:
+                    audits.on_pass(shared.steps() + 1, was_due or is_new)
+                tally.bodies += 1
+                return started
+        finally:
+            self._is_in_body = False
+        return None
+
+    def _finish(self, started: passes.ForwardPass, site: Site) -> Any:
+        shared, module, token = self._shared, site.module, Workload(site.work.function, None)
+
+        @contextlib.contextmanager
+        def summed(keeps_graph: bool) -> Iterator[None]:
+            self._mesh.check_in("a backward pass")
+            with shared.interceptor.computing(), self._backward_pass(module, True, []):
+                yield
+            shared.open_passes.difference_update([] if keeps_graph else [token])
+
+        if site.has_gradients and not self._is_survey:
+            shared.open_passes.add(token)
+        return started.finish(summed)
 
     @contextlib.contextmanager
-    def _backward_pass(self, inputs: list[Tensor], sends_early: bool) -> Iterator[None]:
+    def _backward_pass(self, module: nn.Module, sends_early: bool, inputs: list[Tensor]) -> Iterator[None]:
+        """A body sends its gradients as they arise, if this pass was its last one before the previous sum."""
         gradients = self._shared.gradients
-        with (
-            gradients.backward_pass(inputs, sends_early=sends_early) as has_further_passes,
-            gradients.computing(is_last=sends_early and not has_further_passes),
-        ):
+        if self._sums != gradients.sums:
+            self._expected, self._backward_passes, self._sums = self._backward_passes, Counter(), gradients.sums
+        self._backward_passes[module] += 1
+        is_last = self._backward_passes[module] == (self._expected[module] or 1)
+        with gradients.backward_pass(inputs, sends_early=sends_early), gradients.computing(sends_early and is_last):
             yield
-
-    def _has_enough_rows(self, work: Workload) -> bool:
-        return micro_batches.count_rows(work.batch) >= max(2, self._mesh.size)
-
-    def _try_division(self, work: Workload, caller: object, parts: Sequence[slice] = ()) -> tuple[Division, PathGuard]:
-        """Raises ModelError, also for a kind of call whose division has failed before."""
-        shared = self._shared
-        if (kind := shared.kind(work, caller)) in self._failures:
-            raise self._failures[kind]
-
-        def verify(work: Workload) -> bool:
-            try:  # Small parts expose a selection among examples, and the real ones a path that depends on the data.
-                found = self._try_division(work, caller)
-                found = self._try_division(work, caller, work.parts) if len(work.parts) > 1 else found
-            except ModelError as error:
-                self._failures[kind] = error
-                del self._divisions[kind]
-                return False
-            is_same = (found[0].batched, found[0].rules) == (division.batched, division.rules)
-            if not (holds := is_same and self._drawn.issuperset(found[0].drawn)):
-                self._divisions[kind] = found
-            division.is_random |= found[0].is_random
-            return holds
-
-        with shared.gradients.paused(), shared.interceptor.computing():
-            division = find_division(shared.model, work, self._mesh, parts)
-        return division, PathGuard(verify)
-
-    def _divide(self, work: Workload, caller: object) -> tuple[Division, PathGuard] | None:
-        """Set the workload's parts and seed, and return its division. Return None to compute it whole."""
-        shared, mesh, rows = self._shared, self._mesh, micro_batches.count_rows(work.batch)
-        evaluation, self._evaluation = self._evaluation, None
-        if evaluation is not None and shared.deliveries.fetched_bytes - evaluation[1] > NOTICE_BYTES:
-            self._divisions[evaluation[0]] = None  # The script reads its large outputs, so compute them everywhere.
-        is_accumulated = work.is_loss and self.micro_batches > 1
-        if not (self.shares or is_accumulated) or not self._has_enough_rows(work):
-            return None
-        mesh.check_in(f"a pass over {rows} rows")
-        if (kind := shared.kind(work, caller)) not in self._divisions:
-            try:
-                self._divisions[kind] = self._try_division(work, caller)
-            except ModelError:
-                if torch.is_grad_enabled() and self._is_required:
-                    raise
-                self._divisions[kind] = None
-        found = self._divisions[kind]
-        if found is None or not set(micro_batches.batched_leaves(work.batch)).issuperset(found[0].batched):
-            return None
-        if not self._drawn.issuperset(found[0].drawn):
-            self._drawn.update(found[0].drawn)
-            return None
-        work.parts = passes.divide_rows(rows, self.shares or [1])
-        shared.micro_batches_run += mesh.size
-        work.seed = randomness.draw_seed() if found[0].is_random else self._seed + shared.micro_batches_run
-        return found

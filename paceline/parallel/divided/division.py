@@ -6,15 +6,19 @@ import contextlib
 import gc
 import math
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from typing import Any, Literal, NamedTuple
 
 import torch
 from msgspec import Struct
 from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError
-from paceline.model import trees
+from paceline.model import batch_norm, trees
 from paceline.model.float32 import full_precision
+from paceline.parallel.divided import submodules
+from paceline.parallel.divided.mixing import Level, RowTracker
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, outputs
@@ -27,58 +31,95 @@ Rule = int | Literal["mean", "sum", "same"]
 
 UNDIVIDED = "leave `shares` out, so that the machines choose a way that keeps the result"
 
+SQUEEZED = "the shape of the model's output changes for a single example, as it does after squeeze()"
+
+MAX_REASON = 200
+
 WHOLE_DRAW, PART_DRAW = 0.999, 0.001
 """A number that is drawn once for a batch would be drawn once on each machine. Trials make that visible."""
 
 
+MAX_CHILDREN, MIN_CHILD_WEIGHTS, MAX_OWN_S = 4, 0.75, 0.005
+"""A module's work lies in a few submodules if they have this share of its weights, and its own code is not slow."""
+
+
 class Division(Struct):
-    """How to divide one way of calling the model.
+    """How to divide one way of calling a module.
 
     Attributes:
         batched: The leaves of the input that have one row for each example.
         rules: One for each leaf of the output.
-        drawn: The tensors that the pass would add to the model, with other random values on each machine.
+        drawn: The tensors that the pass would add to the module, with other random values on each machine.
+        norms: Its calls of batch norm.
+        min_rows: The smallest part that works.
+        join_bytes: For each row, the largest tensor that the module's own code uses.
+        has_large_children: Whether nearly all of its work lies in a few calls of submodules.
     """
 
     batched: list[int]
     rules: list[Rule]
     is_random: bool
     drawn: list[str]
+    norms: int = 0
+    min_rows: int = 1
+    join_bytes: float = 0.0
+    has_large_children: bool = False
 
 
 class _Trial(NamedTuple):
     leaves: list[Any]
     terms: list[list[Term]]
+    levels: list[Level]
     flow: Dataflow
+    tracker: RowTracker
 
 
-def find_division(model: nn.Module, work: Workload, mesh: RankMesh, parts: Sequence[slice] = ()) -> Division:
-    """Return a division that holds for these parts of the batch. All ranks raise ModelError if one finds none.
+def find_division(
+    model: nn.Module,
+    work: Workload,
+    mesh: RankMesh,
+    parts: Sequence[slice] = (),
+    known: Division | None = None,
+    is_inner: bool = False,
+    has_micro_batches: bool = False,
+) -> Division:
+    """Return a division that holds for these parts of the batch. All ranks raise ModelError if there is none.
 
     The default parts are small and unequal, so that a mean differs from a sum and from an unweighted mean. An input
     that has the batch's length by chance, such as a mask, is left whole.
+
+    Args:
+        parts: Those of an audit. Only the machine with the largest one, which is the fastest, computes it.
+        known: The division that is audited.
+        is_inner: Whether the model makes the call, and may thus rely on changes to its arguments.
+        has_micro_batches: Whether parts run one after another, which batch norm does not allow.
     """
-    problems: list[tuple[str, str]] = []
-    parts, found = parts or [slice(0, 1), slice(1, min(3, count_rows(work.batch)))], None
-    for each in batched_choices(work.batch):
+    rows, sizes = count_rows(work.batch), [each.stop - each.start for each in parts]
+    auditor = sizes.index(max(sizes)) if len(sizes) == mesh.size and not has_micro_batches else 0
+    trials, problems, found = _Trials(model, work, mesh.device, is_inner, has_micro_batches), [], None
+    choices = [known.batched] if known else batched_choices(work.batch)
+    attempts = [(each, parts or [slice(0, 1), slice(1, min(3, rows))]) for each in choices]
+    for batched, ranges in attempts if not parts or mesh.rank == auditor else ():
         try:
-            with _without_zero_weights(model), undone(model, work.function):
-                found = _verify(model, work, each, parts, mesh.device)
+            with _without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected():
+                found = trials.verify(batched, ranges, known)
             break
         except ModelError as error:
-            problems.append((error.what, UNDIVIDED))
+            problems.append(error.what)
+            if error.what == SQUEEZED and not parts and rows >= 4 and ranges[0].stop == 1:
+                attempts.append((batched, [slice(0, 2), slice(2, min(5, rows))]))
         except Exception as error:
-            problems.append(
-                (f"the model failed on a part of the batch with {type(error).__name__}: {error}", UNDIVIDED)
-            )
-    ranks = mesh.all_gather("dividing a batch", (found, problems), tuple[Division | None, list[tuple[str, str]]])
-    for division, problems in ranks:
+            found = known if isinstance(error, torch.OutOfMemoryError) else None
+            problems.append(f"the model failed on a part of the batch with {type(error).__name__}: {error}")
+    ranks = mesh.all_gather("dividing a batch", (found, problems), tuple[Division | None, list[str]])
+    divisions: list[Division] = []
+    for division, problems in ranks[auditor : auditor + 1] if parts else ranks:
         if division is None:
-            raise ModelError(*problems[0])
-        if division != ranks[0][0]:
-            raise ModelError("the model's outputs depend on the batch in another way on each machine", UNDIVIDED)
-    assert found is not None
-    return found
+            raise ModelError(problems[0].partition("\n")[0][:MAX_REASON], UNDIVIDED)
+        divisions.append(division)
+    if any((each.batched, each.rules) != (divisions[0].batched, divisions[0].rules) for each in divisions):
+        raise ModelError("the model's outputs depend on the batch in another way on each machine", UNDIVIDED)
+    return divisions[0]
 
 
 def state_problem(buffers: Sequence[str], floats: Sequence[str]) -> str:
@@ -102,80 +143,165 @@ def _without_zero_weights(model: nn.Module) -> Iterator[None]:
             parameter.data = data
 
 
-def _verify(
-    model: nn.Module, work: Workload, batched: list[int], ranges: Sequence[slice], device: torch.device
-) -> Division:
-    whole = _run(model, work, batched, slice(0, ranges[-1].stop), device)
-    norms = comparison.weight_norms(model)  # A first pass may clamp or round them, as the real one will.
-    parts = [_run(model, work, batched, rows, device) for rows in ranges]
-    comparison.check_weights(model, norms)
-    is_coarse = comparison.is_coarse(whole.flow, device)
-    tolerances = [
-        comparison.HALF_TOLERANCE if is_coarse else each
-        for each in (comparison.OUTPUT_TOLERANCE, comparison.LOSS_TOLERANCE)
-    ]
-    if not whole.flow.is_repeatable:
-        raise ModelError("the forward pass draws random integers or a permutation, which may mix examples")
-    if work.is_loss:
-        losses, weights = [float(part.leaves[0]) for part in parts], [work.weigh(batched, rows) for rows in ranges]
-        comparison.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
-        comparison.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
-        return Division(batched, [], whole.flow.is_random, whole.flow.drawn)
-    if any(len(part.leaves) != len(whole.leaves) for part in parts):
-        raise ModelError("the number of the model's outputs depends on the number of examples")
-    rules = [
-        _find_rule(leaf, [part.leaves[i] for part in parts], [part.terms[i] for part in parts], *tolerances)
-        for i, leaf in enumerate(whole.leaves)
-    ]
-    return Division(batched, rules, whole.flow.is_random, whole.flow.drawn)
+class _Trials:
+    """Runs a call on some rows, and then on parts of them. Batch norm uses the first pass's statistics in all."""
+
+    def __init__(
+        self, model: nn.Module, work: Workload, device: torch.device, is_inner: bool, has_micro_batches: bool
+    ) -> None:
+        self._model, self._work, self._device, self._is_inner = model, work, device, is_inner
+        self._layers = [] if has_micro_batches else batch_norm.training_layers(model)
+        self._statistics: list[batch_norm.Statistics] = []
+        self._sizes: list[list[int]] = []
+        """By pass, the number of values in each call of batch norm."""
+
+    def verify(self, batched: list[int], ranges: Sequence[slice], known: Division | None) -> Division:
+        work, self._statistics, self._sizes = self._work, [], []
+        whole = self._run(batched, slice(0, ranges[-1].stop), None)
+        norms = comparison.weight_norms(self._model)  # A first pass may clamp or round them, as the real one will.
+        parts = [self._run(batched, rows, whole.tracker) for rows in ranges]
+        comparison.check_weights(self._model, norms)
+        is_coarse = comparison.is_coarse(whole.flow, self._device)
+        tolerances = [
+            comparison.HALF_TOLERANCE if is_coarse else each
+            for each in (comparison.OUTPUT_TOLERANCE, comparison.LOSS_TOLERANCE)
+        ]
+        if not whole.flow.is_repeatable:
+            raise ModelError("the forward pass draws random integers or a permutation, which may mix examples")
+        if self._sizes[0] != list(map(sum, zip_longest(*self._sizes[1:], fillvalue=-math.inf))):
+            raise ModelError("the input of a batch norm layer does not consist of the batch's rows")
+        if work.is_loss:
+            losses, weights = [float(each.leaves[0]) for each in parts], [work.weigh(batched, rows) for rows in ranges]
+            comparison.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
+            comparison.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
+        elif any(len(part.leaves) != len(whole.leaves) for part in parts):
+            raise ModelError("the number of the model's outputs depends on the number of examples")
+        rules = [
+            _find_rule(whole, parts, index, known.rules[index : index + 1] if known else (), *tolerances)
+            for index in range(0 if work.is_loss else len(whole.leaves))
+        ]
+        for part in parts:
+            _check_levels(part, rules or ["mean"])
+        trackers, least = [each.tracker for each in (whole, *parts)], min(each.stop - each.start for each in ranges)
+        return Division(
+            batched,
+            rules,
+            whole.flow.is_random,
+            whole.flow.drawn,
+            len(self._statistics),
+            known.min_rows if known else least,
+            whole.tracker.own_bytes / ranges[-1].stop,
+            self._has_large_children(trackers),
+        )
+
+    def _has_large_children(self, trackers: Sequence[RowTracker]) -> bool:
+        large = submodules.large_modules(self._model)
+        called = [each for each in trackers[0].children if each in large]
+        weights, total = sum(map(submodules.count_weights, set(called))), submodules.count_weights(self._model)
+        is_slow = all(each.own_s > max(MAX_OWN_S, each.total_s / 2) for each in trackers)
+        return 0 < len(called) <= MAX_CHILDREN and weights >= MIN_CHILD_WEIGHTS * total and not is_slow
+
+    def _run(self, batched: list[int], rows: slice, reference: RowTracker | None) -> _Trial:
+        model, work, device = self._model, self._work, self._device
+        flow = Dataflow({}, PART_DRAW if rows.start and not work.is_loss else WHOLE_DRAW)
+        tracker = RowTracker(rows.stop - rows.start, reference)
+        self._sizes.append([])
+        with trial_pass(model, device) as changes, full_precision(device), torch.inference_mode(False), torch.no_grad():
+            batch = take_rows(work.batch, batched, rows)
+            if self._is_inner:
+                batch = trees.map_tensors(Tensor.clone, batch)
+            inputs, marks = [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched], _marks(batch)
+            flow.label_output(inputs)
+            with (
+                batch_norm.replaced(self._layers, self._batch_norm),
+                flow,
+                tracker.watching(model, not work.is_loss, inputs),
+                PassObserver() as observer,
+            ):
+                output = huggingface.without_caches(work.function(batch))
+            if not work.is_loss and not outputs.can_send(output):
+                raise ModelError(
+                    f"the model returns a {type(output).__name__} with objects that cannot be sent or joined"
+                )
+            if self._is_inner and _marks(batch) != marks:
+                raise ModelError("the module changes its arguments")
+            terms = [observer.copied_terms(leaf) for leaf in trees.leaves(output)]
+            levels = list(map(tracker.level, trees.leaves(output)))
+            leaves = trees.leaves(trees.map_tensors(Tensor.clone, output))
+            del output, batch, inputs, observer
+            if flow.has_live_results():
+                gc.collect()
+            is_collected = flow.has_live_results()
+        counters = {
+            f"{name}.num_batches_tracked".removeprefix(".") for name, x in model.named_modules() if x in self._layers
+        }
+        if problem := state_problem([each for each in changes.buffers if each not in counters], changes.floats):
+            raise ModelError(problem)
+        if is_collected and not work.is_loss:
+            raise ModelError(
+                "a hook or an attribute keeps a tensor of the forward pass, which would lack the other rows"
+            )
+        flow.note_built(changes.built)
+        return _Trial(leaves, terms, levels, flow, tracker)
+
+    def _batch_norm(
+        self, values: Tensor, _: Any, __: Any, weight: Any, bias: Any, momentum: float, eps: float
+    ) -> Tensor:
+        sizes = self._sizes[-1]
+        if len(sizes) == len(self._statistics):
+            with _disable_current_modes(), torch._C.DisableTorchFunction():
+                self._statistics.append(batch_norm.Statistics.of(values))
+        sizes.append(values.numel() // values.shape[1])
+        return batch_norm.normalize(values, weight, bias, self._statistics[len(sizes) - 1], eps)
 
 
-def _run(model: nn.Module, work: Workload, batched: list[int], rows: slice, device: torch.device) -> _Trial:
-    flow = Dataflow({}, PART_DRAW if rows.start and not work.is_loss else WHOLE_DRAW)
-    with trial_pass(model, device) as changes, full_precision(device):
-        batch = take_rows(work.batch, batched, rows)
-        flow.label_output([leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched])
-        with flow, PassObserver() as observer:
-            output = huggingface.without_caches(work.function(batch))
-        if not work.is_loss and not outputs.can_send(output):
-            raise ModelError(f"the model returns a {type(output).__name__} with objects that cannot be sent or joined")
-        terms = [observer.copied_terms(leaf) for leaf in trees.leaves(output)]
-        leaves = trees.leaves(trees.map_tensors(Tensor.clone, output))
-        del output, batch, observer
-        if flow.has_live_results():
-            gc.collect()
-        is_collected = flow.has_live_results()
-    if problem := state_problem(changes.buffers, changes.floats):
-        raise ModelError(f"{problem}, so a divided batch would change the result")
-    if is_collected and not work.is_loss:
-        raise ModelError("a hook or an attribute keeps a tensor of the forward pass, which would lack the other rows")
-    flow.note_built(changes.built)
-    return _Trial(leaves, terms, flow)
+def _marks(batch: Any) -> list[tuple[int, int]]:
+    """Return a value that changes with the leaves of a batch, and with writes to them."""
+    return [(id(each), each._version if isinstance(each, Tensor) else 0) for each in trees.leaves(batch)]
 
 
-def _find_rule(whole: Any, parts: Sequence[Any], terms: Sequence[list[Term]], tolerance: float, exact: float) -> Rule:
+def _check_levels(part: _Trial, rules: Sequence[Rule]) -> None:
+    """Raise ModelError if the script's modules could mix the rows, although the values have not shown that."""
+    if part.tracker.has_read or (part.tracker.has_counted and {"mean", "sum"}.intersection(rules)):
+        raise ModelError("the forward pass turns values of the batch into Python numbers")
+    for rule, level in zip(rules, part.levels, strict=False):
+        allowed = {"mean": (Level.TOTAL, Level.RATIO), "sum": (Level.TOTAL,), "same": (Level.EXTREME,)}.get(
+            str(rule), ()
+        )
+        if level > Level.SELECTED and level not in allowed:
+            cause = f" in {part.tracker.culprit}()" if part.tracker.culprit else ""
+            raise ModelError(f"the forward pass combines the rows of the batch{cause}")
+
+
+def _find_rule(
+    trial: _Trial, by_part: Sequence[_Trial], index: int, known: Sequence[Rule], tolerance: float, exact: float
+) -> Rule:
+    """Return the rule of one output. Equal parts may fit several, and then keep the `known` one."""
+    whole, parts = trial.leaves[index], [each.leaves[index] for each in by_part]
     if not isinstance(whole, Tensor):
         if isinstance(whole, huggingface.MissingCache) or all(part == whole for part in parts):
             return "same"
         raise ModelError(f"the model returns a {type(whole).__name__} that depends on the examples")
     if any(not isinstance(part, Tensor) or part.ndim != whole.ndim for part in parts):
-        raise ModelError("the shape of the model's output changes for a single example, as it does after squeeze()")
+        raise ModelError(SQUEEZED)
     dims = [dim for dim, size in enumerate(whole.shape) if any(part.shape[dim] != size for part in parts)]
     if len(dims) == 1 and comparison.is_close(whole, torch.cat(tuple(parts), dims[0]), tolerance):
         return dims[0]
     if dims:
         raise ModelError("the model's output for an example depends on the other examples of the batch")
+    fitting: list[Rule] = []
+    terms = [each.terms[index] for each in by_part]
     if terms[0] and len(set(map(len, terms))) == 1:
         mean = weighted_mean(*zip(*map(describe_terms, terms), strict=True))
-        if math.isfinite(float(whole)) and comparison.is_close(whole, mean, exact):
-            return "mean"
-    if all(part.equal(whole) for part in parts):
-        return "same"
-    if comparison.is_close(whole, sum(parts), exact):
-        return "sum"
-    raise ModelError(
-        "the model returns a value of the whole batch, such as a loss, that is no sum, and no sum of means"
-    )
+        is_finite = math.isfinite(float(whole))
+        fitting += ["mean"] * (comparison.is_close(whole, mean, exact) if is_finite else "mean" in known)
+    fitting += ["same"] * (all(part.equal(whole) for part in parts) and by_part[0].levels[index] < Level.TOTAL)
+    fitting += ["sum"] * comparison.is_close(whole, sum(parts), exact)
+    if not fitting:
+        raise ModelError(
+            "the model returns a value of the whole batch, such as a loss, that is no sum, and no sum of means"
+        )
+    return next((each for each in known if each in fitting), fitting[0])
 
 
 def describe_terms(terms: Sequence[Term]) -> tuple[list[Tensor], list[float]]:

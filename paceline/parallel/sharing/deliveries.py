@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Any
@@ -47,11 +48,14 @@ class Deliveries:
 
     Attributes:
         fetched_bytes: The large outputs of the model that the script has read.
+        fetched_s: The time that this has taken.
+        joined: The number and the bytes of the tensors that the model's own code has fetched.
         waits: How often the script has needed a message before it went on to the next pass.
     """
 
     def __init__(self, channel: LinkChannel) -> None:
         self.channel, self.fetched_bytes, self.waits = channel, 0, 0
+        self.fetched_s, self.joined = 0.0, (0, 0)
         self._expected = defaultdict[int, deque[Delivery]](deque)
         self._holders: dict[tuple[int, ...], Holder] = {}
         self._latest: Delivery | None = None
@@ -82,8 +86,14 @@ class Deliveries:
         key = rank, *self.channel.mesh.machines
         return self._holders.setdefault(key, _Holder(self, rank))
 
-    def fetched(self, collect: Callable[[], Tensor], holder: Holder | None = None, own: Tensor | None = None) -> Values:
-        """Return values that all machines `collect` together, when the script first uses them."""
+    def fetched(
+        self,
+        collect: Callable[[], Tensor],
+        holder: Holder | None = None,
+        own: Tensor | None = None,
+        is_read: Callable[[], bool] = lambda: True,
+    ) -> Values:
+        """Return values that all machines `collect` together at their first use. The script's use `is_read`."""
         mesh, machines = self.channel.mesh, list(self.channel.mesh.machines)
 
         @functools.cache
@@ -91,8 +101,12 @@ class Deliveries:
             if mesh.machines != machines:
                 _left()
             mesh.check_in("reading an output of the model")
-            values = collect()
+            began_s, values = time.perf_counter(), collect()
+            if not is_read():
+                self.joined = self.joined[0] + 1, self.joined[1] + values.nbytes
+                return values
             self.fetched_bytes += values.nbytes
+            self.fetched_s += time.perf_counter() - began_s
             if values.nbytes >= NOTICE_BYTES and not self._has_warned:
                 self._has_warned = True
                 notice(

@@ -117,15 +117,15 @@ class LinkSum(GradientSum):
                 self._send_early(ready)
                 ready.clear()
 
-        self._sent.clear()
-        sends_early = is_last and bool(self._channel.mesh.peers)
+        if not (sends_early := is_last and bool(self._channel.mesh.peers)):
+            self._sent.clear()
         with self.adding(leaves), contextlib.ExitStack() as hooks:
             for index, leaf in leaves.items() if sends_early else ():
                 hook = own_hook(functools.partial(on_gradient, index))
                 hooks.callback(leaf.register_post_accumulate_grad_hook(hook).remove)
             yield
-        if sends_early and (unsent := self._unsent()):
-            self._send_early(unsent)
+        if ready:
+            self._send_early(ready)
 
     def is_awaited(self, passes: int) -> bool:
         """Return whether another machine waits for the sum of so many passes, because its script reads a gradient."""

@@ -50,6 +50,17 @@ def collected_outputs() -> dict[str, list[Any]]:
     return {key: items for key, items in (lists or {}).items() if isinstance(items, list)}
 
 
+@contextlib.contextmanager
+def restoring_collected() -> Iterator[None]:
+    """Surround a trial inside a running model, and remove what its hooks have collected meanwhile."""
+    lists = [(items, len(items)) for items in collected_outputs().values()]
+    try:
+        yield
+    finally:
+        for items, length in lists:
+            del items[length:]
+
+
 def _collector() -> Any:
     return getattr(sys.modules.get("transformers.utils.output_capturing"), "_active_collector", None)
 

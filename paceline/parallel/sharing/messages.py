@@ -136,7 +136,7 @@ def encode(tree: Any, payload: list[Tensor], device: torch.device | None = None)
     Tensors arrive on the receiver's device, except those that the sender has kept off its own `device`.
     """
     kind = type(tree)
-    if tree is None or kind in (bool, int, float, str):
+    if tree is None or kind in (bool, int, float, str, bytes):
         return tree
     if isinstance(tree, Tensor) and tree.layout is torch.strided:
         if tree.is_nested:  # nn.TransformerEncoder removes padding in this way when it evaluates.

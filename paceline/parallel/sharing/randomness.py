@@ -117,6 +117,13 @@ def current_state(device: torch.device) -> tuple[torch.Tensor, torch.Tensor | No
     return torch.get_rng_state(), on_device
 
 
+def set_state(state: tuple[torch.Tensor, torch.Tensor | None], device: torch.device) -> None:
+    """Return to a `current_state`."""
+    torch.set_rng_state(state[0])
+    if state[1] is not None:
+        torch.get_device_module(device).set_rng_state(state[1], device)
+
+
 @contextlib.contextmanager
 def from_state(state: tuple[torch.Tensor, torch.Tensor | None], device: torch.device) -> Iterator[Callable[[], bool]]:
     """Repeat the draws of `undone_draws` from a `current_state`.
@@ -125,9 +132,7 @@ def from_state(state: tuple[torch.Tensor, torch.Tensor | None], device: torch.de
         A function that tells afterwards whether every rank has got the same numbers.
     """
     with torch_preserved(device):
-        torch.set_rng_state(state[0])
-        if state[1] is not None:
-            torch.get_device_module(device).set_rng_state(state[1], device)
+        set_state(state, device)
         with undone_draws(device) as has_drawn:
             yield lambda: not (_marks and has_drawn())
 

@@ -20,6 +20,8 @@ Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
 Attach = Callable[[Sequence[Callable[[], Tensor]], Sequence[int]], Sequence[Tensor]]
 """Takes functions that create tensors, and their indices among an output's. Returns the tensors with a graph."""
 
+FREED_GRAPH = "Trying to backward through the graph a second time. Specify retain_graph=True."
+
 
 class CollectedCall(NamedTuple):
     """What the `Collector` does with the gradients of one call's outputs.
@@ -98,16 +100,26 @@ class Collector:
 
 
 def attach(
-    backward: Backward, makers: Sequence[Callable[[], Tensor]], arguments: Any, way: str = "a pipeline"
+    backward: Callable[..., list[Tensor | None]],
+    makers: Sequence[Callable[[], Tensor]],
+    arguments: Any,
+    way: str = "a pipeline",
+    may_repeat: bool = False,
 ) -> Sequence[Tensor]:
-    """Return what `makers` create, with a graph that calls `backward` once and continues into `arguments`."""
+    """Return what `makers` create, with a graph that calls `backward` and continues into `arguments`.
+
+    If it `may_repeat`, `backward` also gets whether the script keeps the graph. Otherwise, it is called once.
+    """
     unused = [backward]
 
     def once(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         _check_plain_backward(way)
         if not unused:
-            raise second_backward_error(way)
-        return unused.pop()(gradients)
+            raise RuntimeError(FREED_GRAPH) if may_repeat else second_backward_error(way)
+        if not may_repeat:
+            return unused.pop()(gradients)
+        keeps_graph = torch._C._autograd._get_current_graph_task_keep_graph()
+        return (unused[0] if keeps_graph else unused.pop())(gradients, keeps_graph)
 
     return _attached(once, makers, _new_anchor(), *trees.differentiable(arguments))
 

@@ -46,7 +46,7 @@ class Call:
 class WayRunner(ABC):
     """Computes the script's calls in one way. All ranks make each call together, with the same inputs."""
 
-    def check(self, work: Workload, caller: object) -> None:  # noqa: B027
+    def check(self, work: Workload, caller: object) -> object:  # noqa: B027
         """Raise ModelError unless this way keeps the result of a training pass. Each kind of call is tried once."""
 
     @abstractmethod

@@ -261,7 +261,7 @@ class PassesInTurn(WayRunner):
             turn.replay.release("backward() has freed it")
             turn.tensors = [] if is_owner else None
         if tensors == [] and is_owner:
-            raise RuntimeError("Trying to backward through the graph a second time. Specify retain_graph=True.")
+            raise RuntimeError(script_graph.FREED_GRAPH)
         is_plain = not turn.effects or turn.history.has_plain_backward
         if turn.effects and not is_plain:  # Every machine repeats it, and so needs the gradients of all outputs.
             given = {index: with_values(each) for index, each in given.items()}

@@ -1,0 +1,216 @@
+"""Follow the rows of a batch through a trial pass, and notice where the script's own modules combine them.
+
+Comparing values misses a coupling that the trial's batch does not exercise, such as a divisor of at least 1, or a term
+whose weight is still 0. Its operations are there all the same: they make a tensor whose size does not follow the number
+of rows. Libraries' modules do that for harmless reasons, such as routing tokens to experts, so they are only audited.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+from paceline.model import trees
+from paceline.parallel.model_state import is_plain, is_script_class
+from paceline.parallel.trials import written_tensors
+
+EXTREMES = frozenset({"max", "min", "amax", "amin", "any", "all", "_is_all_true", "_is_any_true"})
+SUMS = frozenset({"sum", "nansum", "count_nonzero", "dot"})
+LINEAR = frozenset({"add", "sub", "neg", "clone", "_to_copy", "sum", "mean", "stack"})
+ALONG_DIMS = frozenset({"roll", "flip", "cumsum", "cumprod", "cummax", "cummin", "_softmax", "_log_softmax"})
+"""They keep the size, and mix the elements along a dimension."""
+SELECTIONS = frozenset({"nonzero", "masked_select", "_pack_padded_sequence"})
+ARRAY_READS = frozenset({Tensor.tolist, Tensor.numpy, Tensor.__array__})
+SIZE_READS = frozenset({"__len__", "numel", "nelement", "size", "shape"})
+
+
+class Level(enum.IntEnum):
+    """How a tensor depends on the batch."""
+
+    NONE = 0
+    ROWS = 1
+    """Each element belongs to one row."""
+    SELECTED = 2
+    """Likewise, and the values have decided its size."""
+    EXTREME = 3
+    """It follows from one maximum or minimum. If all parts of a batch agree on it, so does the whole."""
+    TOTAL = 4
+    """It is linear in sums over the rows."""
+    RATIO = 5
+    """It involves a mean, or a quotient of such sums."""
+    MIXED = 6
+
+
+class RowTracker(TorchDispatchMode):
+    """Watches one pass. Use it through `watching`.
+
+    Args:
+        reference: The tracker of a pass over more rows. Without one, this one only records sizes.
+
+    Attributes:
+        culprit: The first operation by which the script's modules have mixed rows.
+        has_read: Whether they have turned values of the batch into Python numbers.
+        has_counted: Whether they have read the size of a selection.
+        own_bytes: The largest tensor with rows that the called module's own code has used.
+        own_s: The part of `total_s` that this code has taken.
+        children: The modules that it has called itself.
+    """
+
+    def __init__(self, rows: int, reference: RowTracker | None = None) -> None:
+        super().__init__()
+        self.culprit, self.has_read, self.has_counted = "", False, False
+        self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
+        self.children: list[nn.Module] = []
+        self._rows, self._reference = rows, reference
+        self._shapes: dict[Hashable, list[tuple[int, ...]]] = {}
+        self._counts = Counter[Hashable]()
+        self._levels = WeakIdKeyDictionary()
+        """By storage, the level of all of it under the key None, and those of its views."""
+        self._stack: list[nn.Module | None] = []
+        self._function: object = None
+
+    @contextlib.contextmanager
+    def watching(self, model: nn.Module, is_called: bool, inputs: Iterable[Any]) -> Iterator[None]:
+        """Surround a pass whose `inputs` have rows. It runs the `forward` of `model` if that `is_called`."""
+        for each in inputs:
+            self._label(each, Level.ROWS, is_view=False)
+        self._stack, began_s = [model if is_called else None], time.perf_counter()
+        with contextlib.ExitStack() as stack:
+            for module in model.modules():
+                if not isinstance(module, torch.jit.ScriptModule):
+                    stack.callback(module.register_forward_pre_hook(self._enter).remove)
+                    stack.callback(module.register_forward_hook(self._leave, always_call=True).remove)
+            with self, _Functions(self._on_function):
+                yield
+        self.total_s = time.perf_counter() - began_s
+        self.own_s += self.total_s
+
+    def level(self, tensor: Any) -> Level:
+        levels = self._levels.get(tensor.untyped_storage()) if is_plain(tensor) else None
+        return Level.NONE if levels is None else Level(max(levels.get(None, 0), levels.get(_view(tensor), 0)))
+
+    def _label(self, tensor: Any, level: Level, is_view: bool) -> None:
+        if level and is_plain(tensor):
+            levels, key = self._levels.setdefault(tensor.untyped_storage(), {}), _view(tensor) if is_view else None
+            levels[key] = max(level, levels.get(key, 0))
+
+    def _enter(self, module: nn.Module, _: Any) -> None:
+        if len(self._stack) == 1:
+            self.children.append(module)
+            self.own_s += time.perf_counter()
+        self._stack.append(module)
+
+    def _leave(self, module: nn.Module, *_: Any) -> None:
+        if len(self._stack) > 1 and self._stack[-1] is module:
+            self._stack.pop()
+            self.own_s -= time.perf_counter() * (len(self._stack) == 1)
+
+    @property
+    def _is_script(self) -> bool:
+        return self._stack[-1] is not None and is_script_class(type(self._stack[-1]))
+
+    def _on_function(self, func: Any, args: Sequence[Any]) -> None:
+        self._function = func
+        if args and self._is_script and (level := self.level(args[0])):
+            name = getattr(getattr(func, "__self__", func), "__name__", "")
+            self.has_read |= func in ARRAY_READS
+            self.has_counted |= level == Level.SELECTED and name in SIZE_READS
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = kwargs or {}, func.overloadpacket.__name__.rstrip("_")
+        inputs = [] if name.endswith("_like") or name.startswith("new_") else trees.tensors((args, kwargs))
+        levels, result = list(map(self.level, inputs)), func(*args, **kwargs)
+        if not any(levels) or name in ("isnan", "isinf"):  # A pass that fails such a check takes a new path.
+            return result
+        key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
+        self._counts[key] += 1
+        shapes = self._shapes[key, self._counts[key]] = [tuple(each.shape) * is_plain(each) for each in outputs]
+        if len(self._stack) == 1:
+            sizes = (each.nbytes for each, level in zip(inputs, levels, strict=True) if level == Level.ROWS)
+            self.own_bytes = max(self.own_bytes, *sizes, 0)
+        larger = self._reference._shapes.get((key, self._counts[key]), []) if self._reference else []
+        if name == "_local_scalar_dense" and self._is_script and self._function is not functional.one_hot:
+            self.has_read |= not (levels[0] == Level.EXTREME and isinstance(result, bool))
+        given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
+        written = written_tensors(func, args, kwargs)
+        for index, output in enumerate(outputs):
+            level = self._level_of(name, given, levels, shapes[index], larger[index] if index < len(larger) else None)
+            if level == Level.MIXED and max(levels) < Level.MIXED:
+                self.culprit = self.culprit or name.removeprefix("_")
+            self._label(output, level, func.is_view and not any(output is each for each in written))
+        return result
+
+    def _level_of(
+        self, name: str, given: dict[str, Any], levels: list[Level], shape: tuple[int, ...], larger: Any
+    ) -> Level:
+        """Return the level of an operation's result, which has the shape `larger` in the reference."""
+        top, rows = max(levels), [each for each in levels if Level.ROWS <= each <= Level.SELECTED]
+        if top == Level.MIXED or (not rows and not self._is_script):
+            return top
+        if not self._is_script:
+            return max(rows) if shape else Level.TOTAL
+        if top > Level.SELECTED:
+            return Level.MIXED if rows else _of_statistics(name, levels)
+        has_mask = name == "index" and any(each.dtype is torch.bool for each in trees.tensors(given["indices"]))
+        if name in SELECTIONS or has_mask:
+            return Level.SELECTED
+        if shape and (larger is None or self._is_proportional(shape, larger)):
+            is_mixed = larger is not None and name in ALONG_DIMS and _is_along_rows(given, shape, larger)
+            return Level.MIXED if is_mixed else top
+        if shape and top == Level.SELECTED:
+            return top
+        if name in SUMS or given.get("reduction") == 2:
+            return Level.TOTAL
+        if name == "mean" or "loss" in name or name.startswith("binary_cross_entropy"):
+            return Level.RATIO
+        return Level.EXTREME if name in EXTREMES else Level.MIXED
+
+    def _is_proportional(self, shape: Sequence[int], larger: Sequence[int]) -> bool:
+        assert self._reference is not None
+        return math.prod(shape) * self._reference._rows == math.prod(larger) * self._rows
+
+
+def _of_statistics(name: str, levels: list[Level]) -> Level:
+    """Return the level of a result whose operands depend on the batch only through reductions."""
+    found = [each for each in levels if each]
+    if Level.EXTREME in found:
+        return Level.EXTREME if len(found) == 1 else Level.MIXED
+    is_scaled = len(found) == 1 and (name == "mul" or (name == "div" and levels[0]))
+    if name in LINEAR or is_scaled or name in ("detach", "alias", "view", "unsqueeze", "squeeze"):
+        return max(found)
+    is_quotient = name == "div" and levels[0] == Level.TOTAL
+    return Level.RATIO if is_quotient or (name.startswith("clamp") and found == [Level.TOTAL]) else Level.MIXED
+
+
+def _is_along_rows(given: dict[str, Any], shape: Sequence[int], larger: Sequence[int]) -> bool:
+    dims = given.get("dims", given.get("dim", ()))
+    dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
+    return len(shape) == len(larger) and any(shape[dim] != larger[dim] for dim in dims)
+
+
+def _view(tensor: Tensor) -> Hashable:
+    return tensor.storage_offset(), tensor.shape, tensor.stride()
+
+
+class _Functions(TorchFunctionMode):
+    """Shows the calls that bypass the dispatcher, and which function has caused an operation."""
+
+    def __init__(self, on_call: Callable[[Any, Sequence[Any]], None]) -> None:
+        super().__init__()
+        self._on_call = on_call
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self._on_call(func, args)
+        return func(*args, **(kwargs or {}))
