@@ -322,6 +322,18 @@ def test_a_module_that_changes_its_arguments_is_computed_whole():
     assert assert_exact(lambda: Model(rest, head=Collecting(WIDTH, WIDTH))) == (OWN_ROWS, [])
 
 
+def test_a_module_that_takes_a_graph_from_an_attribute_is_computed_whole():
+    class Shifted(nn.Linear):
+        def forward(self, x):
+            return super().forward(x) + self.shift
+
+    def rest(model, hidden, batch):
+        model.head.shift = hidden.mean(0)
+        return model.head(hidden)
+
+    assert assert_exact(lambda: Model(rest, head=Shifted(WIDTH, WIDTH))) == (OWN_ROWS, [])
+
+
 def test_a_weight_of_a_body_and_of_the_rest_counts_once_in_each():
     def rest(model, hidden, batch):
         return contrastive(model, model.blocks[0](hidden @ model.blocks[1][0].weight), batch)

@@ -28,6 +28,8 @@ from paceline.parallel.trials import trial_pass, undone
 
 Pass = TypeVar("Pass", bound=passes.DividedPass)
 
+MUCH_JOINED_BYTES = 32 << 20
+
 
 class DividedBatch(WayRunner):
     """Whatever cannot be divided is computed whole on every machine.
@@ -185,8 +187,11 @@ class DividedBatch(WayRunner):
             tally.is_open = False
         tally.joins += shared.deliveries.joined[0] - joined[0]
         tally.joined_bytes += shared.deliveries.joined[1] - joined[1]
-        if self._is_required and site.has_gradients and reason and not tally.bodies:
-            notice(f"every machine computes the whole batch, because {reason}; {UNDIVIDED}")
+        if self._is_required and site.has_gradients and reason:
+            if not tally.bodies:
+                notice(f"every machine computes the whole batch, because {reason}; {UNDIVIDED}")
+            elif tally.joined_bytes > MUCH_JOINED_BYTES:
+                notice(f"the machines exchange large activations in every pass, because {reason}; {UNDIVIDED}")
 
     # Bodies -----------------------------------------------------------------------------------------------------------
 

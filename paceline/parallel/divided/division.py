@@ -29,7 +29,7 @@ from paceline.parallel.trials import trial_pass, undone
 Rule = int | Literal["mean", "sum", "same"]
 """How an output of the whole batch follows from the parts'. A number is the dimension along which they are joined."""
 
-UNDIVIDED = "leave `shares` out, so that the machines choose a way that keeps the result"
+UNDIVIDED = "leave `shares` out, so that the machines choose the fastest way"
 
 SQUEEZED = "the shape of the model's output changes for a single example, as it does after squeeze()"
 
@@ -181,7 +181,7 @@ class _Trials:
             for index in range(0 if work.is_loss else len(whole.leaves))
         ]
         for part in parts:
-            _check_levels(part, rules or ["mean"])
+            _check_code(part, rules or ["mean"])
         trackers, least = [each.tracker for each in (whole, *parts)], min(each.stop - each.start for each in ranges)
         return Division(
             batched,
@@ -207,10 +207,11 @@ class _Trials:
         tracker = RowTracker(rows.stop - rows.start, reference)
         self._sizes.append([])
         with trial_pass(model, device) as changes, full_precision(device), torch.inference_mode(False), torch.no_grad():
-            batch = take_rows(work.batch, batched, rows)
+            batch = take_rows(trees.map_tensors(Tensor.detach, work.batch), batched, rows)
             if self._is_inner:
                 batch = trees.map_tensors(Tensor.clone, batch)
-            inputs, marks = [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched], _marks(batch)
+            inputs = [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched]
+            marks = _marks(batch) if self._is_inner else None
             flow.label_output(inputs)
             with (
                 batch_norm.replaced(self._layers, self._batch_norm),
@@ -223,7 +224,7 @@ class _Trials:
                 raise ModelError(
                     f"the model returns a {type(output).__name__} with objects that cannot be sent or joined"
                 )
-            if self._is_inner and _marks(batch) != marks:
+            if marks is not None and _marks(batch) != marks:
                 raise ModelError("the module changes its arguments")
             terms = [observer.copied_terms(leaf) for leaf in trees.leaves(output)]
             levels = list(map(tracker.level, trees.leaves(output)))
@@ -260,8 +261,10 @@ def _marks(batch: Any) -> list[tuple[int, int]]:
     return [(id(each), each._version if isinstance(each, Tensor) else 0) for each in trees.leaves(batch)]
 
 
-def _check_levels(part: _Trial, rules: Sequence[Rule]) -> None:
-    """Raise ModelError if the script's modules could mix the rows, although the values have not shown that."""
+def _check_code(part: _Trial, rules: Sequence[Rule]) -> None:
+    """Raise ModelError for an obstacle that the values have not shown."""
+    if part.tracker.has_outside_graph:
+        raise ModelError("the forward pass takes a tensor with a graph from an attribute or a variable")
     if part.tracker.has_read or (part.tracker.has_counted and {"mean", "sum"}.intersection(rules)):
         raise ModelError("the forward pass turns values of the batch into Python numbers")
     for rule, level in zip(rules, part.levels, strict=False):

@@ -63,6 +63,7 @@ class RowTracker(TorchDispatchMode):
         culprit: The first operation by which the script's modules have mixed rows.
         has_read: Whether they have turned values of the batch into Python numbers.
         has_counted: Whether they have read the size of a selection.
+        has_outside_graph: Whether the pass has used a tensor with a graph that is none of its arguments.
         own_bytes: The largest tensor with rows that the called module's own code has used.
         own_s: The part of `total_s` that this code has taken.
         children: The modules that it has called itself.
@@ -71,6 +72,7 @@ class RowTracker(TorchDispatchMode):
     def __init__(self, rows: int, reference: RowTracker | None = None) -> None:
         super().__init__()
         self.culprit, self.has_read, self.has_counted = "", False, False
+        self.has_outside_graph = False
         self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
         self.children: list[nn.Module] = []
         self._rows, self._reference = rows, reference
@@ -132,6 +134,7 @@ class RowTracker(TorchDispatchMode):
         kwargs, name = kwargs or {}, func.overloadpacket.__name__.rstrip("_")
         inputs = [] if name.endswith("_like") or name.startswith("new_") else trees.tensors((args, kwargs))
         levels, result = list(map(self.level, inputs)), func(*args, **kwargs)
+        self.has_outside_graph |= any(map(_has_graph, inputs))
         if not any(levels) or name in ("isnan", "isinf"):  # A pass that fails such a check takes a new path.
             return result
         key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
@@ -168,7 +171,7 @@ class RowTracker(TorchDispatchMode):
             return Level.SELECTED
         if shape and (larger is None or self._is_proportional(shape, larger)):
             is_mixed = larger is not None and name in ALONG_DIMS and _is_along_rows(given, shape, larger)
-            return Level.MIXED if is_mixed else top
+            return Level.MIXED if is_mixed else top if larger is None else min(rows)
         if shape and top == Level.SELECTED:
             return top
         if name in SUMS or given.get("reduction") == 2:
@@ -198,6 +201,11 @@ def _is_along_rows(given: dict[str, Any], shape: Sequence[int], larger: Sequence
     dims = given.get("dims", given.get("dim", ()))
     dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
     return len(shape) == len(larger) and any(shape[dim] != larger[dim] for dim in dims)
+
+
+def _has_graph(tensor: Tensor) -> bool:
+    """A trial builds none, although its view of a weight may seem to have one."""
+    return tensor.requires_grad and not (tensor if tensor._base is None else tensor._base).is_leaf
 
 
 def _view(tensor: Tensor) -> Hashable:

@@ -27,6 +27,7 @@ from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.deliveries import Deliveries
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, Values, meta
+from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
 
 LOSSES = "losses"
@@ -53,6 +54,21 @@ def divide_rows(rows: int, shares: Sequence[float]) -> list[slice]:
 
 class _Parted(BaseException):
     """All machines raise it when they have reached different exchanges. The model's code must not catch it."""
+
+
+def _gather(channel: LinkChannel, name: str, value: Any, is_failure: bool = False) -> Sequence[Any]:
+    """Return every machine's value, or raise `_Parted` on all of them."""
+    names, values, failures = zip(*channel.all_gather((name, value, is_failure)), strict=True)
+    if any(failures):
+        raise _Parted(names[failures.index(True)])
+    if len(set(names)) > 1:
+        raise _Parted("the parts of the batch pass through different batch norm layers")
+    return values
+
+
+def _gather_vectors(channel: LinkChannel, name: str, own: Tensor) -> list[Tensor]:
+    """They travel as bytes, because a device may lack float64."""
+    return [torch.frombuffer(bytearray(x), dtype=own.dtype) for x in _gather(channel, name, bytes(as_bytes(own)))]
 
 
 class DividedPass:
@@ -82,21 +98,16 @@ class DividedPass:
             except (PacelineError, torch.OutOfMemoryError):
                 raise
             except Exception as error:  # If the whole batch causes it too, it recurs there.
-                self._gather(f"it failed on a part of the batch with {type(error).__name__}: {error}", None, True)
-            paths, found = zip(*self._gather(END, (audits.describe(observer), describe(output, observer))), strict=True)
+                _gather(
+                    self._channel, f"it failed on a part of the batch with {type(error).__name__}: {error}", None, True
+                )
+            own = audits.describe(observer), describe(output, observer)
+            paths, found = zip(*_gather(self._channel, END, own), strict=True)
         except _Parted as parted:
             self.problem = str(parted)
             return []
         self.paths = list(paths)
         return list(found)
-
-    def _gather(self, name: str, value: Any, is_failure: bool = False) -> Sequence[Any]:
-        names, values, failures = zip(*self._channel.all_gather((name, value, is_failure)), strict=True)
-        if any(failures):
-            raise _Parted(names[failures.index(True)])
-        if len(set(names)) > 1:
-            raise _Parted("the parts of the batch pass through different batch norm layers")
-        return values
 
     # Batch norm -------------------------------------------------------------------------------------------------------
 
@@ -104,11 +115,8 @@ class DividedPass:
         return batch_norm.replaced(self._norms, self._batch_norm)
 
     def _batch_norm(self, *args: Any) -> Tensor:
-        def gather(name: str, own: Tensor) -> list[Tensor]:
-            return [torch.frombuffer(bytearray(x), dtype=own.dtype) for x in self._gather(name, bytes(as_bytes(own)))]
-
         with torch._C.DisableTorchFunction():
-            output = batch_norm.whole_batch_norm(gather, *args)
+            output = batch_norm.whole_batch_norm(functools.partial(_gather_vectors, self._channel), *args)
             self._tally.norm_exchanges += 1 + args[0].requires_grad
             if output.requires_grad and torch._C._current_graph_task_id() == -1:
                 zeros = output.new_zeros(()).expand_as(output)
