@@ -56,7 +56,7 @@ def replaced(layers: Iterable[nn.Module], function: Callable[..., Tensor]) -> It
     """
 
     def forward(own: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with _Replacement(function):
+        with Replacement(function):
             return own(*args, **kwargs)
 
     earlier = {layer: vars(layer).get("forward") for layer in layers}
@@ -70,7 +70,9 @@ def replaced(layers: Iterable[nn.Module], function: Callable[..., Tensor]) -> It
             vars(layer).update({} if own is None else {"forward": own})
 
 
-class _Replacement(TorchFunctionMode):
+class Replacement(TorchFunctionMode):
+    """The context in which `replaced` runs a layer."""
+
     def __init__(self, function: Callable[..., Tensor]) -> None:
         super().__init__()
         self._function = function
@@ -90,10 +92,14 @@ def whole_batch_norm(
     bias: Tensor | None,
     momentum: float,
     eps: float,
+    on_second_order: Callable[[], None] | None = None,
 ) -> Tensor:
     """Normalize this process's rows as a part of the whole batch, and update the running statistics.
 
     The gradients of `weight` and `bias` are this process's terms. Raises ValueError for one value per channel.
+
+    The gradient cannot be differentiated again. With `on_second_order`, a backward pass that creates a graph calls
+    that function instead, and gives a differentiable gradient from this process's rows alone.
 
     >>> values = torch.randn(4, 3, 5)
     >>> found = whole_batch_norm(lambda _, own: [own], values, None, None, None, None, 0.1, 1e-5)
@@ -107,7 +113,7 @@ def whole_batch_norm(
     for running, now in ((running_mean, whole.mean), (running_var, unbiased)) if whole.size else ():
         if running is not None:  # As in PyTorch's kernel, an earlier pass that has saved it stays valid.
             running.data.lerp_(now.to(running.dtype).to(running.device), momentum)
-    normalized: Tensor = _WholeBatchNorm.apply(values, weight, bias, whole, eps, gather)
+    normalized: Tensor = _WholeBatchNorm.apply(values, weight, bias, whole, eps, gather, on_second_order)
     return normalized
 
 
@@ -120,15 +126,28 @@ def normalize(values: Tensor, weight: Tensor | None, bias: Tensor | None, by: St
 class _WholeBatchNorm(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, values: Tensor, weight: Any, bias: Any, whole: Statistics, eps: float, gather: Gather
+        ctx: Any, values: Tensor, weight: Any, bias: Any, whole: Statistics, eps: float, gather: Gather, on_second: Any
     ) -> Tensor:
         ctx.save_for_backward(values, weight)
-        ctx.whole, ctx.eps, ctx.gather = whole, eps, gather
+        ctx.whole, ctx.eps, ctx.gather, ctx.on_second_order = whole, eps, gather, on_second
         return normalize(values, weight, bias, whole, eps)
 
     @staticmethod
-    @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        if ctx.on_second_order is not None and torch.is_grad_enabled():
+            ctx.on_second_order()
+            values, weight = ctx.saved_tensors
+            mean, inverse = _operands(values, ctx.whole.mean, (ctx.whole.variance + ctx.eps).rsqrt())
+            found = torch.ops.aten.native_batch_norm_backward(
+                gradient, values, weight, None, None, mean, inverse, True, ctx.eps, ctx.needs_input_grad[:3]
+            )
+        else:
+            found = _WholeBatchNorm._exchange_backward(ctx, gradient)
+        return *found, None, None, None, None
+
+    @staticmethod
+    @once_differentiable
+    def _exchange_backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         (values, weight), (size, mean, variance), needs = ctx.saved_tensors, ctx.whole, ctx.needs_input_grad
         inverse = (variance + ctx.eps).rsqrt()
         scale = torch.ones_like(mean) if weight is None else weight.cpu().double()
@@ -146,7 +165,7 @@ class _WholeBatchNorm(torch.autograd.Function):
             # Centring the values first keeps a mean that is large against their spread from costing precision.
             correction = Statistics(size, mean, torch.full_like(mean, 1 - ctx.eps))
             of_values += normalize(values, factor, -scale * inverse * of_bias, correction, ctx.eps)
-        return *(each if need else None for each, need in zip((of_values, *own), needs, strict=False)), None, None, None
+        return tuple(each if need else None for each, need in zip((of_values, *own), needs, strict=False))
 
 
 def _operands(values: Tensor, *vectors: Tensor | None) -> list[Any]:

@@ -54,6 +54,9 @@ class LibraryLoop:
     def begin_batch(self, epoch: int, share: float | None) -> None:
         """Report for the display that the next micro-batch completes a `share` of an epoch, if that has a length."""
 
+    def expect_examples(self, examples: int | None) -> None:
+        """Give the rows of the batch whose forward pass comes next: 0 for a filler, and None after the batch."""
+
     def begin_step(self, number: int, total: int) -> None:
         """Report for the display that the library's next step is `number`, counted from 1, of `total`."""
 
@@ -102,6 +105,9 @@ class RunLoop(LibraryLoop):
 
     def begin_batch(self, epoch: int, share: float | None) -> None:
         self._progress.on_batch(epoch, share)
+
+    def expect_examples(self, examples: int | None) -> None:
+        self._in_flight.library_examples, self._in_flight.is_batch_used = examples, examples is None
 
     def begin_step(self, number: int, total: int) -> None:
         self._progress.library_step = number, total

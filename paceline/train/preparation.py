@@ -103,6 +103,7 @@ class Preparation:
         job = self._context.job
         self._context.stage_cleanup.callback(remove_gradient_hooks, list(self._model.parameters()))
         remove_wrappers(self._model)
+        self._stepper.statistics.watch(self._model)
         keep_formats(self._model)
         widen(self._model, self._optimizers, job.precision)
         apply_recompute(self._model, job.recompute, job.parallel.blocks)

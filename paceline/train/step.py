@@ -35,6 +35,7 @@ from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.scheduler_pace import pace
+from paceline.train.sync_batch_norm import SharedStatistics
 
 UNEVEN_WINDOW = (
     "the script adds up the gradients of batches with {:g} and {:g} examples in one step, which may weigh them "
@@ -63,6 +64,9 @@ class Stepper:
         self.clipper = Clipper(self.windows, self._job.accumulate > 1)
         self.scaler = LossScaler(self.windows) if self._job.precision == "fp16" else None
         self.stats_guard: RunningStatsGuard | None = None
+        self.statistics = SharedStatistics(
+            context, lambda: self.shares_steps, lambda: 1.0 if self.scaler is None else self.scaler.scale
+        )
         self.fingerprint: InputFingerprint | None = None
         self.loader_check = LoaderCheck()
         is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
@@ -149,6 +153,7 @@ class Stepper:
         if self._in_flight.used_unsaved_gradients and context.state.saves:
             self.report(UNSAVED_GRADIENTS[0].format(optimizer_index), UNSAVED_GRADIENTS[1])
         weight = 0.0 if skipped else weight
+        self.statistics.on_weight(weight)
         earlier = self._examples.get(optimizer_index, 0.0) if self.is_accumulating and window.weight else 0.0
         self._examples[optimizer_index] = earlier + (self._in_flight.examples if weight else 0.0)
         for observe in self.observers:
@@ -165,6 +170,7 @@ class Stepper:
             contribution = dataclasses.replace(contribution, weight=counted, co_clipped=others or {})
         context.meter.set_activity("sending", self.count)
         read_version, was_stopped = context.exchange.version, self._in_flight.stopped
+        self.statistics.before_step()
         if self.stats_guard is not None:
             self.stats_guard.restore_non_finite()
         self._check_masks()

@@ -10,9 +10,13 @@ from paceline.errors import ScriptError, TimedOut, WorkerLost
 from paceline.exchange.client.connection import Client
 from paceline.protocol import messages as m
 from paceline.protocol.messages.gather import OUT_OF_BATCHES
+from paceline.protocol.worker.requests import LeaseExpired
 
 ROUND_BYTES = 8 << 20
 """All workers together should send at most this much in one call, so that the coordinator stays responsive."""
+
+IN_STEP_TIMEOUT_S = 86_400.0
+"""Another worker may evaluate for hours before its next batch. Its lease shows sooner whether it has failed."""
 
 SAME_CALLS = "make this call on every worker at the same step; to end training from one worker, call worker.stop()"
 SAME_BATCHES = "give all workers equally many batches, as drop_last=True does, or make this call after the loop"
@@ -52,3 +56,18 @@ def all_gather(client: Client, name: str, value: Any, timeout_s: float, is_of_st
             what = f"worker {client.rank} is at {name!r}, but worker {rank} is at {other.name!r}"
             raise ScriptError(what, SAME_BATCHES if other.name == OUT_OF_BATCHES else SAME_CALLS)
     return {rank: requests[rank].value for rank in sorted(requests)}
+
+
+def gather_in_step(client: Client, request: m.Gather) -> dict[int, m.Gather]:
+    """Make a call that has an `order`, and return the call of each worker that has a batch.
+
+    A worker that has timed out is alone. It rejoins at its step, because new weights would spoil the current pass.
+    """
+    if not client.must_rejoin:
+        try:
+            client.send(request)
+            answer: m.Gathered = client.wait_for(m.Gathered, others=True, timeout_s=IN_STEP_TIMEOUT_S)
+            return answer.requests or {client.rank: request}
+        except LeaseExpired:
+            client.protocol.timed_out = True
+    return {client.rank: request}

@@ -37,6 +37,7 @@ from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.weights_file import encode_header
 from paceline.model.spec import BufferSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_name, from_bytes
+from paceline.train.sync_batch_norm import FEDERATED, keep_local, sync_layers
 
 if TYPE_CHECKING:
     from paceline.federated.privacy.dp_sgd import DpSgd
@@ -103,6 +104,9 @@ class Session:
                 prepared[position] = self.loop.watch_loader(each)
         task, method = self.task, self.settings.method
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        keep_local(layers := sync_layers(model), self.cleanup)
+        if any(layer.training for layer in layers):
+            notice(FEDERATED)
         self._tensors = ModelTensors(model, self.settings.local_layers, task.weights)
         self.adapter = adapter.describe(model, task.weights)
         self.data_calls.verify(self.adapter)

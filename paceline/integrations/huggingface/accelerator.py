@@ -190,6 +190,8 @@ class Accelerator(WorkerAccelerator):
         self._expect_passes()
         factor, _ = self._lockstep.weigh(loss, accumulation if accumulation > 1 else None)
         super().backward(loss * factor, **kwargs)
+        if self._training_loader is not None:
+            self._training_loader.expect_forward()
         if factor and self.sync_gradients:
             self.worker.log(loss=loss.detach().mean())
 
@@ -329,6 +331,11 @@ class TrainingLoader(ShardedLoader):
         super().skip_epoch()
         self._loader.iteration += 1  # accelerate passes it to the sampler's set_epoch().
 
+    def expect_forward(self) -> None:
+        """Match the next forward pass with the batch that `begin_backward` will take."""
+        if self.pending:
+            self._lockstep.loop.expect_examples(self.pending[0].examples)
+
     def begin_backward(self) -> None:
         """Match a backward pass with the oldest batch that had none, or else with the same batch as the last one."""
         if self.pending:
@@ -360,6 +367,7 @@ class TrainingLoader(ShardedLoader):
                 if self._saved_order not in ("", self.digest):
                     notice(OTHER_ORDER)
                 self._drawn, self._saved_order = self._drawn + 1, ""
+                self.expect_forward()
                 yield batch
         finally:
             self._is_in_pass = False

@@ -15,6 +15,7 @@ from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 from torch.distributed.nn import all_gather as all_gather_with_gradients
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
@@ -105,6 +106,11 @@ class PacelineStrategy(Strategy):
             self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
 
     def setup(self, trainer: Any) -> None:
+        layer_sync = trainer._accelerator_connector._layer_sync
+        if layer_sync is not None and trainer.state.fn == "fit" and not self.worker.job.is_pooled:
+            norms = (each for each in self.model.modules() if isinstance(each, _BatchNorm))
+            if not all(isinstance(each, torch.nn.SyncBatchNorm) for each in norms):  # as after an earlier fit
+                layer_sync.apply(self.model)
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
@@ -113,8 +119,6 @@ class PacelineStrategy(Strategy):
         if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
             what = "paceline cannot weight the batches that training_step(dataloader_iter) draws"
             raise ScriptError(what, "define training_step(batch, batch_idx)")
-        if trainer._accelerator_connector._layer_sync is not None:
-            raise ScriptError("paceline does not support sync_batchnorm=True", "remove it, or use group normalization")
         if trainer._val_check_time_interval is not None:
             what = "A val_check_interval in time would make the workers validate at different steps"
             raise ScriptError(what, "give a number of batches or a fraction of an epoch")
@@ -283,6 +287,7 @@ class LockstepCallback(Reporter):
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         trainer.should_stop |= self._lockstep.worker.stopped
+        self._lockstep.loop.expect_examples(None)
         super().on_train_batch_end(trainer)
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:

@@ -84,6 +84,8 @@ class Coordinator:
             return []
         out = self.departures.expire_leases(now_s) + self.departures.expire_absent(now_s)
         out += self.run.complete_gather()  # a worker may have left before training began
+        if self.run.training is not None and self.run.phase == "running":
+            out += self.run.training.forget_layers(now_s - self.run.lease_s)
         out += self.stages.advance()
         return out + (
             self.startup.check_timeout(now_s)
@@ -185,6 +187,9 @@ class Coordinator:
                 return self.shutdown.on_weights_saved(rank, incarnation)
             case m.Gather() if run.phase == "running" and rank not in run.registered:
                 return [SendTo(("worker", rank), m.Gathered({}))]
+            case m.Gather() if message.order and run.training is not None:
+                run.training.updates.layers.add(rank, message, now_s)
+                return run.complete_gather()
             case m.Gather():
                 run.gathers[rank] = message
                 return run.complete_gather()
@@ -194,7 +199,8 @@ class Coordinator:
                 self.startup.verify_weights(rank, message)
             case _ if run.training is not None:
                 out = run.training.receive(rank, incarnation, message)
-                return out + run.complete_gather() if any(each.is_of_step for each in run.gathers.values()) else out
+                in_step = run.training.updates.layers.requests or any(each.is_of_step for each in run.gathers.values())
+                return out + run.complete_gather() if in_step else out
         return []
 
     def _from_shard(self, index: int, message: m.Message) -> list[Action]:

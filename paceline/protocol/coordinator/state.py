@@ -19,7 +19,7 @@ from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership import leases
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.protocol.membership.log_locations import LogLocations
-from paceline.protocol.messages.gather import EVALUATION, OUT_OF_BATCHES
+from paceline.protocol.messages.gather import EVALUATION, OPTIMIZER_STEP, OUT_OF_BATCHES
 
 UNPREPARED = "it returned before prepare()"
 
@@ -114,6 +114,19 @@ class RunState:
         return checkpoints.may_save_alone and bool(checkpoints.shards) and not checkpoints.is_recent
 
     def complete_gather(self) -> list[Action]:
+        """Answer the all-gathers that need no further worker."""
+        return self._complete_script_gather() + self._complete_layer_gather()
+
+    def _complete_layer_gather(self) -> list[Action]:
+        if self.training is None or not (updates := self.training.updates).layers.requests:
+            return []
+        if updates.tuner is not None and updates.tuner.plan is not None and updates.tuner.plan.is_local:
+            return updates.layers.complete(set(), {})  # Some workers may already step alone.
+        elsewhere = {rank: OPTIMIZER_STEP if each.is_of_step else each.name for rank, each in self.gathers.items()}
+        elsewhere |= dict.fromkeys(self.ending, "prepare()")
+        return updates.layers.complete(updates.rounds[0].state.active, elsewhere)
+
+    def _complete_script_gather(self) -> list[Action]:
         """Answer an all-gather once every expected and registered worker has entered it.
 
         A worker that still replays its script is elsewhere in it, so it gathers alone. A replacement that has

@@ -56,19 +56,38 @@ class Training:
         self._joining: dict[int, int] = {}  # batch sizes of the workers that the backend has yet to admit
         self._blocked: list[tuple[int, int, m.Announce]] = []  # announcements that wait for a checkpoint
         self._resumed: Manifest | None = None
+        self._last_versions = updates.versions  # at the end of the last turn
 
     def end_turn(self, optimizer_index: int = 0) -> list[Action]:
         """Finish handling an input that concerned one optimizer group."""
         out = self._unblock_updates() if self._blocked and not self.checkpoints.blocks_updates else []
         out += self._deadlocks.resolve() if len(self.updates.rounds) > 1 else []
         if (
-            self._joining
+            self._is_between_steps()
+            and self._joining
             and not self.progress.transfers
             and self.backend.can_admit
             and self.backend.has_model_for(self._joining)
         ):
             out += self._admit_joining()
         return out + self.backend.end_turn(self.updates.rounds[optimizer_index].version) + self._advance_checkpoint()
+
+    def _is_between_steps(self) -> bool:
+        """Return False if layers connect the workers' passes, and this turn has ended no step. A worker that joined
+        now could no longer meet the others in those layers."""
+        updates = self.updates
+        if updates.layers.requested_s is None:
+            return True
+        before, self._last_versions = self._last_versions, updates.versions
+        return before != updates.versions or not updates.rounds[0].state.active_count
+
+    def forget_layers(self, before_s: float) -> list[Action]:
+        """Admit workers at any time again if no layer has made a call since `before_s`: others may wait for them."""
+        layers = self.updates.layers
+        if layers.requested_s is None or layers.requested_s >= before_s:
+            return []
+        layers.requested_s = None
+        return self.end_turn()
 
     # Workers ----------------------------------------------------------------------------------------------------------
 
@@ -120,6 +139,7 @@ class Training:
         if updates.tuner is not None:
             updates.tuner.leave(rank)
         updates.stalled.discard(rank)
+        updates.layers.remove(rank)
         self._blocked = [entry for entry in self._blocked if entry[0] != rank]
         member = updates.workers.pop(rank, None)
         if member is None or self._joining.pop(rank, None) is not None:

@@ -15,6 +15,7 @@ from paceline.protocol.autotune.tuner import Autotuner
 from paceline.protocol.backends.base import Completed, CoordinatorBackend
 from paceline.protocol.backends.model_edits import LATE_EDIT_WARNING, MISSED_EDIT_WARNING, EditTracker
 from paceline.protocol.coordinator.checkpoints import CheckpointTracker
+from paceline.protocol.coordinator.layer_gathers import LayerGathers
 from paceline.protocol.coordinator.progress import ProgressBoard
 from paceline.protocol.dispatch import batch_dispatcher as batches
 from paceline.protocol.dispatch.epochs import Epochs
@@ -36,6 +37,7 @@ class UpdateLoop:
     stalled: set[int] = field(default_factory=set)  # workers blocked on a batch request
     edits: EditTracker = field(default_factory=EditTracker)
     progress: ProgressBoard = field(default_factory=ProgressBoard)
+    layers: LayerGathers = field(default_factory=LayerGathers)
     stopping: bool = False
     optimizer_order: list[int] = field(default_factory=list)  # optimizer groups, in the order of their first update
     last_optimizer: int = 0
@@ -155,6 +157,7 @@ class UpdateLoop:
 
     def _finalise(self, releases: dict[int, m.Release]) -> dict[int, m.Release]:
         """Add what a policy cannot know: whether training stops, and which workers need all weights after an edit."""
+        self.layers.stepping.difference_update(releases)
         for rank in releases:
             if self.stopping:
                 releases[rank] = msgspec.structs.replace(releases[rank], stop=True)

@@ -12,16 +12,21 @@ OUT_OF_BATCHES = "the end of its batches"
 EVALUATION = "start of an evaluation"
 """A call whose name starts with this is answered for each worker alone, if another worker is in a different call."""
 
+OPTIMIZER_STEP = "the optimizer's step"
+"""The last call with an `order` in each step. Until its release, a worker makes no other."""
+
 
 class Gather(Message, frozen=True, tag="Gather"):
     """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`.
 
-    One that `is_of_step` does not wait for workers without a batch, as an update does not.
+    One that `is_of_step` does not wait for workers without a batch, as an update does not. Nor does one with an
+    `order`, which a layer makes. If workers are in different calls, those with the lowest order are answered first.
     """
 
     name: str
     value: Any = None
     is_of_step: bool = False
+    order: tuple[int, ...] = ()
 
 
 class Gathered(Message, frozen=True, tag="Gathered"):

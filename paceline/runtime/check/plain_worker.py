@@ -13,6 +13,7 @@ from paceline.runtime.check.report import NotComparable
 from paceline.train.base_worker import BaseWorker, Kept
 from paceline.train.data.batch_size import resized
 from paceline.train.library_loop import LibraryLoop
+from paceline.train.sync_batch_norm import keep_local, sync_layers
 
 
 class Replay(Protocol):
@@ -52,6 +53,7 @@ class PlainWorker(BaseWorker):
 
     def prepare(self, *things: Any, shard: bool = True, per_rank: bool = False) -> Any:
         self._models.extend(each for each in things if isinstance(each, nn.Module))
+        keep_local(sync_layers(self._models), self.cleanup)
         return self._replay.prepare(things)
 
     def _prepared_model(self, call: str) -> nn.Module:

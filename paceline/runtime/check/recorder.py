@@ -18,6 +18,7 @@ from paceline.runtime.check.trace import Call, Trace
 from paceline.runtime.script.loading import TrainFunction
 from paceline.train import rng_state
 from paceline.train.data.batch_size import batch_size_of
+from paceline.train.sync_batch_norm import sync_layers
 from paceline.train.worker import Worker
 
 
@@ -48,6 +49,9 @@ class Recorder:
         prepared = Worker.prepare(self._worker, *things, **options)
         self._probe = probe = Probe(things)
         start = {"batch_norms": list(probe.batch_norms), "dropout": bool(probe.dropouts), "tables": list(probe.tables)}
+        synchronized = sync_layers(probe.model)
+        start["local_norms"] = [name for name, each in probe.batch_norms.items() if each not in synchronized]
+        self._stepper.statistics.is_enabled = False  # The first reference computes only worker 0's batches.
         if self._is_neutral:
             probe.neutralize()
         probe.on_gradient(self._on_gradient)

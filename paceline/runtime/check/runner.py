@@ -119,7 +119,9 @@ class _Check:
         was_compared = finding is not None and finding.status in ("agrees", "differs")
         if finding is not None and finding.status == "not checked":
             self._report.notes.append(UNCHECKED_LOSS)
-        if norms := self._start["batch_norms"]:
+        if self._start["local_norms"] != self._start["batch_norms"]:
+            self._report.notes.append("Not checked: the statistics that SyncBatchNorm shares among the workers.")
+        if norms := self._start["local_norms"]:
             self._report.notes.append(
                 f"Expected difference: batch norm (layer {norms[0]}) uses the statistics of each worker's batch, as "
                 "under DDP."

@@ -106,6 +106,7 @@ class SplitPreparation(Preparation):
         assert isinstance(in_flight, SplitInFlightBatches)
         assert isinstance(exchange, SplitExchange)
         remove_wrappers(self._model)
+        stepper.statistics.watch(self._model)
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         split.averaging_buffers = stepper.buffer_check.averaging

@@ -75,6 +75,10 @@ class InFlightBatches:
         """Whether `worker.accumulate` has begun a step that needs further micro-batches."""
         self.is_evaluating = False
         """Whether the current batch was drawn with gradients disabled, and is therefore not sharded."""
+        self.is_batch_used = True
+        """Whether the current batch has had a step, or a backward pass through `SyncBatchNorm`."""
+        self.library_examples: int | None = None
+        """The rows of the batch that a library's loop computes. A filler has 0."""
         self._contributor = contributor or WorkerProtocol()
         self._is_open = False
         self.steps = 0
@@ -180,7 +184,7 @@ class InFlightBatches:
         self._merge_old()
         self._batches.append(Batch(self._pass_index, size, grant, examples=size if self._has_rows else None))
         self._is_open, self.is_evaluating, self._steps_at_batch = True, False, self.steps
-        self._usual_size = max(self._usual_size, size)
+        self._usual_size, self.is_batch_used = max(self._usual_size, size), False
 
     def leave_pass(self) -> None:
         """Record that the loop has left the pass. It may still compute the last batch."""
@@ -233,6 +237,13 @@ class InFlightBatches:
         """Whether the script has given the current batch a weight that no step has used."""
         return self._batches[-1].stated_weight is not None
 
+    @property
+    def current_weight(self) -> float:
+        """The weight of the current batch, as far as it is known."""
+        if self.library_examples is None or self.has_stated_weight:
+            return _weight(self._batches[-1:])
+        return self.library_examples
+
     def forget(self, optimizer_index: int = 0) -> None:
         """Disregard an optimizer's gradients so far."""
         self._trackers[optimizer_index].forget()
@@ -246,6 +257,7 @@ class InFlightBatches:
     def take_weight(self, optimizer_index: int = 0) -> float:
         """Record an optimizer step, add its batches to `grants`, and return their weight."""
         self._trackers[optimizer_index].check_clipped()
+        self.is_batch_used = True
         if self.is_evaluating:
             raise DataError(
                 "optimizer.step() used a batch that was drawn with gradients disabled, and is therefore not sharded",

@@ -178,6 +178,7 @@ class Lockstep(Peers):
         """Name the micro-batch that the next losses are computed from."""
         self.batch, self._is_counted, self.has_read_in_full = batch, False, False
         self.worker.is_filler = not batch.examples
+        self.loop.expect_examples(batch.examples)
         self._detector.on_batch()
         self._largest_batch = max(self._largest_batch, batch.examples)
         for index, sizes in self._unweighed.items():
@@ -189,6 +190,7 @@ class Lockstep(Peers):
     def end_batch(self) -> None:
         """Record that the loop is no longer at a batch, which may have been a filler."""
         self.batch, self.worker.is_filler = BatchInfo(), False
+        self.loop.expect_examples(None)
 
     def allow_plain_backward(self) -> None:
         """Weigh the steps whose backward passes the library has not seen. Call this after `prepare`."""

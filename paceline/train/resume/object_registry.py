@@ -46,5 +46,10 @@ def has_active_scaler() -> bool:
     return any(isinstance(each, GradScaler) and getattr(each, "_scale", None) is not None for each in find(()).values())
 
 
+def loss_scale() -> float:
+    """Return the scale of this thread's first GradScaler, or 1 if it has none."""
+    return next((each.get_scale() for each in find(()).values() if isinstance(each, GradScaler)), 1.0)
+
+
 def schedulers(optimizer: Optimizer) -> list[Any]:
     return [instance for instance in find([optimizer]).values() if isinstance(instance, LRScheduler)]
