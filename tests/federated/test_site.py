@@ -463,3 +463,10 @@ def test_the_wire_keeps_tensors_and_rejects_malformed_messages():
     for wrong in ((meta, payload[:20]), (meta, payload + b"x"), (meta[:9], b""), (text, b""), (m.pack(task())[0], b"")):
         with pytest.raises(FrameError):
             m.unpack(*wrong, m.ToServer)
+
+
+def test_sync_batch_norm_warns_that_it_uses_the_clients_own_statistics(monkeypatch):
+    said = []
+    monkeypatch.setattr("paceline.federated.site.session.notice", said.append)
+    ask(lambda worker: worker.prepare(nn.SyncBatchNorm(1)), m.Initialize, {})
+    assert [each for each in said if "SyncBatchNorm uses each client's own statistics" in each]

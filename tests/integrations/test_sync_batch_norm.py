@@ -79,7 +79,7 @@ def with_trainer(worker, count, window, folder):
         disable_tqdm=True,
     )
     options = {"model": WithLoss(), "args": arguments, "train_dataset": [{"x": x} for x in rows(count)]}
-    (huggingface.Trainer(**options, worker=worker) if worker else transformers.Trainer(**options)).train()
+    (huggingface.distributed(transformers.Trainer, worker) if worker else transformers.Trainer)(**options).train()
     return options["model"]
 
 

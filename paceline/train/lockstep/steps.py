@@ -104,7 +104,7 @@ class Lockstep(Peers):
         models = [*models, *([self._loss_parameters] if self._loss_parameters else [])]
         self._prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
         self._detector, self._optimizers = AccumulationDetector(len(optimizers)), optimizers
-        self._unweighed = {}
+        self._unweighed, self._ungathered_weight = {}, None
         for optimizer in itertools.filterfalse(self.steps_with, self._prepared):
             optimizer.register_step_post_hook(self._count_step)
             self._ever_prepared.add(optimizer)
