@@ -161,7 +161,7 @@ class SharedStatistics:
         def gather(_: str, own: Tensor) -> list[Tensor]:
             return backward(own) if met else forward(own)
 
-        return whole_batch_norm(gather, *operands, on_second_order=self._stop_sharing)
+        return functools.partial(whole_batch_norm, gather, on_second_order=self._stop_sharing)(*operands)
 
     def _stop_sharing(self) -> None:
         self._warn(SECOND_ORDER)

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.log import notice
+from paceline.model.batch_norm import replaced, training_layers, whole_batch_norm
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train import sync_batch_norm as said
 from tests.support.models import HANGS_S
@@ -279,3 +280,22 @@ def test_the_other_goes_on_if_a_worker_leaves_between_its_passes(run, via):
     weights, warnings = run(train, via=via)
     assert said.NO_BACKWARD in warnings
     assert weights["0.num_batches_tracked"] == 8
+
+
+def test_a_layer_that_is_kept_from_the_process_group_can_be_divided(monkeypatch):
+    """Machines replace `batch_norm` around the wrapper that a library's process group makes necessary."""
+    model, plain, sizes = network(), network(), []
+    expected = plain(rows(6))
+
+    def whole(values, *operands):
+        sizes.append(len(values))
+        return whole_batch_norm(lambda _, own: [own], values, *operands)
+
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    with contextlib.ExitStack() as cleanup:
+        said.keep_local(said.sync_layers(model), cleanup)
+        with replaced(training_layers(model), whole):
+            torch.testing.assert_close(model(rows(6)), expected)
+    assert sizes == [6] * 3
+    assert_equal(model.state_dict(), plain.state_dict())
+    assert all(each.training and "forward" not in vars(each) for each in model.modules())
