@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import WorkerLost
-from paceline.parallel.automatic import measurement, step_watch
+from paceline.parallel.automatic import measurement, step_watch, timed_pass
 from paceline.parallel.automatic.ways import Layer, Machine, Profile
 from tests.machines import script
 from tests.machines.pool import assert_weights
@@ -104,12 +104,12 @@ def misjudged(worker=None):
     model = nn.Sequential(*(Block(4, 4) for _ in range(12))).double()
     optimizer, data = torch.optim.SGD(model.parameters(), 0.1), torch.randn(2, 8, 4).double()
     if worker:
-        measurement.SKIP_AFTER_S, measurement.MAX_REPEATS, Sleep.row_s = 0, 1, 0.01
+        timed_pass.SKIP_AFTER_S, measurement.MAX_REPEATS, Sleep.row_s = 0, 1, 0.01
         measure, step_watch.can_correct_balance = measurement.Profiler.measure, lambda *_: True
 
         def equal_for_now(self, work):
             profile = measure(self, work)
-            assert Block.calls <= 4 * (1 + measurement.SAMPLED_UNITS)  # The first block's input needs no gradient.
+            assert Block.calls <= 4 * (1 + timed_pass.SAMPLED_UNITS)  # The first block's input needs no gradient.
             assert profile.machines[0].pass_s(8) >= 12 * 8 * Sleep.row_s
             Sleep.row_s *= 4 if worker.process_rank else 1
             profile.obstacles["pipeline"], profile.machines[1].passes_s = "the test", profile.machines[0].passes_s

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from paceline.job import Job
-from paceline.parallel.automatic import measurement
+from paceline.parallel.automatic import measurement, timed_pass
 from paceline.parallel.automatic.ways import Way
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
@@ -44,7 +44,7 @@ def run_way(way: str, function: Callable[[Callable[[nn.Module], SplitModel]], T]
 
     def rank(mesh: RankMesh) -> T | None:
         measurement.MAX_REPEATS, measurement.measure_links = 1, lambda mesh: [(0.0, 1e9)] * mesh.size
-        measurement.BUDGET_S = measurement.SKIP_AFTER_S = timeout_s  # A busy host makes the same passes as an idle one.
+        measurement.BUDGET_S = timed_pass.SKIP_AFTER_S = timeout_s  # A busy host makes the same passes as an idle one.
         mesh.parallel = job.parallel
         mesh.on_leaving = lambda machines: _leave() if mesh.rank in machines else None
         if way in CHOSEN:

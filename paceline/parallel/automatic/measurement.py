@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import time
-from collections import defaultdict
-from collections.abc import Hashable, Iterator, Sequence
-from statistics import fmean, median
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from statistics import fmean
+from typing import NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -20,15 +18,16 @@ from paceline.comm.link_probe import probe_link
 from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
+from paceline.parallel.automatic.timed_pass import TimedPass
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
 from paceline.parallel.divided.division import state_problem
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing import comparison, randomness
-from paceline.parallel.sharing.interception import Interceptor, Invocation
-from paceline.parallel.sharing.memory import MARGINS, MemoryPlan, saved_bytes, trial_optimizer
+from paceline.parallel.sharing.interception import Interceptor
+from paceline.parallel.sharing.memory import MARGINS, MemoryPlan, trial_optimizer
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.sharing.placement import Placement, Unit
-from paceline.parallel.trials import Changes, read_clock, trial_pass, undone
+from paceline.parallel.trials import read_clock, trial_pass, undone
 
 BUDGET_S = 5.0
 """A machine starts no further trial pass that would end later than this."""
@@ -37,18 +36,6 @@ REPEAT_S = 0.3
 """Passes are repeated until they have taken this long, because a short one is easily disturbed."""
 
 MAX_REPEATS = 5
-
-MIN_GROWTH_S, MAX_GROWTH = 0.025, 0.9
-"""A CPU's first pass of a size waits in the kernel for new pages, which the steps will reuse.
-
-The kernel counts that time in ticks, so a layer is credited only with several of them, and with at most this share.
-"""
-
-SAMPLED_UNITS = 3
-"""Of equal blocks, only so many run their backward pass. The others' follows from their forward pass."""
-
-SKIP_AFTER_S = 1.0
-"""After this time in the first trial, blocks that equal the sampled ones are skipped, and count as their median."""
 
 NOISE = 1.25
 """Machines with one kind of device count as equal if their trials differ by less than this factor."""
@@ -135,23 +122,6 @@ def _mean_shares(fastest: Profile, equals: Sequence[Profile]) -> list[Layer]:
     ]
 
 
-def faster_layers(layers: Sequence[Layer], others: Sequence[Layer]) -> list[Layer]:
-    """Return the layers of two passes, in the proportions of each one's faster time, with the faster pass's total.
-
-    Their plain sum would flatter a throttled machine, which pauses in other layers each time.
-
-    >>> [each.forward for each in faster_layers([Layer(0, 1.0), Layer(1, 5.0)], [Layer(0, 3.0), Layer(1, 1.0)])]
-    [2.0, 2.0]
-    """
-    pairs = [(min(a.forward, b.forward), min(a.backward, b.backward)) for a, b in zip(layers, others, strict=True)]
-    scale = min(_total_s(layers), _total_s(others)) / (sum(map(sum, pairs)) or 1)
-    return [replace(each, forward=scale * f, backward=scale * b) for each, (f, b) in zip(layers, pairs, strict=True)]
-
-
-def _total_s(layers: Sequence[Layer]) -> float:
-    return sum(each.forward + each.backward for each in layers)
-
-
 class Profiler:
     """Runs the whole model on every machine, one unit at a time, so that it need not fit in memory."""
 
@@ -206,7 +176,7 @@ class Profiler:
         profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
         return Trial(profile, self._mesh.device.type, first_pass_s, bool(points))
 
-    def _check_weights(self, work: Workload, first: _Pass, norms: dict[str, float]) -> None:
+    def _check_weights(self, work: Workload, first: TimedPass, norms: dict[str, float]) -> None:
         """Raise ModelError if every pass changes a weight further, and not only one that finds a flag unset."""
         try:
             comparison.check_weights(self._placement.model, norms)
@@ -216,7 +186,7 @@ class Profiler:
                 self._pass(work, first.rows, first.batched, False, first.skips_from, carries_over=True)
             comparison.check_weights(self._placement.model, norms)
 
-    def _first_pass(self, work: Workload, size: int, rows: int) -> _Pass:
+    def _first_pass(self, work: Workload, size: int, rows: int) -> TimedPass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
         attempts = [
             (size, each, has_backward) for has_backward in (True, False) for each in batched_choices(work.batch)
@@ -241,9 +211,9 @@ class Profiler:
         counts_bytes: bool = False,
         is_timed: bool = True,
         carries_over: bool = False,
-    ) -> _Pass:
+    ) -> TimedPass:
         model, device = self._placement.model, self._mesh.device
-        trial = _Pass(self._placement, device, rows, batched, has_backward, skips_from, counts_bytes)
+        trial = TimedPass(self._placement, device, rows, batched, has_backward, skips_from, counts_bytes)
         with (
             trial_pass(model, device, carries_over, is_timed) as trial.changes,
             randomness.own_draws(device),
@@ -256,7 +226,7 @@ class Profiler:
         trial.changes.built.clear()  # They may hold a graph.
         return trial
 
-    def _profile(self, work: Workload, rows: int, sized: _Pass, timed: _Pass) -> Profile:
+    def _profile(self, work: Workload, rows: int, sized: TimedPass, timed: TimedPass) -> Profile:
         placement, timed = self._placement, timed if timed.units == sized.units else sized
         held, trained = self._memory.bytes_by_unit(placement)
         layers = []
@@ -302,134 +272,6 @@ class Profiler:
                 step()
                 total_s += (read_clock(device) - began_s) * sum(sizes) / (size * count)
         return total_s
-
-
-class _Pass:
-    """One trial pass. Each unit's backward pass follows its forward pass at once, and that of the outer code is last.
-
-    The layers have seconds in place of shares. Without `has_backward`, a backward pass counts as two forward passes.
-
-    Attributes:
-        skips_from: The number of unit calls from which blocks may be skipped. If None is given, the clock decides it.
-    """
-
-    def __init__(
-        self,
-        placement: Placement,
-        device: torch.device,
-        rows: int,
-        batched: list[int],
-        has_backward: bool,
-        skips_from: float | None,
-        counts_bytes: bool,
-    ) -> None:
-        self.rows, self.batched, self.has_backward = rows, batched, has_backward
-        self.skips_from = math.inf if skips_from is None else skips_from
-        self._skips_at_s = time.perf_counter() + SKIP_AFTER_S if skips_from is None else math.inf
-        self.units: list[Unit] = []
-        self.changes = Changes()
-        self.total_s = self._skipped_s = 0.0
-        self._growth_s: dict[int, tuple[float, float]] = {}
-        """By layer, the time that its forward and its backward pass have spent in the kernel."""
-        self._samples = defaultdict[Hashable, list[Layer]](list)
-        self._latest: tuple[Hashable, Any] = None, None
-        """The kind and the output of the latest call."""
-        self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
-        self._layers: list[Layer] = []
-        self._outputs: list[Tensor] = []
-        self._inside_s, self._is_in_backward = 0.0, False
-
-    @property
-    def spent_s(self) -> float:
-        """`total_s` without the times that were inferred."""
-        return self.total_s - self._skipped_s
-
-    @property
-    def skipped_share(self) -> float:
-        return self._skipped_s / (self.total_s or 1)
-
-    def layers(self) -> list[Layer]:
-        """Return one for each of `units`, and a last one for the outer code."""
-        return self._layers
-
-    def run(self, work: Workload, batch: Any) -> None:
-        self._timed(lambda: work.function(batch), self._placement.outer_parameters(), lambda: self._outputs)
-        forward_s, backward_s = self._growth_s.pop(len(self.units))
-        self._growth_s[len(self.units)] = forward_s - sum(map(sum, self._growth_s.values())), backward_s
-        self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
-        self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
-        self.total_s = _total_s(self._layers)
-        self._outputs, self._latest = [], (None, None)
-
-    def discount_growth(self) -> None:
-        """Take the wait for new pages out of the layers' times."""
-        for index, growth_s in self._growth_s.items() if self._device.type == "cpu" else ():
-            layer = self._layers[index]
-            layer.forward, layer.backward = (
-                own_s - min(kernel_s, MAX_GROWTH * own_s) if kernel_s >= MIN_GROWTH_S else own_s
-                for own_s, kernel_s in zip((layer.forward, layer.backward), growth_s, strict=True)
-            )
-        self.total_s = _total_s(self._layers)
-
-    def take_faster(self, other: _Pass) -> None:
-        """Combine two passes, because other programs only ever add time to one."""
-        if (self.rows, self.units) == (other.rows, other.units):
-            self._layers = faster_layers(self._layers, other.layers())
-            self.total_s = _total_s(self._layers)
-
-    def __call__(self, invocation: Invocation) -> Any:
-        if self._is_in_backward:
-            return invocation.compute()
-        began_s, unit = read_clock(self._device), invocation.unit
-        inputs = trees.differentiable((invocation.args, invocation.kwargs))
-        with self._placement.borrowed(unit, self._device):
-            edges = [torch.autograd.graph.get_gradient_edge(each) for each in inputs]  # It may change them in place.
-            weights = list(unit.module.parameters())
-            tensors = *weights, *trees.dense_tensors((invocation.args, invocation.kwargs))
-            kind = type(unit.module).__name__, tuple((each.shape, each.dtype, each.requires_grad) for each in tensors)
-            if began_s > self._skips_at_s:
-                self.skips_from = min(self.skips_from, len(self.units))
-            is_sampled = len(samples := self._samples[kind]) < SAMPLED_UNITS
-            if not is_sampled and len(self.units) >= self.skips_from and kind == self._latest[0]:
-                output = self._latest[1]
-                self._layers.append(replace(samples[-1], forward=median(each.forward for each in samples)))
-                self._skipped_s += self._layers[-1].forward
-            else:
-                output = self._timed(invocation.compute, weights, lambda: edges, is_sampled)
-                samples.append(self._layers[-1])
-        if not is_sampled:
-            ratio = median(each.backward / (each.forward or 1) for each in samples[:SAMPLED_UNITS])
-            self._layers[-1].backward = ratio * self._layers[-1].forward
-            self._skipped_s += self._layers[-1].backward
-        self.units.append(unit)
-        self._latest = kind, (leaves := trees.detach(output))
-        self._outputs += trees.differentiable(leaves)
-        output = trees.map_tensors(Tensor.clone, leaves)
-        self._inside_s += read_clock(self._device) - began_s
-        return output
-
-    def _timed(self, compute: Any, weights: list[nn.Parameter], sources: Any, is_sampled: bool = True) -> Any:
-        began_s, kept, kernel_s = read_clock(self._device), [0], [_kernel_s()]
-        with saved_bytes(weights) if self._counts_bytes else contextlib.nullcontext(kept) as kept:
-            output = compute()
-        forward_s, results = read_clock(self._device) - began_s, trees.differentiable(output)
-        roots = [each for each in results if not each.ndim] or results  # Of a loss and its logits, take the loss.
-        gradients, inputs = [torch.ones_like(each) for each in roots], [*sources(), *trees.differentiable(weights)]
-        kernel_s.append(_kernel_s())
-        backward_s, began_s = 2 * forward_s * bool(roots), read_clock(self._device)
-        if roots and inputs and self.has_backward and is_sampled:
-            self._is_in_backward = True
-            with torch.autocast(self._device.type, enabled=False):
-                torch.autograd.grad(roots, inputs, gradients, allow_unused=True)
-            self._is_in_backward, backward_s = False, read_clock(self._device) - began_s
-        self._growth_s[len(self._layers)] = kernel_s[1] - kernel_s[0], _kernel_s() - kernel_s[1]
-        output_bytes = sum(each.nbytes for each in trees.dense_tensors(output))
-        self._layers.append(Layer(0, forward_s, backward_s, 0, 0, kept[0] / self.rows, output_bytes / self.rows))
-        return output
-
-
-def _kernel_s() -> float:
-    return os.times().system / torch.get_num_threads()
 
 
 @contextlib.contextmanager
