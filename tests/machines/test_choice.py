@@ -10,6 +10,7 @@ from paceline.errors import JobError
 from paceline.parallel.automatic import prediction, report, step_watch
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
+from paceline.parallel.divided.cost import DivisionCost
 
 ROWS, MB, GB = 16, 1e6, 1e9
 
@@ -111,6 +112,49 @@ def test_batch_norm_rules_out_parts_of_a_batch_and_is_explained():
     lines = report.candidate_lines(blocked, Way("alone"), [0, 1])
     assert lines[1].split() == ["*", "2.005", "s", "1.25", "GB", "machine", "0", "alone"]
     assert lines[-1] == "not considered: a divided batch or micro-batches, because of batch norm"
+
+
+def test_round_trips_of_batch_norm_leave_a_distant_machine_idle_and_are_explained():
+    def normed(latency_s):
+        obstacles = {"micro-batches": "of batch norm"}
+        return profile(48, [2, 2], 1e9, latency_s, obstacles=obstacles, division=DivisionCost(norm_exchanges=106))
+
+    near, far = (prediction.candidates(normed(each))[0].way for each in (0.0005, 0.02))
+    assert (near, far) == (Way("divided", (0, 1), (8, 8)), Way("alone"))
+    assert not report.division_lines(normed(0.0005), near)
+    (line,) = report.division_lines(normed(0.02), far)
+    assert "waits 106 times for the statistics of batch norm, 20 ms away" in line
+
+
+def test_a_division_pays_for_what_is_computed_whole_and_for_what_is_joined():
+    def extra_s(**cost):
+        way = Way("divided", (0, 1), (8, 8))
+        plain, costly = (profile(0, [2, 2], division=DivisionCost(**each)) for each in ({}, cost))
+        return prediction.predict(costly, way).step_s - prediction.predict(plain, way).step_s
+
+    assert extra_s(whole_share=0.3) == pytest.approx(0.3)
+    assert extra_s(joined_bytes=10 * MB, joins=4) == pytest.approx(0.4 + 4 * 0.02, abs=0.015)
+    found = profile(0, [2, 2], division=DivisionCost(0.95, reason="the head mixes rows"))
+    assert prediction.candidates(found)[0].way.kind != "divided"
+    assert report.division_lines(found, Way("alone")) == [
+        "in a divided batch, every machine does 95% of the model's work for all rows, because the head mixes rows",
+        "a divided batch would be the fastest way, but each pass leaves 95% of the work to every machine",
+    ]
+
+
+def test_statistics_wait_behind_the_gradients_of_a_large_last_layer():
+    def step_s(exchanges):
+        found = profile(0, [6, 6], latency_s=0, division=DivisionCost(norm_exchanges=exchanges))
+        found.layers[-2].trained_bytes = 20 * MB  # 1.6 s on the link, which a backward pass of 2 s would hide
+        return prediction.predict(found, Way("divided", (0, 1), (8, 8))).step_s
+
+    assert step_s(24) - step_s(0) == pytest.approx(1.6 - 2 / 12, abs=0.03)
+
+
+def test_only_a_pipeline_or_accumulated_parts_need_micro_batches():
+    found = profile(0.6, [2, 2], memory=[1.1 * GB] * 2, is_loss=True, obstacles={"micro-batches": "of batch norm"})
+    assert {each.way.micro_batches for each in prediction.candidates(found)} == {1}
+    assert prediction.candidates(found)[0].way.kind == "divided"
 
 
 def test_settings_that_change_the_result_are_only_mentioned():

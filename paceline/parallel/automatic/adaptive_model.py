@@ -21,6 +21,7 @@ from paceline.parallel.automatic.chooser import Chooser
 from paceline.parallel.automatic.measurement import Profiler
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.divided.divided_batch import DividedBatch
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline
@@ -123,7 +124,7 @@ class AdaptiveModel(WayRunner):
             profile = without if any(each.load <= 1 for each in prediction.candidates(without)) else profile
         return profile
 
-    def try_way(self, way: Way, work: Workload, caller: object) -> None:
+    def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         """Without a `caller`, only place the weights. A way that needs no trial leaves that to `adopt`."""
         self._shared.interceptor.intercept_units(way.kind != "turns")
         if way.kind == "pipeline" or caller is None:
@@ -132,7 +133,8 @@ class AdaptiveModel(WayRunner):
             self._pipeline.find_plan(work, caller)
         elif caller is not None and (way.kind == "divided" or way.micro_batches > 1):
             self._place(Way("divided", tuple(range(self._mesh.size))))
-            self._divided.find_division(work, caller)
+            return self._divided.find_division(work, caller)
+        return None
 
     def adopt(self, chosen: Prediction) -> None:
         way, mesh, queue = chosen.way, self._mesh, self._pipeline.queue
@@ -225,7 +227,8 @@ class AdaptiveModel(WayRunner):
         if not chooser.has_chosen or self._mesh.size == 1:
             return
         try:
-            self._runner.check(work, caller)
+            if (cost := self._runner.check(work, caller)) is not None:
+                chooser.on_division(cost)
         except ModelError as error:
             if self._is_idle():
                 self._shared.finish_gradients()

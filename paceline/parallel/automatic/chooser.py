@@ -16,6 +16,7 @@ from paceline.parallel.automatic import prediction, report, step_watch
 from paceline.parallel.automatic.measurement import measure_links, with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.memory import REMEDIES
 from paceline.parallel.sharing.micro_batches import Workload
@@ -30,6 +31,9 @@ MANY_PASSES, MAX_WATCHED_SLOWDOWN, MAX_WATCHED_MODULES = 16, 5.0, 4
 """The machines watch the first step if so many passes would use more of them, and if none is so much slower."""
 
 
+Ranking = Callable[[Profile], list[Prediction]]
+
+
 class Arrangeable(Protocol):
     """The model's side. All ranks make each call together."""
 
@@ -37,8 +41,8 @@ class Arrangeable(Protocol):
 
     def measure(self, work: Workload) -> Profile: ...
 
-    def try_way(self, way: Way, work: Workload, caller: object) -> None:
-        """Raise ModelError unless this way keeps the call's result."""
+    def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
+        """Raise ModelError unless this way keeps the call's result. Return the cost of a division."""
 
     def adopt(self, chosen: Prediction) -> None:
         """Continue in this way. On a machine that it leaves out, the call does not return."""
@@ -147,12 +151,22 @@ class Chooser:
                 self._measured[caller] = self._model.measure(work)
         elif self._profile is None and self._measured:
             self._profile = _whole_step(self._measured, self._calls, self._obstacles)
-            self._choose(work, caller, began_s - self._measuring_s)
+            found = self._find_best(self._first_ranking, self._profile, work, caller)
+            self._take_first(found, began_s - self._measuring_s)
         elif self._profile is None:
             self._choose_first(self._model.measure(work), work, caller, began_s)
         elif (review := self._review) is not None:
-            self._review, self._profile = None, replace(review.profile, obstacles=self._profile.obstacles)
+            known = {"obstacles": self._profile.obstacles, "division": self._profile.division}
+            self._review, self._profile = None, replace(review.profile, **known)
             self._improve(review, work, caller, began_s)
+
+    def on_division(self, cost: DivisionCost) -> None:
+        """Take a divided batch's new cost, and let the next step choose again if it has grown."""
+        profile = self._profile
+        assert profile is not None
+        before_s, profile.division = prediction.predict(profile, self._model.way).step_s, cost
+        if (step_s := prediction.predict(profile, self._model.way).step_s) > before_s:
+            self._plan_review(_Review(profile, step_s, "a change in how the batch is divided"))
 
     def rule_out(self, obstacles: dict[str, str]) -> None:
         """Keep later choices from the kinds of ways that these reasons exclude."""
@@ -175,24 +189,32 @@ class Chooser:
             self._profile, profile.may_accumulate = profile, False
             self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
             self._adopt(kept, began_s)
-        elif self._model.way.kind == "divided" and _depends_on_step(profile):
-            self._measured[caller], self._calls[caller], self._watched_step = profile, 1, self._steps
-            self._measuring_s = time.monotonic() - began_s
-            self._say("every machine computes the first step, because the choice depends on all of its passes")
-        else:
-            self._profile = profile
-            self._choose(work, caller, began_s)
+            return
+        way = self._model.way
+        may_watch = way.kind == "divided"
+        if not (may_watch and _depends_on_step(profile)):
+            found = self._find_best(self._first_ranking, profile, work, caller)
+            # A trial may have shown that one pass cannot use the machines after all.
+            if not (may_watch and _depends_on_step(profile)):
+                self._profile = profile
+                self._take_first(found, began_s)
+                return
+            self._model.try_way(way, work, None)
+        self._measured[caller], self._calls[caller], self._watched_step = profile, 1, self._steps
+        self._measuring_s = time.monotonic() - began_s
+        self._say("every machine computes the first step, because the choice depends on all of its passes")
 
-    def _choose(self, work: Workload, caller: object, began_s: float) -> None:
-        def ranking(profile: Profile) -> list[Prediction]:
-            found = prediction.candidates(profile)
-            return sorted(
-                found, key=lambda each: prediction.preference(replace(each, step_s=self._with_moving_s(each)))
-            )
+    def _first_ranking(self, profile: Profile) -> list[Prediction]:
+        return sorted(
+            prediction.candidates(profile),
+            key=lambda each: prediction.preference(replace(each, step_s=self._with_moving_s(profile, each))),
+        )
 
-        if not self._switch(ranking, work, caller, began_s, ""):
-            assert self._profile is not None
+    def _take_first(self, found: Prediction | None, began_s: float) -> None:
+        assert self._profile is not None
+        if found is None:
             raise _memory_error(self._profile, self._mesh.machines)
+        self._announce(found, began_s, "")
 
     def _improve(self, review: _Review, work: Workload, caller: object, began_s: float) -> None:
         """Leave the current way if another is clearly faster."""
@@ -200,43 +222,54 @@ class Chooser:
         way = self._model.way
 
         def ranking(profile: Profile) -> list[Prediction]:
-            return [each for each in self._improvements(review, profile) if self._with_moving_s(each) < review.step_s]
+            found = self._improvements(review, profile)
+            return [each for each in found if self._with_moving_s(profile, each) < review.step_s]
 
         if not self._switch(ranking, work, caller, began_s, review.cause):
             self._model.try_way(way, work, None)  # A rejected way may have moved the weights.
             if self._improvements(review, self._profile):  # Moving may pay after a longer time.
                 self._watch.insist()
 
-    def _with_moving_s(self, other: Prediction) -> float:
+    def _with_moving_s(self, profile: Profile, other: Prediction) -> float:
         """Return another way's step time, with its share of the time to bring the weights there."""
-        assert self._profile is not None
-        moving_s = prediction.moving_s(self._profile, self._model.way, other.way) if self.has_trained else 0.0
+        moving_s = prediction.moving_s(profile, self._model.way, other.way) if self.has_trained else 0.0
         return other.step_s * (1 + moving_s / max(MIN_HORIZON_S, self._watch.trained_s))
 
-    def _switch(
-        self, ranking: Callable[[Profile], list[Prediction]], work: Workload, caller: object, began_s: float, cause: str
-    ) -> bool:
-        """Adopt the best way that fits and keeps the result, and return whether there was one."""
-        profile, mesh = self._profile, self._mesh
-        assert profile is not None
+    def _switch(self, ranking: Ranking, work: Workload, caller: object, began_s: float, cause: str) -> bool:
+        """Adopt the best way, and return whether there was one."""
+        assert self._profile is not None
+        if (found := self._find_best(ranking, self._profile, work, caller)) is not None:
+            self._announce(found, began_s, cause)
+        return found is not None
+
+    def _find_best(self, ranking: Ranking, profile: Profile, work: Workload, caller: object) -> Prediction | None:
+        """Return the best way that fits and keeps the result. What the trials show goes into the profile."""
+        mesh, is_division_known = self._mesh, False
         while True:
             found = [each for each in ranking(profile) if each.load <= 1][:1] if mesh.is_leader else []
             if not (found := mesh.broadcast(found, name="the machines' choice", kind=list[Prediction])):
-                return False
+                return None
+            if is_division_known and found[0].way.kind == "divided":
+                return found[0]
             try:
-                self._model.try_way(found[0].way, work, caller)
-                break
+                cost = self._model.try_way(found[0].way, work, caller)
             except ModelError as error:
                 profile.obstacles[_blamed(found[0].way)] = error.what
+                continue
+            if cost is None or is_division_known or cost == profile.division:
+                return found[0]
+            profile.division, is_division_known = cost, True
+
+    def _announce(self, chosen: Prediction, began_s: float, cause: str) -> None:
+        """Explain a choice, and adopt it."""
+        profile, machines = self._profile, self._mesh.machines
+        assert profile is not None
         self._say(f"choosing again after {cause}" if cause else "choosing how to use the machines")
-        if mesh.is_leader:
-            lines = report.machine_lines(profile, mesh.machines) + report.candidate_lines(
-                profile, found[0].way, mesh.machines
-            )
-            self._say(*lines, *report.hints(profile, found[0], mesh.machines))
-        self._say(f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(found[0].way)}")
-        self._adopt(found[0], began_s)
-        return True
+        if self._mesh.is_leader:
+            self._say(*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines))
+            self._say(*report.hints(profile, chosen, machines))
+        self._say(f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
+        self._adopt(chosen, began_s)
 
     def _adopt(self, chosen: Prediction, began_s: float) -> None:
         assert self._profile is not None

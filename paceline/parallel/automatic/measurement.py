@@ -16,11 +16,10 @@ from torch.optim import Optimizer
 
 from paceline.comm.link_probe import probe_link
 from paceline.errors import ModelError, PacelineError
-from paceline.model import trees
+from paceline.model import batch_norm, trees
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
 from paceline.parallel.automatic.timed_pass import TimedPass
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
-from paceline.parallel.divided.division import state_problem
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing import comparison, randomness
 from paceline.parallel.sharing.interception import Interceptor
@@ -241,10 +240,8 @@ class Profiler:
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
         profile.called_share = called / (profile.total("held_bytes") or 1) or 1.0
         profile.is_serial = bool(sized.changes.buffers or sized.changes.floats)
-        if problem := state_problem(sized.changes.buffers, sized.changes.floats):
-            profile.obstacles = dict.fromkeys(("divided", "micro-batches"), problem)
-        elif rows > 1 and not sized.batched:
-            profile.obstacles = dict.fromkeys(("divided", "micro-batches"), "the model failed on a part of the batch")
+        if problem := _need_for_whole_batch(placement.model, sized, rows):
+            profile.obstacles["micro-batches"] = problem
         if len(placement.blocks) < 2:
             profile.obstacles["pipeline"] = "the model has no list of blocks; name them in parallel.blocks"
         elif not is_complete:
@@ -272,6 +269,17 @@ class Profiler:
                 step()
                 total_s += (read_clock(device) - began_s) * sum(sizes) / (size * count)
         return total_s
+
+
+def _need_for_whole_batch(model: nn.Module, trial: TimedPass, rows: int) -> str:
+    """Return why micro-batches would change the result, if they would. A divided batch has its own trial."""
+    if trial.changes.buffers:
+        return f"the forward pass updates the buffer {trial.changes.buffers[0]}, as batch norm does in training mode"
+    if trial.changes.floats:
+        return f"the forward pass updates the attribute {trial.changes.floats[0]}"
+    if batch_norm.training_layers(model):
+        return "batch norm uses the statistics of the batch"
+    return "the model failed on a part of the batch" if rows > 1 and not trial.batched else ""
 
 
 @contextlib.contextmanager

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from paceline.costs import pipeline, transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
-from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Prediction, Profile, Way
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Prediction, Profile, Way
+from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.sharing.memory import MARGINS, Room
 from paceline.parallel.turns.rotation import Rotation
@@ -26,6 +27,9 @@ EXACT_GAIN = 0.02
 
 ALONE_S, TOGETHER_S, TASK_S = 0.005, 0.01, 0.001
 """paceline's own work in a step on one machine and on several, and in one pass of a micro-batch through a stage."""
+
+EXCHANGE_S = 0.0005
+"""paceline's own work whenever the machines meet inside a divided pass."""
 
 SEND_S_PER_BYTE = 1.5e-9
 """The processor's time to copy, encrypt and add a byte that crosses the link in each direction."""
@@ -74,7 +78,7 @@ def predict(profile: Profile, way: Way) -> Prediction:
     rest_s = [each.optimizer_s * share + each.other_s for each, share in zip(machines, trained, strict=True)]
     step_s = sums * passes_s + max(*rest_s, profile.machines[0].other_s) + ALONE_S
     if len(way.members) > 1:
-        fetched = profile.fetched_bytes * (1 - min(way.shares) / sum(way.shares) if way.shares else 1)
+        fetched = profile.fetched_bytes * _largest_foreign_share(way.shares)
         step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, STEP_LATENCIES + bool(fetched))
     load = max(need / each.memory_bytes for need, each in zip(memory, machines, strict=True))
     return Prediction(way, step_s, [sums * each for each in busy_s], memory, load)
@@ -130,7 +134,7 @@ def _recomputed_bytes(profile: Profile, recomputes: bool) -> float:
 
 
 def _unsplit_ways(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
-    can_accumulate = profile.is_loss and "divided" not in profile.obstacles
+    can_accumulate = profile.is_loss and profile.obstacles.keys().isdisjoint(("divided", "micro-batches"))
     counts = [2**power for power in range((profile.rows // len(ranks)).bit_length())] if can_accumulate else [1]
     for recomputes in _recompute_options(profile):
         for count in counts:
@@ -141,7 +145,28 @@ def _unsplit_ways(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
 def _unsplit_bytes(profile: Profile, way: Way, rows: int) -> float:
     kept = sum(_kept_bytes(layer, way.recomputes) for layer in profile.layers) + profile.outer.kept_bytes
     kept += _recomputed_bytes(profile, way.recomputes)
-    return profile.total("held_bytes") + kept * math.ceil(rows / way.micro_batches)
+    cost = _division(profile, way)
+    rows_kept = (1 - cost.whole_share) * math.ceil(rows / way.micro_batches) + cost.whole_share * profile.rows
+    return profile.total("held_bytes") + kept * rows_kept + cost.joined_bytes
+
+
+def _division(profile: Profile, way: Way) -> DivisionCost:
+    return profile.division if way.kind == "divided" and len(way.ranks) > 1 else DivisionCost()
+
+
+def _part_s(machine: Machine, cost: DivisionCost, rows: int, all_rows: int, count: int = 1) -> float:
+    """Return the time of `count` passes over a machine's rows, and of the code that it runs on all rows."""
+    return (1 - cost.whole_share) * count * machine.pass_s(rows / count) + cost.whole_share * machine.pass_s(all_rows)
+
+
+def _exchanges_s(profile: Profile, way: Way, cost: DivisionCost) -> float:
+    """Return how long the machines wait for each other inside one divided pass, if the link is otherwise free."""
+    count, received = cost.joins + cost.norm_exchanges, cost.joined_bytes * _largest_foreign_share(way.shares)
+    return _send_s(profile, way, received, count) + count * EXCHANGE_S + received * SEND_S_PER_BYTE
+
+
+def _largest_foreign_share(shares: Sequence[float]) -> float:
+    return 1 - min(shares) / sum(shares) if shares else 1.0
 
 
 def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
@@ -152,7 +177,8 @@ def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
 
     def offer(index: int) -> tuple[float, float, int]:
         rows, machine = shares[index] + 1, machines[index]
-        return max(MARGINS[0], (fixed + rows * per_row) / machine.memory_bytes), machine.pass_s(rows), index
+        load = max(MARGINS[0], (fixed + rows * per_row) / machine.memory_bytes)
+        return load, _part_s(machine, profile.division, rows, profile.rows), index
 
     offers = sorted(map(offer, range(len(shares))))
     for _ in range(profile.rows - len(shares)):
@@ -165,13 +191,16 @@ def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float], list[float
     """Return the time of the passes up to a sum of the gradients, and by rank its time in the model and its memory."""
     rows = [round(profile.rows * share / sum(way.shares)) or 1 for share in way.shares] or [profile.rows]
     counts = [min(way.micro_batches, each) for each in rows]
-    machines = [profile.machines[rank] for rank in way.ranks]
-    whole_s = [count * each.pass_s(own / count) for each, own, count in zip(machines, rows, counts, strict=True)]
+    machines, cost = [profile.machines[rank] for rank in way.ranks], _division(profile, way)
+    whole_s = [
+        _part_s(each, cost, own, profile.rows, count) for each, own, count in zip(machines, rows, counts, strict=True)
+    ]
     work, peers, earlier = _work(profile, way), len(way.ranks) - 1, profile.passes_per_sum - 1
     busy_s = [each * work + peers * profile.total("trained_bytes") * SEND_S_PER_BYTE for each in whole_s]
     passes_s = max(busy_s)
     if peers:  # Each gradient is sent as soon as it exists, and the machines meet once before the backward pass.
-        passes_s = _sent_s(profile, way, passes_s, max(whole_s) / max(counts))
+        passes_s = _sent_s(profile, way, passes_s, max(whole_s) / max(counts), (cost.joins + cost.norm_exchanges) // 2)
+        passes_s += profile.passes_per_sum * _exchanges_s(profile, way, cost)
         passes_s += _send_s(profile, way, 0, 1 if profile.is_loss else 2)
     passes_s += earlier * (max(whole_s) * work + _send_s(profile, way, 0, 2 if profile.is_loss else 1))
     busy_s = [last + earlier * each * work for last, each in zip(busy_s, whole_s, strict=True)]
@@ -183,12 +212,19 @@ def _work(profile: Profile, way: Way) -> float:
     return profile.total("forward") + sum(_backward(each, way.recomputes) for each in (*profile.layers, profile.outer))
 
 
-def _sent_s(profile: Profile, way: Way, end_s: float, pass_s: float) -> float:
-    """Return when a machine has sent its gradients. It sends them during its last pass, which ends at `end_s`."""
-    ready_s = sent_s = end_s - pass_s * sum(_backward(layer, way.recomputes) for layer in profile.layers)
-    byte_s = _send_s(profile, way, len(way.ranks) - 1, 0)
+def _sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, exchanges: int = 0) -> float:
+    """Return when a machine has sent its gradients. It sends them during its last pass, which would end at `end_s`.
+
+    Each of the `exchanges` in that backward pass waits behind the gradients that are on the link already.
+    """
+    backward = sum(_backward(layer, way.recomputes) for layer in profile.layers)
+    ready_s = sent_s = end_s - pass_s * backward
+    byte_s, due = _send_s(profile, way, len(way.ranks) - 1, 0), 0.5
     for layer in reversed(profile.layers):
         ready_s += pass_s * _backward(layer, way.recomputes)
+        due += exchanges * _backward(layer, way.recomputes) / (backward or 1)
+        if due >= 1:
+            ready_s, due = max(ready_s, sent_s), due % 1
         sent_s = max(sent_s, ready_s) + layer.trained_bytes * byte_s
     return sent_s + profile.outer.trained_bytes * byte_s
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.parallel.automatic import prediction
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.sharing.messages import INT8_SCALE
 
 HINT_GAIN = 1.2
@@ -74,7 +75,36 @@ def candidate_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> l
     for reason in dict.fromkeys(obstacles.values()):
         kinds = " or ".join(KINDS[kind] for kind, own in obstacles.items() if own == reason)
         lines.append(f"not considered: {kinds}, because {reason}")
+    return lines + (division_lines(profile, chosen) if "divided" not in profile.obstacles else [])
+
+
+def division_lines(profile: Profile, chosen: Way) -> list[str]:
+    """Return what a divided batch computes whole, and the costs that have decided against it."""
+    cost, lines = profile.division, []
+    if cost.reason:
+        share = f"{cost.whole_share:.0%} of the model's work"
+        lines.append(f"in a divided batch, every machine does {share} for all rows, because {cost.reason}")
+    if chosen.kind != "divided" and (costs := _deciding_costs(profile)):
+        lines.append(f"a divided batch would be the fastest way, but {costs}")
     return lines
+
+
+def _deciding_costs(profile: Profile) -> str:
+    """Describe the costs of the division, if it would be the best way without them."""
+    cost = profile.division
+    if (
+        cost == DivisionCost()
+        or prediction.candidates(replace(profile, division=DivisionCost()))[0].way.kind != "divided"
+    ):
+        return ""
+    latency = Seconds(max(each.latency_s for each in profile.machines))
+    parts = {
+        f"waits {cost.norm_exchanges} times for the statistics of batch norm, {latency} away": cost.norm_exchanges,
+        f"joins {Bytes(cost.joined_bytes)} in {cost.joins} exchange{'s' * (cost.joins > 1)}": cost.joins,
+        f"leaves {cost.whole_share:.0%} of the work to every machine": round(100 * cost.whole_share),
+    }
+    found = [text for text, amount in parts.items() if amount]
+    return f"each pass {' and '.join(found)}" if found else ""
 
 
 def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list[str]:

@@ -9,6 +9,8 @@ from typing import Literal
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from paceline.parallel.divided.cost import DivisionCost
+
 Kind = Literal["alone", "turns", "divided", "pipeline"]
 
 FIRST, LAST, PREVIOUS = -1, -2, -3
@@ -143,6 +145,7 @@ class Profile(Struct):
         called_share: The share of the model's weights that belong to the called module.
         fetched_bytes: The large outputs that the script reads in each step.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
+        division: What a divided batch costs. Until a trial has found that, it is nothing.
         obstacles: By kind, why a way would not keep one process's result.
     """
 
@@ -162,6 +165,7 @@ class Profile(Struct):
     called_share: float = 1.0
     fetched_bytes: float = 0.0
     activation_scale: float = 1.0
+    division: DivisionCost = DivisionCost()
     obstacles: dict[str, str] = field(default_factory=dict)
 
     def total(self, attribute: str) -> float:
