@@ -21,7 +21,7 @@ from paceline.model.spec import FROZEN, BufferSpec, ModelSpec, TensorSpec, diffe
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel import quantized
-from paceline.parallel.automatic.adaptive_model import AdaptiveModel, starts_whole
+from paceline.parallel.automatic.adaptive_model import AdaptiveModel
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.link_mesh import LinkMesh
@@ -183,8 +183,7 @@ class SplitModel:
         local_blocks = blocks
         is_adaptive = isinstance(mesh, LinkMesh) and bool(job.chooses_split or parallel.shares or parallel.turns)
         if parallel.pipeline > 1:
-            is_whole = is_adaptive and self._memory is not None and starts_whole(len(blocks), parallel, self._memory)
-            options = self._memory, job.codec == "int8", job.precision != "fp16", is_whole
+            options = self._memory, job.codec == "int8", job.precision != "fp16", is_adaptive
             self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
             shared = self.shared = self.pipeline.shared
             shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.is_pooled and job.precision != "fp16"

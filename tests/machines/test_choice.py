@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from paceline import job as jobs
 from paceline.errors import JobError
 from paceline.parallel.automatic import prediction, report, step_watch
+from paceline.parallel.automatic.chooser import may_fit
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
 from paceline.parallel.divided.cost import DivisionCost
@@ -155,6 +156,41 @@ def test_only_a_pipeline_or_accumulated_parts_need_micro_batches():
     found = profile(0.6, [2, 2], memory=[1.1 * GB] * 2, is_loss=True, obstacles={"micro-batches": "of batch norm"})
     assert {each.way.micro_batches for each in prediction.candidates(found)} == {1}
     assert prediction.candidates(found)[0].way.kind == "divided"
+
+
+@pytest.mark.parametrize(
+    ("found", "cause", "remedy"),
+    [
+        (profile(0.6, [0.001, 0.001]), "a pass of 1 ms is too short to share", "larger batches"),
+        (profile(0.6, [2, 100]), "it takes 50.0 times as long", "faster device"),
+        (profile(48, [0.2, 0.2]), "its link of 100 Mbit/s and 20 ms costs more", "faster link"),
+        (profile(0.6, [2, 2], memory=[64 * GB, MB]), "its 1 MB of memory are too little", "--memory"),
+        (replace(accumulated(1, [2, 2]), passes=1, passes_per_sum=1), "a pass has only 1 row", "accumulate"),
+        (profile(0.6, [2, 2], obstacles={"divided": "rows mix", "pipeline": "no blocks"}), "rows mix", "accumulate"),
+        (profile(0.6, [2, 2], obstacles=dict.fromkeys(report.KINDS, "of a penalty")), "of a penalty", "--workers 2"),
+        (
+            profile(0.6, [2, 2], obstacles={"pipeline": "no blocks"}, division=DivisionCost(norm_exchanges=106)),
+            "in a divided batch each pass waits 106 times for the statistics of batch norm",
+            "closer link",
+        ),
+    ],
+)
+def test_one_line_says_what_keeps_a_machine_idle_and_what_would_help(found, cause, remedy):
+    (line,) = report.idle_lines(found, prediction.candidates(found)[0].way, [0, 3])
+    assert line.startswith(f"machine 3 stays idle, because {cause}")
+    assert remedy in line.partition("To use it")[2]
+    assert len(line) < 220
+
+
+def test_only_an_estimate_of_the_memory_may_be_exceeded():
+    tight, hopeless = (profile(480, [1, 1], memory=[limit * GB] * 2) for limit in (0.9, 0.2))
+    given = replace(tight, machines=[replace(each, is_memory_given=True) for each in tight.machines])
+    assert prediction.candidates(tight)[0].load > 1
+    assert [may_fit(each, prediction.candidates(each)[0]) for each in (tight, given, hopeless)] == [True, False, False]
+
+
+def test_a_follower_computes_alone_if_only_it_has_the_memory():
+    assert best(480, [2, 2], memory=[MB, 64 * GB]).way.ranks == (1,)
 
 
 def test_settings_that_change_the_result_are_only_mentioned():

@@ -245,7 +245,7 @@ class Pipeline(_Tagged):
 
 
 class Arrangement(_Tagged):
-    """The way that `machines` have chosen. A second event has its measured step."""
+    """The way that `machines` have chosen. A second event has its measured step. `idle` explains unused machines."""
 
     step: int = 0
     way: str = ""
@@ -253,6 +253,7 @@ class Arrangement(_Tagged):
     predicted_s: float = 0.0
     measured_s: float = 0.0
     choosing_s: float = 0.0
+    idle: list[str] = []
     is_joined: bool = False
 
 

@@ -130,6 +130,7 @@ class Progress:
                     news += self._announcements(event)
                 elif isinstance(event, ev.Arrangement) and event.is_joined and event.choosing_s:
                     news.append((f"chosen: {event.way}; machine 0 prints the candidates", "green"))
+                    news += [(line, "yellow") for line in event.idle]
             for text, style in news:
                 self._print(text, style)
 

@@ -16,8 +16,9 @@ from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.model import trees
-from paceline.parallel.automatic import prediction
-from paceline.parallel.automatic.chooser import Chooser
+from paceline.parallel.automatic import differentiation, prediction
+from paceline.parallel.automatic.chooser import NEW_CALL, Chooser
+from paceline.parallel.automatic.differentiation import DIFFERENTIATES, EXCLUDED_KINDS, Recomputations
 from paceline.parallel.automatic.measurement import Profiler
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, Way
@@ -25,8 +26,9 @@ from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.divided.divided_batch import DividedBatch
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline
+from paceline.parallel.pipeline.stage_assignment import assign_first_cuts
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
-from paceline.parallel.sharing.interception import Resumable, Steps
+from paceline.parallel.sharing.interception import then
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
 from paceline.parallel.sharing.messages import INT8_SCALE
 from paceline.parallel.sharing.micro_batches import Workload
@@ -34,17 +36,9 @@ from paceline.parallel.sharing.shared_model import Call, Scale, WayRunner
 from paceline.parallel.turns.passes import PassesInTurn
 from paceline.parallel.whole.scope import using_shards, using_stand_ins
 
-DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
-REPEATS_BACKWARD = "the script runs backward twice for one forward pass"
-
-
-def starts_whole(blocks: int, parallel: Parallel, memory: MemoryPlan) -> bool:
-    """Return whether every machine keeps the whole model at first, so that any first choice only drops weights."""
-    return bool(parallel.shares or parallel.turns) or blocks < parallel.pipeline or memory.fits_whole()
-
 
 class AdaptiveModel(WayRunner):
-    """Takes over the calls from a `pipeline`, which becomes one of several ways.
+    """Takes over the calls from a `pipeline`, which becomes one of several ways. Its ranks still hold everything.
 
     Attributes:
         way: The current way. Before the first choice, every machine computes every call, or they form a pipeline.
@@ -79,14 +73,30 @@ class AdaptiveModel(WayRunner):
         pipeline.disable_balancing()
         shared.route_to(self)
         mesh.find_grad = self._find_grad
-        if not shared.placement.sharers:
-            self._use(Way("pipeline", ranks, cuts=pipeline.cuts, micro_batches=MICRO_BATCHES_PER_RANK * mesh.size))
+        self._recomputations = Recomputations(shared, self._on_unusual_backward)
+        if not (is_given or len(shared.placement.blocks) < mesh.size or memory.fits_whole()):
+            self._start_in_stages(parallel)
         elif parallel.turns:
             self._use(Way("turns", ranks, parallel.turns))
         else:
             self._use(Way("divided", ranks, parallel.shares, micro_batches=parallel.micro_batches or 1))
         if is_given and memory.fits_whole(MARGINS[0] / 2):
             mesh.on_ample_memory()
+
+    def _start_in_stages(self, parallel: Parallel) -> None:
+        """Drop the weights that a machine lacks the room for. Raises ModelError if no placement fits."""
+        placement, memory = self._placement, self._memory
+        try:
+            assign_first_cuts(placement, parallel, memory)
+        except ModelError:  # A machine may be too small for any stage.
+            roomiest = memory.limits.index(max(memory.limits))
+            holder = next((rank for rank in (0, roomiest) if memory.fits_whole(MARGINS[-1], [rank])), None)
+            if holder is None:
+                raise
+            placement.assign((), (holder,))
+        placement.release_foreign_parameters(self._mesh.rank)
+        count = MICRO_BATCHES_PER_RANK * self._mesh.size if placement.cuts else 1
+        self._use(Way("pipeline", placement.stage_ranks, cuts=placement.cuts, micro_batches=count))
 
     @property
     def way_of_machines(self) -> Way:
@@ -100,6 +110,7 @@ class AdaptiveModel(WayRunner):
         self._pipeline.micro_batches = self._divided.micro_batches = way.micro_batches
         self._divided.shares = way.shares
         assert self._pipeline.queue is not None
+        self._pipeline.queue.sums_weights = way.kind != "pipeline"
         shared.gradients.queue = self._turns.queue if way.kind == "turns" else self._pipeline.queue
         shared.interceptor.intercept_units(way.kind != "turns")
         if way.kind == "turns":
@@ -151,6 +162,34 @@ class AdaptiveModel(WayRunner):
             queue.spend(spare, max(0.0, need - held) / way.micro_batches, held)
         self._arrange(way)
         self._marks = self._read_marks()[:3] + self._marks[3:]  # The choice's time is no part of the step.
+
+    def fall_back(self, error: ModelError) -> None:
+        if not self._placement.sharers and not self._memory.fits_whole(MARGINS[-1], [0]):
+            raise error
+        self._leave_to_leader(error.what, error.fix)
+
+    def _leave_to_leader(self, cause: str, remedy: str) -> None:
+        assert self.chooser is not None
+        self._shared.finish_gradients()
+        self.chooser.leave_to_leader(cause, remedy)
+        self._placement.keeps_spares = self._mesh.is_leader
+        self._arrange(Way("alone"))
+
+    def _compute_everywhere(self, cause: str) -> bool:
+        """Let every machine compute the rest of the step whole. Return False if one lacks the room for the weights.
+
+        No machine loses a weight, so the backward passes of a pipeline's earlier calls remain possible.
+        """
+        assert self.chooser is not None
+        if not self._placement.sharers and not self._memory.fits_whole(MARGINS[-1]):
+            return False
+        if self.way != (everywhere := Way("divided", tuple(range(self._mesh.size)))):
+            with using_shards(), torch.no_grad():
+                self._shared.gradients.settle()
+                self._arrange(everywhere)
+                self._shared.gradients.before_forward()
+        self.chooser.choose_soon(cause)
+        return True
 
     def _arrange(self, way: Way) -> None:
         mesh, shared = self._mesh, self._shared
@@ -224,59 +263,63 @@ class AdaptiveModel(WayRunner):
             gradients.settle()
             chooser.decide(work, caller)
             gradients.before_forward()
-        if not chooser.has_chosen or self._mesh.size == 1:
+        if self._mesh.size == 1 or not (chooser.has_chosen or self._runner is self._pipeline):
+            return
+        if chooser.has_chosen and self.way.kind == "divided" and not self.way.shares:  # It only ends the step.
             return
         try:
             if (cost := self._runner.check(work, caller)) is not None:
                 chooser.on_division(cost)
         except ModelError as error:
-            if self._is_idle():
-                self._shared.finish_gradients()
-                chooser.exclude(error, work, caller)
-                gradients.before_forward()
-            elif self._runner is self._pipeline:
-                raise
+            self._leave_way(error, work, caller)
+            gradients.before_forward()
+
+    def _leave_way(self, error: ModelError, work: Workload, caller: object) -> None:
+        """Raise `error` only if no other way can compute the call. A divided batch can compute it whole."""
+        assert self.chooser is not None
+        is_idle = self._is_idle()
+        if is_idle and self.chooser.has_chosen:
+            self._shared.finish_gradients()
+            self.chooser.exclude(error, work, caller)
+        elif is_idle:
+            self.fall_back(error)
+        elif self._runner is self._pipeline:
+            self.chooser.rule_out({"pipeline": error.what})
+            if not (self.chooser.has_chosen and self._compute_everywhere(NEW_CALL)):
+                raise error
 
     def _is_idle(self) -> bool:
-        """Return whether no machine has a pass that awaits its backward pass."""
-        is_chosen = self.chooser is not None and self.chooser.has_chosen
-        return not is_chosen or not any(self._mesh.all_gather("choosing again", bool(self._shared.open_passes)))
+        """Return whether no machine has a shared pass that awaits its backward pass."""
+        is_shared = self._runner is self._pipeline or (self.chooser is not None and self.chooser.has_chosen)
+        return not is_shared or not any(self._mesh.all_gather("choosing again", bool(self._shared.open_passes)))
 
-    # The first step, while the machines only watch it -----------------------------------------------------------------
+    # Scripts that differentiate as only one machine can ---------------------------------------------------------------
 
     @property
     def _is_watched(self) -> bool:
         return self.chooser is not None and self.chooser.awaits_step
 
     def _find_grad(self) -> Callable[..., Sequence[Tensor | None]] | None:
-        """Passes in turn serve `torch.autograd.grad` but gain nothing, so a first step that calls it excludes them."""
-        if self._is_watched:
-            self._rule_out(DIFFERENTIATES, "turns", "divided", "pipeline")
-        elif self._runner is self._turns:
+        """Return what carries out `torch.autograd.grad` for weights, after leaving a way that cannot."""
+        if self._runner is self._turns:
             self._rule_out(DIFFERENTIATES, "divided", "pipeline")
-        else:
+        elif self._is_watched:
+            self._rule_out(DIFFERENTIATES)
+        elif self.chooser is None or self._shared.interceptor.handler is not None:
             return None
+        else:
+            is_held = self._on_unusual_backward(DIFFERENTIATES) if self.chooser.has_chosen else self._placement.sharers
+            return self._recomputations.grad if is_held else None
         return self._shared.collector.grad
+
+    def _on_unusual_backward(self, reason: str) -> bool:
+        """Leave a way that shares passes, and return whether every machine holds all weights now."""
+        self._rule_out(reason)
+        return self._mesh.size == 1 or self._compute_everywhere("an unusual backward pass")
 
     def _rule_out(self, reason: str, *kinds: str) -> None:
         if self.chooser is not None:
-            self.chooser.rule_out(dict.fromkeys(kinds, reason))
-
-    def _watched(self, steps: Steps) -> Steps:
-        """Find out whether the script differentiates a pass in a way that only one machine can."""
-        output, tasks = (yield from steps), set[int]()
-
-        def on_gradient(_: Tensor) -> None:
-            tasks.add(torch._C._current_graph_task_id())
-            if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
-                self._rule_out(DIFFERENTIATES, "turns", "divided", "pipeline")
-            elif len(tasks) > 1:
-                self._rule_out(REPEATS_BACKWARD, "divided", "pipeline")
-
-        for tensor in trees.differentiable(output):
-            if tensor.grad_fn is not None:
-                tensor.register_hook(on_gradient)
-        return output
+            self.chooser.rule_out(dict.fromkeys(kinds or EXCLUDED_KINDS[reason], reason))
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
@@ -313,18 +356,29 @@ class AdaptiveModel(WayRunner):
         self._steps, self._is_between_steps, self._sizes = self._steps + 1, True, ()
         self.chooser.on_step([StepTimes(*each) for each in times])
         if self._steps == 2 and not (self.chooser.has_chosen or self.chooser.has_measured) and self._placement.sharers:
-            self.chooser.leave_to_leader()
-            self._arrange(Way("alone"))
+            self._leave_to_leader("the script never calls the model", "compute the loss by calling the prepared model")
 
     # The script's calls -----------------------------------------------------------------------------------------------
 
     def forward(self, call: Call) -> Any:
         if call.is_training and not call.has_cache:
             self._before_pass(call.work, call.module)
-        result = self._runner.forward(call)
-        if self._is_watched and call.is_training and isinstance(result, Resumable):
-            return result._replace(steps=self._watched(result.steps))
-        return result
+        finish = self._watcher(call) if call.is_training else None
+        try:
+            result = self._runner.forward(call)
+        except PathChanged:
+            self._passes -= call.is_training
+            return self.forward(Call(call.module, call.forward, *call.arguments))
+        return result if finish is None else then(result, finish)
+
+    def _watcher(self, call: Call) -> Callable[[Any], Any] | None:
+        """Return what prepares a training pass's output for an unusual backward pass."""
+        if self._is_watched:
+            return functools.partial(differentiation.watch, on_seen=self._rule_out)
+        is_shared = self.way.kind == "pipeline" or (self.way.kind == "divided" and self.way.shares)
+        if self.chooser is not None and self.chooser.has_chosen and is_shared and not self._is_in_library_loss:
+            return self._recomputations.before(call)
+        return None
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)

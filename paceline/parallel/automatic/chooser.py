@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from paceline.costs.units import Bytes, Seconds
 from paceline.errors import ModelError
+from paceline.log import notice
 from paceline.parallel.automatic import prediction, report, step_watch
 from paceline.parallel.automatic.measurement import measure_links, with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
@@ -31,6 +32,14 @@ MANY_PASSES, MAX_WATCHED_SLOWDOWN, MAX_WATCHED_MODULES = 16, 5.0, 4
 """The machines watch the first step if so many passes would use more of them, and if none is so much slower."""
 
 
+NEW_CALL = "a new kind of call of the model"
+
+MIN_OVERCOMMIT = 2
+"""If no way fits an estimate of the free memory, one that needs so many times as much is still tried.
+
+Machines on one host count only a share of its memory each, so with more machines the factor is their number.
+"""
+
 Ranking = Callable[[Profile], list[Prediction]]
 
 
@@ -39,13 +48,17 @@ class Arrangeable(Protocol):
 
     way: Way
 
-    def measure(self, work: Workload) -> Profile: ...
+    def measure(self, work: Workload) -> Profile:
+        """Raise ModelError if the model fails in trial passes."""
 
     def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         """Raise ModelError unless this way keeps the call's result. Return the cost of a division."""
 
     def adopt(self, chosen: Prediction) -> None:
         """Continue in this way. On a machine that it leaves out, the call does not return."""
+
+    def fall_back(self, error: ModelError) -> None:
+        """Continue on the leader alone, without a prediction. Raise `error` if it lacks the memory."""
 
 
 class _Review(NamedTuple):
@@ -81,6 +94,8 @@ class Chooser:
         """Those that the script has shown while the machines watched its first step."""
         self._measured: dict[object, Profile] = {}
         """By caller, the passes of the step that the machines watch before they choose."""
+        self._cause = ""
+        """Why the current way only serves until the next step."""
         self._calls, self._watched_step, self._measuring_s = Counter[object](), -1, 0.0
 
     @property
@@ -99,7 +114,7 @@ class Chooser:
     @property
     def is_due(self) -> bool:
         """Whether the next training pass should call `decide`."""
-        return self._mesh.size > 1 and (self._profile is None or self._review is not None)
+        return self._mesh.size > 1 and (self._profile is None or self._review is not None or bool(self._cause))
 
     @property
     def is_watching(self) -> bool:
@@ -108,7 +123,7 @@ class Chooser:
 
     def on_step(self, by_rank: Sequence[StepTimes]) -> None:
         self._steps += 1
-        if (profile := self._profile) is None:
+        if (profile := self._profile) is None or self._cause:
             return
         way, step_s, is_first, self._has_stepped = self._model.way, by_rank[0].step_s, not self._has_stepped, True
         may_accumulate, profile.may_accumulate = profile.may_accumulate, False
@@ -145,16 +160,16 @@ class Chooser:
     def decide(self, work: Workload, caller: object) -> None:
         """Choose or review the way. Raises ModelError if no way fits in the machines' memory."""
         began_s = time.monotonic()
-        if self.awaits_step:
-            self._calls[caller] += 1
-            if caller not in self._measured and len(self._measured) < MAX_WATCHED_MODULES:
-                self._measured[caller] = self._model.measure(work)
-        elif self._profile is None and self._measured:
-            self._profile = _whole_step(self._measured, self._calls, self._obstacles)
-            found = self._find_best(self._first_ranking, self._profile, work, caller)
-            self._take_first(found, began_s - self._measuring_s)
+        if self._profile is None and (self.awaits_step or not self._measured):
+            self._measure(work, caller, began_s)
         elif self._profile is None:
-            self._choose_first(self._model.measure(work), work, caller, began_s)
+            self._profile = _whole_step(self._measured, self._calls, self._obstacles)
+            found = self._find_best(self._first_ranking, self._profile, work, caller, is_needed=True)
+            self._take_first(found, began_s - self._measuring_s)
+        elif self._cause:
+            cause, self._cause = self._cause, ""
+            if not self._switch(self._first_ranking, work, caller, began_s, cause, is_needed=True):
+                raise _memory_error(self._profile, self._mesh.machines)
         elif (review := self._review) is not None:
             known = {"obstacles": self._profile.obstacles, "division": self._profile.division}
             self._review, self._profile = None, replace(review.profile, **known)
@@ -176,33 +191,51 @@ class Chooser:
         """Leave the current way, because it fails for this call. Raises `error` if no other way fits."""
         assert self._profile is not None
         self._profile.obstacles[self._model.way.kind] = error.what
-        if not self._switch(prediction.candidates, work, caller, time.monotonic(), "a new kind of call of the model"):
+        if not self._switch(prediction.candidates, work, caller, time.monotonic(), NEW_CALL, is_needed=True):
             raise error
 
-    def leave_to_leader(self) -> None:
-        """Explain that there is nothing to choose."""
-        self._say("the script never calls the model, so its work cannot be divided; machine 0 trains alone")
-        self._event(Way("alone"))
+    def choose_soon(self, cause: str) -> None:
+        """Choose anew at the next step, because every machine computes the rest of this one."""
+        self._cause, self._review = self._cause or cause, None
 
-    def _choose_first(self, profile: Profile, work: Workload, caller: object, began_s: float) -> None:
-        if self.keeps_way and (kept := prediction.predict(profile, self._model.way)).load <= 1:
+    def leave_to_leader(self, cause: str, remedy: str) -> None:
+        """Explain that there is nothing to choose."""
+        self._watched_step, line = -1, report.idle_line(self._mesh.machines[1:], cause, remedy)
+        self._say(line)
+        self._event(Way("alone"), idle=[line])
+
+    def _measure(self, work: Workload, caller: object, began_s: float) -> None:
+        self._calls[caller] += 1
+        if caller in self._measured or len(self._measured) == MAX_WATCHED_MODULES:
+            return
+        try:
+            profile = self._model.measure(work)
+        except ModelError as error:
+            self._model.fall_back(error)
+            return
+        if self.awaits_step or not self._choose_at_once(profile, work, caller, began_s):
+            self._measured[caller], self._watched_step = profile, self._steps
+            self._measuring_s += time.monotonic() - began_s
+
+    def _choose_at_once(self, profile: Profile, work: Workload, caller: object, began_s: float) -> bool:
+        """Choose from the first pass and return True, unless the machines should watch the whole step."""
+        way = self._model.way
+        if self.keeps_way and (kept := prediction.predict(profile, way)).load <= 1:
             self._profile, profile.may_accumulate = profile, False
             self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
             self._adopt(kept, began_s)
-            return
-        way = self._model.way
-        may_watch = way.kind == "divided"
+            return True
+        may_watch = way.kind == "divided" and _can_watch(profile)
         if not (may_watch and _depends_on_step(profile)):
-            found = self._find_best(self._first_ranking, profile, work, caller)
+            found = self._find_best(self._first_ranking, profile, work, caller, is_needed=True)
             # A trial may have shown that one pass cannot use the machines after all.
-            if not (may_watch and _depends_on_step(profile)):
+            if not (may_watch and found and (_depends_on_step(profile) or cannot_be_repeated(profile, found.way))):
                 self._profile = profile
                 self._take_first(found, began_s)
-                return
+                return True
             self._model.try_way(way, work, None)
-        self._measured[caller], self._calls[caller], self._watched_step = profile, 1, self._steps
-        self._measuring_s = time.monotonic() - began_s
-        self._say("every machine computes the first step, because the choice depends on all of its passes")
+        self._say("every machine computes the first step, because the choice depends on all that the script does in it")
+        return False
 
     def _first_ranking(self, profile: Profile) -> list[Prediction]:
         return sorted(
@@ -235,18 +268,26 @@ class Chooser:
         moving_s = prediction.moving_s(profile, self._model.way, other.way) if self.has_trained else 0.0
         return other.step_s * (1 + moving_s / max(MIN_HORIZON_S, self._watch.trained_s))
 
-    def _switch(self, ranking: Ranking, work: Workload, caller: object, began_s: float, cause: str) -> bool:
+    def _switch(
+        self, ranking: Ranking, work: Workload, caller: object, began_s: float, cause: str, is_needed: bool = False
+    ) -> bool:
         """Adopt the best way, and return whether there was one."""
         assert self._profile is not None
-        if (found := self._find_best(ranking, self._profile, work, caller)) is not None:
+        if (found := self._find_best(ranking, self._profile, work, caller, is_needed)) is not None:
             self._announce(found, began_s, cause)
         return found is not None
 
-    def _find_best(self, ranking: Ranking, profile: Profile, work: Workload, caller: object) -> Prediction | None:
-        """Return the best way that fits and keeps the result. What the trials show goes into the profile."""
+    def _find_best(
+        self, ranking: Ranking, profile: Profile, work: Workload, caller: object, is_needed: bool
+    ) -> Prediction | None:
+        """Return the best way that fits and keeps the result. What the trials show goes into the profile.
+
+        If a way `is_needed` for the run to go on, it only has to have a chance to fit.
+        """
         mesh, is_division_known = self._mesh, False
         while True:
-            found = [each for each in ranking(profile) if each.load <= 1][:1] if mesh.is_leader else []
+            ranked = ranking(profile) if mesh.is_leader else []
+            found = [each for each in ranked if each.load <= 1 or (is_needed and may_fit(profile, each))][:1]
             if not (found := mesh.broadcast(found, name="the machines' choice", kind=list[Prediction])):
                 return None
             if is_division_known and found[0].way.kind == "divided":
@@ -269,11 +310,18 @@ class Chooser:
             self._say(*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines))
             self._say(*report.hints(profile, chosen, machines))
         self._say(f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
+        if chosen.load > 1 and self._mesh.is_leader:
+            notice(
+                f"the model may need {chosen.load:.1f} times the memory that seems free, so the run may be killed; "
+                "if it is, use smaller batches and `accumulate`, or add a machine"
+            )
         self._adopt(chosen, began_s)
 
     def _adopt(self, chosen: Prediction, began_s: float) -> None:
         assert self._profile is not None
-        self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s)
+        idle = report.idle_lines(self._profile, chosen.way, self._mesh.machines) if self._mesh.is_leader else []
+        self._say(*idle)
+        self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s, idle=idle)
         self._model.adopt(chosen)
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
         self._predicted_s, self._review = chosen.step_s, None
@@ -310,15 +358,32 @@ class Chooser:
             logger.info(line)
 
 
+def may_fit(profile: Profile, way: Prediction) -> bool:
+    """Return whether a way keeps the limits that the user has set, and is not far beyond the estimated ones."""
+    factor, machines = max(MIN_OVERCOMMIT, len(profile.machines)), [profile.machines[rank] for rank in way.way.ranks]
+    pairs = zip(way.memory_bytes, machines, strict=True)
+    return all(need <= each.memory_bytes * (1 if each.is_memory_given else factor) for need, each in pairs)
+
+
+def _can_watch(profile: Profile) -> bool:
+    """Return whether every machine has the speed and the memory to compute a whole step."""
+    passes_s = [each.pass_s(profile.rows) for each in profile.machines]
+    everywhere = Way("turns", tuple(range(len(passes_s))), (1,) * len(passes_s))
+    return max(passes_s) <= MAX_WATCHED_SLOWDOWN * min(passes_s) and prediction.predict(profile, everywhere).load <= 1
+
+
+def cannot_be_repeated(profile: Profile, way: Way) -> bool:
+    """Return whether a pass in this way would end the run, should the script differentiate it in an unusual way."""
+    if profile.is_loss or profile.is_library_loss or way.kind in ("alone", "turns"):
+        return False
+    return profile.is_random or (way.kind == "divided" and bool(profile.division.reason or profile.division.joins))
+
+
 def _depends_on_step(profile: Profile) -> bool:
     """Return whether one pass would leave machines idle for good, but the whole step might use them.
 
     The step shows how many passes it has, which other models they call, and how the script differentiates them.
     """
-    passes_s = [each.pass_s(profile.rows) for each in profile.machines]
-    everywhere = Way("turns", tuple(range(len(passes_s))), (1,) * len(passes_s))
-    if max(passes_s) > MAX_WATCHED_SLOWDOWN * min(passes_s) or prediction.predict(profile, everywhere).load > 1:
-        return False
     if profile.is_library_loss and profile.called_share > 0.5:
         return False
     single = replace(profile, passes=profile.passes / profile.passes_per_sum, passes_per_sum=1)

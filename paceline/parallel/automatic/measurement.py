@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -22,7 +22,8 @@ from paceline.parallel.automatic.timed_pass import TimedPass
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing import comparison, randomness
-from paceline.parallel.sharing.interception import Interceptor
+from paceline.parallel.sharing.dataflow import Dataflow
+from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan, trial_optimizer
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.sharing.placement import Placement, Unit
@@ -41,6 +42,8 @@ NOISE = 1.25
 
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
+
+RARE_DRAW = 0.001
 
 PROBE_BYTES = (64 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)
 
@@ -109,7 +112,8 @@ def combined(trials: Sequence[Trial]) -> Profile:
     for rank in equal:
         machines[rank] = machines[rank].scaled(fmean(times_s[each] for each in equal) / (times_s[rank] or 1))
     layers = _mean_shares(fastest, [ranks[rank] for rank in equal])
-    return replace(fastest, machines=machines, layers=layers[:-1], outer=layers[-1])
+    obstacles = {kind: why for each in ranks for kind, why in each.obstacles.items()}
+    return replace(fastest, machines=machines, layers=layers[:-1], outer=layers[-1], obstacles=obstacles)
 
 
 def _mean_shares(fastest: Profile, equals: Sequence[Profile]) -> list[Layer]:
@@ -136,11 +140,20 @@ class Profiler:
         self._memory, self._optimizers = memory, optimizers
 
     def measure(self, work: Workload) -> Profile:
-        """Return the same profile on all ranks. Raises ModelError if every pass changes the weights."""
-        links, rows = measure_links(self._mesh), count_rows(work.batch)
-        with undone(self._placement.model, work.function):
-            own = self._measure_here(work, rows)
-        return with_links(combined(self._mesh.all_gather("the machines' speeds", own, Trial)), links)
+        """Return the same profile on all ranks. All raise ModelError if the trial passes fail on one of them."""
+        mesh, links, rows = self._mesh, measure_links(self._mesh), count_rows(work.batch)
+        own: Trial | str
+        try:
+            with undone(self._placement.model, work.function):
+                own = self._measure_here(work, rows)
+        except ModelError as error:
+            own = error.what
+        except Exception as error:  # If the fault is the script's, its own call raises this again.
+            own = f"a trial pass on machine {mesh.machines[mesh.rank]} failed with {type(error).__name__}: {error}"
+        trials = mesh.all_gather("the machines' speeds", own, Trial | str)
+        if problem := next((each for each in trials if isinstance(each, str)), None):
+            raise ModelError(problem, "let the forward pass work when it is repeated, and on every machine")
+        return with_links(combined(trials), links)
 
     def _measure_here(self, work: Workload, rows: int) -> Trial:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()
@@ -153,6 +166,7 @@ class Profiler:
             self._mesh.on_ample_memory()
             first.discount_growth()
         points: list[tuple[int, float]] = []
+        weight_problem = ""
         for size in sorted({smallest, max(smallest, rows // 2), rows}):
             has_room = size * (profile.outer.kept_bytes + max(each.kept_bytes for each in first.layers())) < (
                 MARGINS[0] * limit - sum(each.nbytes for each in model.parameters())
@@ -169,21 +183,38 @@ class Profiler:
                     latest.discount_growth()
                 latest.take_faster(first)
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
-                self._check_weights(work, first, norms)
+                weight_problem = self._weight_problem(work, first, norms)
             points.append((size, latest.total_s))
         profile = self._profile(work, rows, first, latest)
-        profile.machines.append(Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit))
+        if first.has_outer_draws and profile.blocks and self._skips_blocks_by_chance(work, first):
+            profile.obstacles["pipeline"] = "the model skips blocks at random, as LayerDrop does"
+        if weight_problem:
+            profile.obstacles |= dict.fromkeys(("divided", "micro-batches", "pipeline"), weight_problem)
+        machine = Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit)
+        profile.machines.append(replace(machine, is_memory_given=bool(self._mesh.memory_bytes)))
         return Trial(profile, self._mesh.device.type, first_pass_s, bool(points))
 
-    def _check_weights(self, work: Workload, first: TimedPass, norms: dict[str, float]) -> None:
-        """Raise ModelError if every pass changes a weight further, and not only one that finds a flag unset."""
-        try:
-            comparison.check_weights(self._placement.model, norms)
-        except ModelError:
-            for _ in range(2):
-                norms = comparison.weight_norms(self._placement.model)
-                self._pass(work, first.rows, first.batched, False, first.skips_from, carries_over=True)
-            comparison.check_weights(self._placement.model, norms)
+    def _weight_problem(self, work: Workload, first: TimedPass, norms: dict[str, float]) -> str:
+        """Say so if every pass changes a weight further, and not only one that finds a flag unset."""
+        if not _changed_weight(self._placement.model, norms):
+            return ""
+        for _ in range(2):
+            norms = comparison.weight_norms(self._placement.model)
+            self._pass(work, first.rows, first.batched, False, first.skips_from, carries_over=True)
+        return _changed_weight(self._placement.model, norms)
+
+    def _skips_blocks_by_chance(self, work: Workload, first: TimedPass) -> bool:
+        """Make a pass in which every coin shows its rare side. A pipeline's own trial would rarely see that."""
+        placement, device, called = self._placement, self._mesh.device, set[Unit]()
+
+        def run_unit(invocation: Invocation) -> Any:
+            called.add(invocation.unit)
+            with placement.borrowed(invocation.unit, device):
+                return invocation.compute()
+
+        with trial_pass(placement.model, device), self._interceptor.routed_to(run_unit), Dataflow({}, RARE_DRAW):
+            work.function(_part(work, first.batched, first.rows))
+        return not called.issuperset(placement.blocks)
 
     def _first_pass(self, work: Workload, size: int, rows: int) -> TimedPass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
@@ -220,8 +251,7 @@ class Profiler:
             self._interceptor.routed_to(trial),
             torch.enable_grad(),
         ):
-            batch = take_rows(work.batch, batched, slice(0, rows))
-            trial.run(work, batch if batched else trees.map_tensors(Tensor.clone, batch))
+            trial.run(work, _part(work, batched, rows))
         trial.changes.built.clear()  # They may hold a graph.
         return trial
 
@@ -239,6 +269,7 @@ class Profiler:
         is_complete = set(sized.units).issuperset(placement.blocks)
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
         profile.called_share = called / (profile.total("held_bytes") or 1) or 1.0
+        profile.is_random = sized.has_drawn
         profile.is_serial = bool(sized.changes.buffers or sized.changes.floats)
         if problem := _need_for_whole_batch(placement.model, sized, rows):
             profile.obstacles["micro-batches"] = problem
@@ -269,6 +300,19 @@ class Profiler:
                 step()
                 total_s += (read_clock(device) - began_s) * sum(sizes) / (size * count)
         return total_s
+
+
+def _part(work: Workload, batched: list[int], rows: int) -> Any:
+    """Return a copy of the batch's first rows."""
+    return take_rows(work.batch, batched, slice(0, rows)) if batched else trees.map_tensors(Tensor.clone, work.batch)
+
+
+def _changed_weight(model: nn.Module, norms: dict[str, float]) -> str:
+    try:
+        comparison.check_weights(model, norms)
+    except ModelError as error:
+        return error.what
+    return ""
 
 
 def _need_for_whole_batch(model: nn.Module, trial: TimedPass, rows: int) -> str:

@@ -56,8 +56,11 @@ def candidates(profile: Profile) -> list[Prediction]:
     if "turns" not in profile.obstacles:
         families += [_turns(profile, ranks) for ranks in groups if len(ranks) <= profile.passes_per_sum]
     if "pipeline" not in profile.obstacles:
-        faster = [(rank,) for rank in by_speed[:1] if _is_faster(profile, rank)]
-        families += [_pipelines(profile, ranks) for ranks in (*faster, *groups) if len(ranks) <= profile.blocks]
+        better = {(rank,) for rank in by_speed[:1] if _is_faster(profile, rank)}
+        if predict(profile, Way("alone")).load > 1:
+            roomiest = max(range(len(profile.machines)), key=lambda rank: profile.machines[rank].memory_bytes)
+            better |= {(roomiest,)} - {(0,)}
+        families += [_pipelines(profile, ranks) for ranks in (*sorted(better), *groups) if len(ranks) <= profile.blocks]
     return sorted((min((predict(profile, way) for way in ways), key=preference) for ways in families), key=preference)
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.parallel.automatic import prediction
-from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.automatic.ways import Machine, Prediction, Profile, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.sharing.messages import INT8_SCALE
 
@@ -17,6 +19,11 @@ HINT_GAIN = 1.2
 
 LONGEST_INTERVAL = 64
 """Local steps are mentioned only if they hide the link within this many steps."""
+
+SLOW = 1.5
+"""A machine's speed is named as a cause only if it takes this many times as long as another."""
+
+IDEAL_BITS_PER_S = 1e15
 
 KINDS = {
     "turns": "passes in turn",
@@ -105,6 +112,56 @@ def _deciding_costs(profile: Profile) -> str:
     }
     found = [text for text, amount in parts.items() if amount]
     return f"each pass {' and '.join(found)}" if found else ""
+
+
+def idle_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> list[str]:
+    """Return for each machine that computes nothing what keeps it idle, and what would help."""
+    idle = [rank for rank in range(len(profile.machines)) if rank not in chosen.ranks]
+    return [idle_line([machines[rank]], *_idle_cause(profile, chosen, rank)) for rank in idle]
+
+
+def idle_line(machines: Sequence[int], cause: str, remedy: str) -> str:
+    subject = f"machines {listed(machines)} stay" if len(machines) > 1 else f"machine {listed(machines)} stays"
+    return f"{subject} idle, because {cause}. To use {'them' if len(machines) > 1 else 'it'}, {remedy}"
+
+
+def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
+    """Remove one hindrance after another, and name the one without which the best way would use this machine."""
+    own, used = profile.machines[rank], profile.machines[chosen.ranks[0]]
+    workers = f"try --workers {len(profile.machines)}, which gives each machine its own batches"
+    in_turn = "accumulate gradients over several passes" if "turns" not in profile.obstacles else workers
+
+    def best_without(**changes: Any) -> Way | None:
+        nonlocal profile
+        profile = replace(profile, **changes)
+        best = prediction.candidates(profile)[0].way
+        return best if rank in best.ranks else None
+
+    def all_with(**changes: Any) -> list[Machine]:
+        return [replace(each, **changes) for each in profile.machines]
+
+    costs, obstacles = _deciding_costs(profile), profile.obstacles
+    if best_without():
+        return "moving the trained weights or changing the way would not pay", "start the run again"
+    if best_without(machines=all_with(memory_bytes=math.inf)):
+        return f"its {Bytes(own.memory_bytes)} of memory are too little", "free memory, or raise `join --memory`"
+    if costs and best_without(division=DivisionCost()):
+        return f"in a divided batch {costs}", f"use larger batches or a closer link, or {in_turn}"
+    if best := best_without(obstacles={}, division=DivisionCost()):
+        reason = obstacles.get(best.kind) or obstacles.get("micro-batches")
+        return reason or "the model cannot be divided well", f"change that, or {in_turn}"
+    if max(profile.rows, profile.passes_per_sum) <= len(chosen.ranks):
+        return f"a pass has only {profile.rows} row{'s' * (profile.rows > 1)}", f"use larger batches, or {in_turn}"
+    if (slowdown := own.pass_s(profile.rows) / (used.pass_s(profile.rows) or 1)) > SLOW and best_without(
+        machines=all_with(passes_s=used.passes_s)
+    ):
+        return f"it takes {slowdown:.1f} times as long for a pass", "give it more threads or a faster device"
+    if best_without(machines=all_with(latency_s=0.0, bits_per_s=IDEAL_BITS_PER_S)):
+        link = own if rank else used
+        cause = f"its link of {BitsPerSecond(link.bits_per_s)} and {Seconds(link.latency_s)} costs more than it saves"
+        return cause, "use larger batches, fewer trained weights or a faster link"
+    cause = f"a pass of {Seconds(used.pass_s(profile.rows))} is too short to share"
+    return cause, "use larger batches"
 
 
 def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list[str]:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from paceline.model import trees
 from paceline.parallel.automatic.ways import Layer
+from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.interception import Invocation
 from paceline.parallel.sharing.memory import saved_bytes
 from paceline.parallel.sharing.micro_batches import Workload
@@ -43,6 +44,7 @@ class TimedPass:
 
     Attributes:
         skips_from: The number of unit calls from which blocks may be skipped. If None is given, the clock decides it.
+        has_outer_draws: Whether the code before a unit has drawn random numbers.
     """
 
     def __init__(
@@ -59,7 +61,8 @@ class TimedPass:
         self.skips_from = math.inf if skips_from is None else skips_from
         self._skips_at_s = time.perf_counter() + SKIP_AFTER_S if skips_from is None else math.inf
         self.units: list[Unit] = []
-        self.changes = Changes()
+        self.changes, self.has_drawn, self.has_outer_draws = Changes(), False, False
+        self._random_state = 0
         self.total_s = self._skipped_s = 0.0
         self._growth_s: dict[int, tuple[float, float]] = {}
         """By layer, the time that its forward and its backward pass have spent in the kernel."""
@@ -85,6 +88,7 @@ class TimedPass:
         return self._layers
 
     def run(self, work: Workload, batch: Any) -> None:
+        self._random_state = before = randomness.fingerprint(self._device)
         self._timed(lambda: work.function(batch), self._placement.outer_parameters(), lambda: self._outputs)
         forward_s, backward_s = self._growth_s.pop(len(self.units))
         self._growth_s[len(self.units)] = forward_s - sum(map(sum, self._growth_s.values())), backward_s
@@ -92,6 +96,7 @@ class TimedPass:
         self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
         self.total_s = _total_s(self._layers)
         self._outputs, self._latest = [], (None, None)
+        self.has_drawn = randomness.fingerprint(self._device) != before
 
     def discount_growth(self) -> None:
         """Take the wait for new pages out of the layers' times."""
@@ -113,6 +118,7 @@ class TimedPass:
         if self._is_in_backward:
             return invocation.compute()
         began_s, unit = read_clock(self._device), invocation.unit
+        self.has_outer_draws |= randomness.fingerprint(self._device) != self._random_state
         inputs = trees.differentiable((invocation.args, invocation.kwargs))
         with self._placement.borrowed(unit, self._device):
             edges = [torch.autograd.graph.get_gradient_edge(each) for each in inputs]  # It may change them in place.
@@ -137,6 +143,7 @@ class TimedPass:
         self._latest = kind, (leaves := trees.detach(output))
         self._outputs += trees.differentiable(leaves)
         output = trees.map_tensors(Tensor.clone, leaves)
+        self._random_state = randomness.fingerprint(self._device)
         self._inside_s += read_clock(self._device) - began_s
         return output
 

@@ -88,6 +88,7 @@ class Machine(Struct):
         passes_s: Ascending pairs of a number of rows and the time of a forward and backward pass over them.
         other_s: The rest of a step, such as loading the data. It is 0 until steps have been watched.
         latency_s: The one-way delay from the leader.
+        is_memory_given: Whether the user has set `memory_bytes`. Otherwise it is an estimate.
     """
 
     passes_s: list[tuple[int, float]]
@@ -96,6 +97,7 @@ class Machine(Struct):
     other_s: float = 0.0
     latency_s: float = 0.0
     bits_per_s: float = float("inf")
+    is_memory_given: bool = False
 
     def pass_s(self, rows: float) -> float:
         """Interpolate the measured passes. Beyond the largest one, time grows in proportion.
@@ -142,6 +144,7 @@ class Profile(Struct):
         may_accumulate: Whether a step may turn out to have more passes, because no library has stated their number.
         is_library_loss: Whether the pass is part of a library's own loss, which differentiates it in the usual way.
         is_serial: Whether each forward pass must end before the next starts, as when the script reads each loss.
+        is_random: Whether the pass draws random numbers.
         called_share: The share of the model's weights that belong to the called module.
         fetched_bytes: The large outputs that the script reads in each step.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
@@ -162,6 +165,7 @@ class Profile(Struct):
     may_accumulate: bool = False
     is_library_loss: bool = False
     is_serial: bool = False
+    is_random: bool = False
     called_share: float = 1.0
     fetched_bytes: float = 0.0
     activation_scale: float = 1.0

@@ -43,6 +43,7 @@ class StageQueue(BackwardQueue):
         extra_in_flight: By stage, the micro-batches beyond 1F1B's that it holds. A stage adds one whenever it would
             otherwise wait, so the number settles at what the link's latency and bandwidth require.
         max_extra: The limit that memory sets on that number, and on the micro-batches of queued passes.
+        sums_weights: Whether other ranks have got this one's weights during a pass, and so need all of their terms.
     """
 
     def __init__(self, weights: WeightGradients, record: Callable[[float, float], None]) -> None:
@@ -51,6 +52,7 @@ class StageQueue(BackwardQueue):
         self.separate: dict[int, dict[Tensor, Tensor | None]] = {}
         self.plan: Plan | None = None
         self.extra_in_flight, self.max_extra = Counter[int](), float("inf")
+        self.sums_weights = False
 
     def spend(self, spare_bytes: float, micro_batch_bytes: float, weight_bytes: float) -> None:
         """Divide spare memory equally among deferred gradients, further micro-batches and packed weights."""
@@ -75,7 +77,7 @@ class StageQueue(BackwardQueue):
             found[0].run_backward(found[1])
             self.runners = [each for each in self.runners if each.unfinished_stages()]
             return True
-        if has_work := self.weights.has_work:
+        if has_work := self.weights.has_work and not self.sums_weights:
             start_s = time.time()
             with torch.inference_mode(False):
                 self.weights.compute_one()
@@ -88,6 +90,8 @@ class StageQueue(BackwardQueue):
                 if gradient is not None:
                     self.weights.before_gradient(tensor)
                     tensor.grad = gradient if tensor.grad is None else add_gradients(tensor.grad, gradient)
+        if self.sums_weights:
+            self.weights.finish()
 
     def end_gradients(self) -> None:
         start_s, self.plan = time.time(), None

@@ -43,6 +43,15 @@ class Resumable(NamedTuple):
     function: Callable[..., Any]
 
 
+def then(call: Any, finish: Callable[[Any], Any]) -> Any:
+    """Apply `finish` to the result of a `Resumable` when that exists, and to any other value at once."""
+
+    def steps() -> Steps:
+        return finish((yield from call.steps))
+
+    return call._replace(steps=steps()) if isinstance(call, Resumable) else finish(call)
+
+
 @torch.compiler.disable
 def _resume(call: Resumable, output: Any, error: BaseException | None) -> tuple[bool, Any]:
     try:

@@ -58,6 +58,8 @@ class Collector:
         number = next(self._numbers)
 
         def collect(indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+            if all(each is None for each in gradients):
+                return []
             is_captured = self._captured is not None and call.replay is not None
             collected = self._captured if is_captured else self._of_current_task(call.way)
             assert collected is not None
@@ -106,13 +108,12 @@ def attach(
     way: str = "a pipeline",
     may_repeat: bool = False,
 ) -> Sequence[Tensor]:
-    """Return what `makers` create, with a graph that calls `backward` and continues into `arguments`.
-
-    If it `may_repeat`, `backward` also gets whether the script keeps the graph. Otherwise, it is called once.
-    """
-    unused = [backward]
+    """Return what `makers` create, with a graph that calls `backward` once and continues into `arguments`."""
+    unused, count = [backward], len(trees.differentiable(arguments))
 
     def once(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+        if all(each is None for each in gradients):  # The script's graph has led around this pass.
+            return [None] * count
         _check_plain_backward(way)
         if not unused:
             raise RuntimeError(FREED_GRAPH) if may_repeat else second_backward_error(way)
@@ -122,6 +123,11 @@ def attach(
         return (unused[0] if keeps_graph else unused.pop())(gradients, keeps_graph)
 
     return _attached(once, makers, _new_anchor(), *trees.differentiable(arguments))
+
+
+def is_attached(tensor: Tensor) -> bool:
+    """Return whether a tensor comes straight from the machines' work."""
+    return getattr(tensor.grad_fn, "_forward_cls", None) is _SharedBackward
 
 
 def plain(gradient: Tensor) -> Tensor:
@@ -147,8 +153,9 @@ def _check_plain_backward(way: str) -> None:
         raise ScriptError(what, f"call loss.backward(), or train without {way}")
 
 
+@functools.cache
 def _new_anchor() -> Tensor:
-    """Return a leaf that makes the outputs differentiable."""
+    """Return the leaf that makes outputs differentiable. Asking for its gradient reaches every shared pass."""
     return torch.empty(0, requires_grad=True, device="cpu")
 
 

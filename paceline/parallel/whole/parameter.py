@@ -443,9 +443,9 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
     shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
     grad: Any = _plain_grad
     for shard in shards.values():
-        is_in_graph = shard.is_replicated or shard.mesh.parallel.tensor == shard.mesh.size
         if isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1:
             grad = None if options.get("is_grads_batched") else shard.mesh.find_grad()
+        is_in_graph = shard.is_replicated or shard.mesh.parallel.tensor == shard.mesh.size
         if not is_in_graph or grad is None or (options.get("create_graph") and not shard.is_replicated):
             what = f"torch.autograd.grad() cannot differentiate a split model with respect to {shard.name}"
             raise ModelError(what, "call backward() and read .grad; second derivatives need an unsplit model")

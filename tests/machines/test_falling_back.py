@@ -1,0 +1,238 @@
+"""Machines that choose their way finish a run that one of them could train, and with its result."""
+
+import contextlib
+import logging
+
+import pytest
+import torch
+from torch import nn
+
+from paceline.errors import ScriptError
+from paceline.job import Job
+from paceline.parallel.automatic import chooser, measurement
+from paceline.parallel.automatic.ways import Way
+from paceline.parallel.split_model import SplitModel
+from tests.machines import tour
+from tests.support.ranks import run_ranks
+
+DIVIDED, PIPELINE = Way("divided", (0, 1), shares=(2, 1)), Way("pipeline", (0, 1), cuts=(2,), micro_batches=2)
+STEPS = 5
+
+
+class LeftOut(BaseException):
+    """Ends the script on a machine that has become idle."""
+
+
+class Machine(logging.Handler):
+    """What a worker does for a script on one machine. Without a `mesh`, it is one plain process."""
+
+    def __init__(self, mesh=None):
+        super().__init__()
+        self.mesh, self.split, self.ways, self.lines = mesh, None, [], []
+
+    def emit(self, record):
+        self.lines.append(record.getMessage())
+
+    def prepare(self, model):
+        self.model = model
+        if self.mesh is not None:
+            self.split = SplitModel(model, [torch.optim.SGD(model.parameters())], self.mesh, Job(machines=2), lambda: 1)
+        return model
+
+    def step(self):
+        if self.split is not None:
+            self.split.finish_gradients()
+            self.ways.append(self.split.adaptive.way)
+        with torch.no_grad():
+            for each in self.model.parameters():
+                if each.grad is not None:
+                    each -= 0.1 * each.grad
+        self.model.zero_grad()
+        if self.split is not None and (times := self.split.adaptive.take_times()) is not None:
+            self.split.adaptive.after_step(self.mesh.all_gather("a step", times))
+
+
+def on_machines(script, ways=(), memory=(None, None), watches=False):
+    """Run the script on two machines that prefer these ways. Compare the leader with one process, and return it."""
+
+    def run(machine):
+        torch.manual_seed(0)
+        result = script(machine)
+        return result, {name: each.clone() for name, each in machine.model.state_dict().items()}
+
+    def rank(mesh):
+        def on_leaving(machines):
+            if mesh.rank in machines:
+                raise LeftOut
+
+        measurement.MAX_REPEATS, measurement.measure_links = 1, lambda mesh: [(0.0, 1e12)] * mesh.size
+        mesh.parallel, mesh.on_leaving, mesh.memory_bytes = Job(machines=2).parallel, on_leaving, memory[mesh.rank]
+        cannot_be_repeated, chooser.MAX_WATCHED_SLOWDOWN = chooser.cannot_be_repeated, float("inf")
+        if ways:
+            tour.follow(ways, reviews=False)
+        if watches:
+            chooser.cannot_be_repeated = cannot_be_repeated
+        logging.getLogger("paceline").addHandler(machine := Machine(mesh))
+        logging.getLogger("paceline").setLevel(logging.INFO)
+        with contextlib.suppress(LeftOut):
+            return run(machine), machine.ways, machine.lines
+
+    found, used, lines = run_ranks({"pipeline": 2}, rank, links=True)[0]
+    torch.testing.assert_close(found, run(Machine()), rtol=0, atol=1e-10)
+    return used, "\n".join(lines)
+
+
+def layers(*more, width=6):
+    return nn.Sequential(nn.Linear(width, width), nn.Tanh(), nn.Linear(width, width), *more, nn.Linear(width, width))
+
+
+def twice(model, x):
+    output = model(x)
+    output.square().mean().backward(retain_graph=True)
+    output.sin().mean().backward()
+
+
+def twice_through_two_calls(model, x):
+    twice(lambda x: model(model(x).tanh()), x)
+
+
+def input_penalty(model, x):
+    output = model(x.requires_grad_())
+    (gradient,) = torch.autograd.grad(output.sum(), x, create_graph=True)
+    (output.square().mean() + gradient.square().mean()).backward()
+
+
+def adversarial(model, x):
+    (gradient,) = torch.autograd.grad(model(x.requires_grad_()).square().mean(), x)
+    model(x.detach() + 0.1 * gradient).square().mean().backward()
+
+
+def weight_penalty(model, x):
+    loss = model(model(x).tanh()).square().mean()
+    gradients = torch.autograd.grad(loss, list(model.parameters()), create_graph=True)
+    (loss + sum(each.square().sum() for each in gradients)).backward()
+
+
+def assigned(model, x):
+    gradients = torch.autograd.grad(model(x).square().mean(), list(model.parameters()))
+    for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+        parameter.grad = gradient
+
+
+def plain(model, x):
+    model(x).square().mean().backward()
+
+
+def training(build, unusual=plain, start=0, width=6):
+    """Return a script whose second pass of a step is `unusual` from step `start` on."""
+
+    def script(machine):
+        model, data = machine.prepare(build().double()), torch.randn(STEPS, 2, 6, width).double()
+        for step, (first, second) in enumerate(data):
+            plain(model, first)
+            (unusual if step >= start else plain)(model, second)
+            machine.step()
+
+    return script
+
+
+@pytest.mark.parametrize("way", [DIVIDED, PIPELINE], ids=["divided", "pipeline"])
+@pytest.mark.parametrize(
+    ("unusual", "start"),
+    [
+        (twice, 0),
+        (twice_through_two_calls, 2),
+        (input_penalty, 0),
+        (adversarial, 2),
+        (weight_penalty, 2),
+        (assigned, 2),
+    ],
+)
+def test_a_shared_pass_is_repeated_for_a_backward_pass_that_only_one_machine_can_make(way, unusual, start):
+    ways, said = on_machines(training(layers, unusual, start), [way])
+    assert ways[:start] == [way] * start
+    assert ways[-1] == Way("alone")
+    assert "a divided batch or a pipeline, because the script" in said
+
+
+def test_a_kept_graph_alone_changes_nothing():
+    def keeping(model, x):
+        model(x).square().mean().backward(retain_graph=True)
+
+    assert on_machines(training(layers, keeping), [DIVIDED])[0] == [DIVIDED] * STEPS
+
+
+def test_the_first_step_of_a_model_with_dropout_is_watched_and_a_later_one_raises():
+    def build():
+        return layers(nn.Dropout(0.5))
+
+    assert on_machines(training(build, input_penalty), [DIVIDED], watches=True)[0][1] == Way("alone")
+    with pytest.raises(ScriptError, match=r"(?s)draws random numbers.*in the first step too"):
+        on_machines(training(build, input_penalty, start=2), [DIVIDED], watches=True)
+
+
+class Shrinking(nn.Linear):
+    def forward(self, x):
+        self.bias.data.mul_(0.9)
+        return super().forward(x)
+
+
+class Storing(nn.Linear):
+    def forward(self, x):
+        self.weight.rounded = self.weight.detach().round()
+        return super().forward(x)
+
+
+class Particular(nn.Linear):
+    """Its own backward pass is one that the trial passes cannot make."""
+
+    def forward(self, x):
+        return super().forward(x) + torch.autograd.grad(x.sum(), x, create_graph=True)[0]
+
+
+@pytest.mark.parametrize(
+    ("layer", "cause"),
+    [(Shrinking, "every forward pass changes parameter"), (Storing, "forward() stores a tensor"), (Particular, "")],
+)
+def test_a_model_that_fails_in_trials_is_trained_alone(layer, cause):
+    ways, said = on_machines(training(lambda: layers(layer(6, 6))), [DIVIDED, PIPELINE] if cause else [PIPELINE])
+    assert ways[-1] == Way("alone")
+    assert f"machine 1 stays idle, because {cause}" in said
+
+
+def test_the_scripts_own_error_is_raised_as_it_is():
+    with pytest.raises(RuntimeError, match="shapes cannot be multiplied"):
+        on_machines(training(lambda: layers(nn.Linear(5, 6))))
+
+
+class Blocks(nn.Module):
+    def __init__(self, drop=0.0, width=6):
+        super().__init__()
+        self.blocks, self.drop = layers(width=width), drop
+
+    def forward(self, x, mixes=False):
+        for block in self.blocks:
+            if torch.rand(()) >= self.drop:
+                x = block(x - x.mean(0) if mixes else x)
+        return x
+
+
+@pytest.mark.parametrize(("drop", "way"), [(0.0, PIPELINE), (0.02, Way("alone"))])
+def test_layer_drop_rules_out_a_pipeline(drop, way):
+    ways, said = on_machines(training(lambda: Blocks(drop)), [PIPELINE])
+    assert (ways[-1], "LayerDrop" in said) == (way, bool(drop))
+
+
+def test_a_pipeline_meets_a_new_kind_of_call_while_a_pass_is_open():
+    def both(model, x):
+        (model(x).square().mean() + model(x, mixes=True).sin().mean()).backward()
+
+    ways, _ = on_machines(training(Blocks, both, start=2), [PIPELINE])
+    assert (ways[1], ways[-1]) == (PIPELINE, Way("alone"))
+
+
+@pytest.mark.parametrize(("memory", "way"), [((10**8, 1000), Way("alone")), ((1000, 10**8), Way("pipeline", (1,)))])
+def test_a_machine_that_is_too_small_for_any_stage_is_not_used(memory, way):
+    ways, said = on_machines(training(lambda: layers(width=64), width=64), memory=memory)
+    assert (ways[-1].kind, ways[-1].ranks) == (way.kind, way.ranks)
+    assert "stays idle" in said
