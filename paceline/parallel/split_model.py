@@ -279,15 +279,34 @@ def _equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:
         if found := difference(specs[0], other):
             what = f"the model on rank {rank} of this worker differs from that on its rank 0: {found}"
             raise ModelError(what, "build the same model and optimizer in every process")
-    named = itertools.chain(model.named_parameters(), model.named_buffers(), quantized.named_scales(model))
-    tensors: dict[str, Tensor] = {name: each for name, each in named if each.layout is torch.strided}
+    tensors = _named_tensors(model)
     if name := next((name for name, tensor in tensors.items() if tensor.is_meta), None):
         raise ModelError(
             f"{name} is on the meta device, so it has no values",
             "build the model under `with paceline.file_backed_parameters():` instead, or fill it from a mapped file "
             "before creating the optimizer: model.load_state_dict(torch.load(path, mmap=True), assign=True)",
         )
-    rows = mesh.all_gather("prepare()", {name: (each.nbytes, digest_of(each)) for name, each in tensors.items()})
+    _copy_from_leader(tensors, mesh, "prepare()")
+
+
+def equalize_frozen(model: nn.Module, mesh: RankMesh) -> None:
+    """Give all ranks the leader's values of a model that is not split. Raises ModelError if their models differ."""
+    own = {name: f"{tuple(each.shape)} {each.dtype}" for name, each in model.named_parameters()}
+    first, *others = mesh.all_gather("worker.prepare_frozen()", own)
+    for rank, other in enumerate(others, 1):
+        if name := next((name for name in first | other if first.get(name) != other.get(name)), None):
+            forms = f"{first.get(name, 'missing')} on machine 0, and {other.get(name, 'missing')} on machine {rank}"
+            raise ModelError(f"the frozen model's {name} is {forms}", "build the same model on every machine")
+    _copy_from_leader(_named_tensors(model), mesh, "worker.prepare_frozen()")
+
+
+def _named_tensors(model: nn.Module) -> dict[str, Tensor]:
+    named = itertools.chain(model.named_parameters(), model.named_buffers(), quantized.named_scales(model))
+    return {name: each for name, each in named if each.layout is torch.strided}
+
+
+def _copy_from_leader(tensors: Mapping[str, Tensor], mesh: RankMesh, call: str) -> None:
+    rows = mesh.all_gather(call, {name: (each.nbytes, digest_of(each)) for name, each in tensors.items()})
     for name, (size, digest) in rows[0].items():
         sizes, digests = zip(*(row.get(name, (None, None)) for row in rows), strict=True)
         if set(sizes) == {size} and set(digests) != {digest}:  # a cache may have another size on each rank

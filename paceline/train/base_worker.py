@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from paceline.train.micro_batches import BatchLoss
 
 Kept = TypeVar("Kept")
+Frozen = TypeVar("Frozen", bound=nn.Module)
 
 
 class BaseWorker(ABC):
@@ -103,6 +104,40 @@ class BaseWorker(ABC):
         Example:
             `model, optimizer, loader = worker.prepare(model, optimizer, loader)`
         """
+
+    def prepare_frozen(self, model: Frozen) -> Frozen:
+        """Move a model that the loop calls but does not train, such as a teacher, to this worker's device.
+
+        It is no part of the run's weights or checkpoints, and keeps its mode and `requires_grad`. With `machines`, all
+        of them get machine 0's values. Its calls are then timed with the step, and divided by rows where that is
+        faster, so every machine must make the same calls, and none in the loader. A call in which its own weights need
+        a gradient is computed whole on every machine.
+
+        Args:
+            model: The model. Pass it before or after `prepare`, and before the loop.
+
+        Returns:
+            `model`.
+
+        Raises:
+            ModelError: It is no module. With `machines`, it differs between them in more than its values, or shares
+                parameters with the prepared model.
+
+        Example:
+            `teacher = worker.prepare_frozen(teacher.eval().requires_grad_(False))`
+        """
+        if not isinstance(model, nn.Module):
+            what = f"prepare_frozen() got a {type(model).__name__}"
+            raise ModelError(what, "pass one torch.nn.Module in each call")
+        # A quantized model refuses `to`, and is on its device already.
+        if any(each.device != self.device for each in (*model.parameters(), *model.buffers())):
+            model.to(self.device)
+        self._share_frozen(model)
+        return model
+
+    def _share_frozen(self, model: nn.Module) -> None:
+        """Let the worker's machines compute a frozen model's calls together."""
+        return
 
     @abstractmethod
     def _prepared_model(self, call: str) -> nn.Module:

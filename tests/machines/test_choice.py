@@ -10,7 +10,7 @@ from paceline.errors import JobError
 from paceline.parallel.automatic import prediction, report, step_watch
 from paceline.parallel.automatic.chooser import may_fit
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
-from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 
 ROWS, MB, GB = 16, 1e6, 1e9
@@ -180,6 +180,26 @@ def test_one_line_says_what_keeps_a_machine_idle_and_what_would_help(found, caus
     assert line.startswith(f"machine 3 stays idle, because {cause}")
     assert remedy in line.partition("To use it")[2]
     assert len(line) < 220
+
+
+def test_a_frozen_encoder_decides_the_way_and_is_divided_only_if_its_output_is_cheap():
+    def with_encoder(trained_mb, pass_s, output_mb):
+        return profile(trained_mb, [pass_s] * 2, side_calls=[SideCall("text", ROWS, output_mb * MB, times_s=[2, 6])])
+
+    assert best(0.6, [0.01, 0.01]).way == Way("alone")
+    for found, kind in (with_encoder(0.6, 0.01, 1), "divided"), (with_encoder(480, 8, 1), "pipeline"):
+        chosen = prediction.candidates(found)[0]
+        assert (chosen.way.kind, prediction.side_shares(found, chosen.way)) == (kind, {"text": (12, 4)})
+    costly = with_encoder(0.6, 20, 100)
+    assert prediction.side_shares(costly, prediction.candidates(costly)[0].way) == {"text": ()}
+
+
+def test_a_review_does_not_take_a_divided_teacher_for_time_that_one_machine_would_need_too():
+    way = Way("divided", (0, 1), (8, 8))
+    found = profile(0.6, [0.05, 0.05], side_calls=[SideCall("teacher", ROWS, 1000, times_s=[2, 2])])
+    corrected = step_watch.corrected(found, way, [StepTimes(1.2, 0.025, 0.16, 1, 0)] * 2)
+    assert prediction.predict(corrected, Way("alone")).step_s == pytest.approx(2.06, abs=0.01)
+    assert not step_watch.improvements(corrected, way, 1.2)
 
 
 def test_only_an_estimate_of_the_memory_may_be_exceeded():

@@ -105,7 +105,7 @@ REFUSALS = [
     Refusal("SaveWholeModule", SPLITS, ModelError, "cannot be copied or pickled", "Save `model.state_dict()`."),
     Refusal(
         "GradientsFromAutograd",
-        f"{FSDP} pipeline {PLAIN_MACHINES.replace('turns ', '')}",
+        f"{FSDP} pipeline machines machines_passes machines_resume {DIVIDED}",
         ModelError,
         "cannot differentiate a split model",
         "Call `backward()`, and read `.grad`.",
@@ -113,21 +113,21 @@ REFUSALS = [
     Refusal("RoundInForward", FSDP, ModelError, "the forward pass changes", "Compute with a rounded copy."),
     Refusal(
         "ShrinkInForward",
-        f"{FSDP} {PIPELINES} {CHOSEN}",
+        f"{FSDP} {PIPELINES} {DIVIDED}",
         ModelError,
         "forward pass changes",
         "Change it in the loop.",
     ),
     Refusal(
         "RoundInForward",
-        f"{PIPELINES} {CHOSEN}",
+        f"{PIPELINES} {DIVIDED}",
         ModelError,
         "forward() stores a tensor",
         "Compute with a rounded copy.",
     ),
     Refusal(
         "TwoBackwardPasses",
-        f"{PIPELINES} {CHOSEN}",
+        f"{PIPELINES} {DIVIDED}",
         ScriptError,
         "backward twice",
         "Add the losses, and call `backward` once.",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -19,9 +19,11 @@ from paceline.model import trees
 from paceline.parallel.automatic import differentiation, prediction
 from paceline.parallel.automatic.chooser import NEW_CALL, Chooser
 from paceline.parallel.automatic.differentiation import DIFFERENTIATES, EXCLUDED_KINDS, Recomputations
+from paceline.parallel.automatic.frozen_models import FrozenModels
 from paceline.parallel.automatic.measurement import Profiler
+from paceline.parallel.automatic.side_calls import SideCalls
 from paceline.parallel.automatic.step_watch import StepTimes
-from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.divided.divided_batch import DividedBatch
 from paceline.parallel.link_mesh import LinkMesh
@@ -43,6 +45,7 @@ class AdaptiveModel(WayRunner):
     Attributes:
         way: The current way. Before the first choice, every machine computes every call, or they form a pipeline.
         chooser: It is None if the job gives `shares` or `turns`.
+        frozen: The models of `worker.prepare_frozen`.
         is_representative: Returns whether a training pass that starts now is one of the training loop's.
         on_rearranged: Named functions that all ranks call after weights have moved. The argument says whether
             the ranks have only been renumbered.
@@ -59,6 +62,8 @@ class AdaptiveModel(WayRunner):
         is_given, ranks = bool(parallel.shares or parallel.turns), tuple(range(mesh.size))
         self._pipeline, self._turns = pipeline, PassesInTurn(shared)
         self._divided = DividedBatch(shared, job.seed, is_required=is_given)
+        self._side_calls = SideCalls(mesh, shared)
+        self.frozen = FrozenModels(shared, self._side_calls, job.seed)
         self._recomputable = {} if job.recompute else choose_blocks(shared.model, 1, parallel.blocks)
         self.chooser = None if is_given else Chooser(self, mesh)
         self.is_representative: Callable[[], bool] = lambda: True
@@ -109,6 +114,8 @@ class AdaptiveModel(WayRunner):
         self.way, self._runner = way, runners.get(way.kind, self._divided)
         self._pipeline.micro_batches = self._divided.micro_batches = way.micro_batches
         self._divided.shares = way.shares
+        self.frozen.shares, self.frozen.divides_gradients = {}, way.kind == "divided"
+        self.frozen.default_shares = way.shares if way.kind == "divided" else ()
         assert self._pipeline.queue is not None
         self._pipeline.queue.sums_weights = way.kind != "pipeline"
         shared.gradients.queue = self._turns.queue if way.kind == "turns" else self._pipeline.queue
@@ -128,12 +135,19 @@ class AdaptiveModel(WayRunner):
         profile.passes_per_sum = (self._stated_passes or 1) if can_wait else 1
         profile.may_accumulate = can_wait and not self._stated_passes and self._job.accumulate == 1
         profile.is_library_loss = self._is_in_library_loss
+        profile.has_other_models = bool(self.frozen) or len(self._shared.interceptor.roots) > 1
         if trees.differentiable(work.batch):
             profile.obstacles["turns"] = "an input of the model needs its gradient"
         if self.pipeline_drawback:
             without = replace(profile, obstacles={"pipeline": self.pipeline_drawback} | profile.obstacles)
             profile = without if any(each.load <= 1 for each in prediction.candidates(without)) else profile
         return profile
+
+    def side_calls(self) -> list[SideCall]:
+        return self._side_calls.gather()
+
+    def share_side_calls(self, shares: Mapping[str, Sequence[float]]) -> None:
+        self.frozen.shares = shares
 
     def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         """Without a `caller`, only place the weights. A way that needs no trial leaves that to `adopt`."""
@@ -254,6 +268,8 @@ class AdaptiveModel(WayRunner):
         gradients.before_forward()
         if chooser is None:
             return
+        if is_first:
+            self._side_calls.on_first_pass()
         if (
             chooser.is_due
             and (is_first if chooser.has_chosen else self._steps or self.is_representative())
@@ -263,13 +279,17 @@ class AdaptiveModel(WayRunner):
             gradients.settle()
             chooser.decide(work, caller)
             gradients.before_forward()
-        if self._mesh.size == 1 or not (chooser.has_chosen or self._runner is self._pipeline):
+        self._check(work, caller)
+
+    def _check(self, work: Workload, caller: object) -> None:
+        chooser, gradients = self.chooser, self._shared.gradients
+        if chooser is None or self._mesh.size == 1 or not (chooser.has_chosen or self._runner is self._pipeline):
             return
         if chooser.has_chosen and self.way.kind == "divided" and not self.way.shares:  # It only ends the step.
             return
         try:
             if (cost := self._runner.check(work, caller)) is not None:
-                chooser.on_division(cost)
+                chooser.on_division(cost, caller)
         except ModelError as error:
             self._leave_way(error, work, caller)
             gradients.before_forward()
@@ -277,6 +297,9 @@ class AdaptiveModel(WayRunner):
     def _leave_way(self, error: ModelError, work: Workload, caller: object) -> None:
         """Raise `error` only if no other way can compute the call. A divided batch can compute it whole."""
         assert self.chooser is not None
+        if self.way.kind == "divided" and self.chooser.is_one_of_several(caller):
+            self.chooser.on_division(DivisionCost(whole_share=1.0, reason=error.what), caller)
+            return
         is_idle = self._is_idle()
         if is_idle and self.chooser.has_chosen:
             self._shared.finish_gradients()
@@ -361,6 +384,8 @@ class AdaptiveModel(WayRunner):
     # The script's calls -----------------------------------------------------------------------------------------------
 
     def forward(self, call: Call) -> Any:
+        if not call.is_recomputation and not self._trains(call):
+            return self._side_call(call)
         if call.is_training and not call.has_cache:
             self._before_pass(call.work, call.module)
         finish = self._watcher(call) if call.is_training else None
@@ -370,6 +395,29 @@ class AdaptiveModel(WayRunner):
             self._passes -= call.is_training
             return self.forward(Call(call.module, call.forward, *call.arguments))
         return result if finish is None else then(result, finish)
+
+    def _trains(self, call: Call) -> bool:
+        """A frozen one of several prepared models is often called with gradients enabled."""
+        if not call.is_training or len(self._shared.interceptor.roots) == 1 or trees.differentiable(call.arguments):
+            return call.is_training
+        return any(each.requires_grad for each in call.module.parameters())
+
+    def _side_call(self, call: Call) -> Any:
+        """Compute a call of a prepared model that trains nothing."""
+        shared, way, rank = self._shared, self.way, self._mesh.rank
+        if call.is_training and not call.has_cache:
+            shared.gradients.before_forward()
+            if self._runner is self._pipeline:
+                self._check(call.work, call.module)
+                way, rank = self.way, self._mesh.rank
+        forward = shared.whole if self._runner is self._turns else self._runner.forward
+        shares = way.shares if way.kind == "divided" and way.shares else [1] * len(way.ranks) * (way.kind == "pipeline")
+        share = shares[way.ranks.index(rank)] / sum(shares) if shares and rank in way.ranks else 1.0
+        name = f"{type(call.module).__name__} {shared.interceptor.modules.get(call.module, '')}".strip()
+        try:
+            return self._side_calls.run(name, call, forward, share, is_frozen=False)
+        except PathChanged:
+            return self._side_call(Call(call.module, call.forward, *call.arguments))
 
     def _watcher(self, call: Call) -> Callable[[Any], Any] | None:
         """Return what prepares a training pass's output for an unusual backward pass."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +17,7 @@ from paceline.log import notice
 from paceline.parallel.automatic import prediction, report, step_watch
 from paceline.parallel.automatic.measurement import measure_links, with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
-from paceline.parallel.automatic.ways import Prediction, Profile, Way
+from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.memory import REMEDIES
@@ -31,6 +32,9 @@ MIN_HORIZON_S = 300.0
 MANY_PASSES, MAX_WATCHED_SLOWDOWN, MAX_WATCHED_MODULES = 16, 5.0, 4
 """The machines watch the first step if so many passes would use more of them, and if none is so much slower."""
 
+
+SHORT_PASS_S = 0.2
+"""A machine with such a pass is never too slow for that. Short times say little about speed."""
 
 NEW_CALL = "a new kind of call of the model"
 
@@ -50,6 +54,11 @@ class Arrangeable(Protocol):
 
     def measure(self, work: Workload) -> Profile:
         """Raise ModelError if the model fails in trial passes."""
+
+    def side_calls(self) -> list[SideCall]: ...
+
+    def share_side_calls(self, shares: Mapping[str, Sequence[float]]) -> None:
+        """Take `prediction.side_shares` for the current way."""
 
     def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         """Raise ModelError unless this way keeps the call's result. Return the cost of a division."""
@@ -94,6 +103,9 @@ class Chooser:
         """Those that the script has shown while the machines watched its first step."""
         self._measured: dict[object, Profile] = {}
         """By caller, the passes of the step that the machines watch before they choose."""
+        self._works: dict[object, Workload] = {}
+        self._costs: dict[object, DivisionCost] = {}
+        """By caller, a pass of the watched step, and the cost of dividing it. They serve if there are several."""
         self._cause = ""
         """Why the current way only serves until the next step."""
         self._calls, self._watched_step, self._measuring_s = Counter[object](), -1, 0.0
@@ -140,6 +152,9 @@ class Chooser:
             self._plan_review(_Review(step_watch.corrected(profile, way, by_rank), step_s, "the first step", True))
         if (observed := self._watch.add(by_rank)) is None:
             return
+        if self._mesh.size > 1:
+            profile.side_calls = self._model.side_calls()
+            self._model.share_side_calls(prediction.side_shares(profile, way))
         if self._predicted_s is not None:
             self._report_result(observed)
         if self._mesh.size > 1:
@@ -164,6 +179,7 @@ class Chooser:
             self._measure(work, caller, began_s)
         elif self._profile is None:
             self._profile = _whole_step(self._measured, self._calls, self._obstacles)
+            self._profile.side_calls = self._model.side_calls()
             found = self._find_best(self._first_ranking, self._profile, work, caller, is_needed=True)
             self._take_first(found, began_s - self._measuring_s)
         elif self._cause:
@@ -175,10 +191,17 @@ class Chooser:
             self._review, self._profile = None, replace(review.profile, **known)
             self._improve(review, work, caller, began_s)
 
-    def on_division(self, cost: DivisionCost) -> None:
+    def is_one_of_several(self, caller: object) -> bool:
+        """Return whether the step trains further models, which may be worth dividing even if this one cannot be."""
+        return len(self._works) > 1 and caller in self._works
+
+    def on_division(self, cost: DivisionCost, caller: object) -> None:
         """Take a divided batch's new cost, and let the next step choose again if it has grown."""
         profile = self._profile
         assert profile is not None
+        if self.is_one_of_several(caller):
+            self._costs[caller] = cost
+            cost = _mean_cost(self._costs, self._measured, self._calls)
         before_s, profile.division = prediction.predict(profile, self._model.way).step_s, cost
         if (step_s := prediction.predict(profile, self._model.way).step_s) > before_s:
             self._plan_review(_Review(profile, step_s, "a change in how the batch is divided"))
@@ -214,7 +237,7 @@ class Chooser:
             self._model.fall_back(error)
             return
         if self.awaits_step or not self._choose_at_once(profile, work, caller, began_s):
-            self._measured[caller], self._watched_step = profile, self._steps
+            self._measured[caller], self._works[caller], self._watched_step = profile, work, self._steps
             self._measuring_s += time.monotonic() - began_s
 
     def _choose_at_once(self, profile: Profile, work: Workload, caller: object, began_s: float) -> bool:
@@ -293,13 +316,23 @@ class Chooser:
             if is_division_known and found[0].way.kind == "divided":
                 return found[0]
             try:
-                cost = self._model.try_way(found[0].way, work, caller)
+                cost = self._try(found[0].way, work, caller)
             except ModelError as error:
                 profile.obstacles[_blamed(found[0].way)] = error.what
                 continue
             if cost is None or is_division_known or cost == profile.division:
                 return found[0]
             profile.division, is_division_known = cost, True
+
+    def _try(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
+        if way.kind != "divided" or len(self._works) < 2:
+            return self._model.try_way(way, work, caller)
+        for each, own in self._works.items():
+            try:
+                self._costs[each] = self._model.try_way(way, own, each) or DivisionCost()
+            except ModelError as error:
+                self._costs[each] = DivisionCost(whole_share=1.0, reason=error.what)
+        return _mean_cost(self._costs, self._measured, self._calls)
 
     def _announce(self, chosen: Prediction, began_s: float, cause: str) -> None:
         """Explain a choice, and adopt it."""
@@ -308,7 +341,7 @@ class Chooser:
         self._say(f"choosing again after {cause}" if cause else "choosing how to use the machines")
         if self._mesh.is_leader:
             self._say(*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines))
-            self._say(*report.hints(profile, chosen, machines))
+            self._say(*report.side_lines(profile, chosen.way), *report.hints(profile, chosen, machines))
         self._say(f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
         if chosen.load > 1 and self._mesh.is_leader:
             notice(
@@ -323,6 +356,7 @@ class Chooser:
         self._say(*idle)
         self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s, idle=idle)
         self._model.adopt(chosen)
+        self._model.share_side_calls(prediction.side_shares(self._profile, chosen.way))
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
         self._predicted_s, self._review = chosen.step_s, None
         self._watch.restart()
@@ -369,7 +403,10 @@ def _can_watch(profile: Profile) -> bool:
     """Return whether every machine has the speed and the memory to compute a whole step."""
     passes_s = [each.pass_s(profile.rows) for each in profile.machines]
     everywhere = Way("turns", tuple(range(len(passes_s))), (1,) * len(passes_s))
-    return max(passes_s) <= MAX_WATCHED_SLOWDOWN * min(passes_s) and prediction.predict(profile, everywhere).load <= 1
+    return (
+        max(passes_s) <= max(MAX_WATCHED_SLOWDOWN * min(passes_s), SHORT_PASS_S)
+        and prediction.predict(profile, everywhere).load <= 1
+    )
 
 
 def cannot_be_repeated(profile: Profile, way: Way) -> bool:
@@ -380,10 +417,12 @@ def cannot_be_repeated(profile: Profile, way: Way) -> bool:
 
 
 def _depends_on_step(profile: Profile) -> bool:
-    """Return whether one pass would leave machines idle for good, but the whole step might use them.
+    """Return whether there are several models, or one pass would leave machines idle that the whole step might use.
 
     The step shows how many passes it has, which other models they call, and how the script differentiates them.
     """
+    if profile.has_other_models:
+        return True
     if profile.is_library_loss and profile.called_share > 0.5:
         return False
     single = replace(profile, passes=profile.passes / profile.passes_per_sum, passes_per_sum=1)
@@ -405,11 +444,14 @@ def _whole_step(measured: Mapping[object, Profile], calls: Mapping[object, int],
         machine.scaled(sum(total_s(each, rank) for each in measured) / (passes * machine.pass_s(profile.rows)))
         for rank, machine in enumerate(profile.machines)
     ]
-    others = sum(sum(layer.trained_bytes for layer in each.layers) for each in measured.values() if each is not profile)
-    outer = replace(profile.outer, trained_bytes=profile.outer.trained_bytes + others)
-    obstacles = profile.obstacles | obstacles
+    others = [each for each in measured.values() if each is not profile]
+    trained_bytes = sum(layer.trained_bytes for each in others for layer in each.layers)
+    kept_bytes = sum(each.total("kept_bytes") * each.rows / profile.rows for each in others)
+    outer = profile.outer
+    outer = replace(outer, trained_bytes=outer.trained_bytes + trained_bytes, kept_bytes=outer.kept_bytes + kept_bytes)
+    obstacles = {kind: why for each in (*others, profile) for kind, why in each.obstacles.items()} | obstacles
     if len(calls) > 1:
-        obstacles = {"pipeline": "the script calls several models"} | obstacles
+        obstacles["pipeline"] = "the script calls several models"
     per_sum = passes if profile.may_accumulate else profile.passes_per_sum
     return replace(
         profile,
@@ -419,6 +461,25 @@ def _whole_step(measured: Mapping[object, Profile], calls: Mapping[object, int],
         passes=passes,
         passes_per_sum=per_sum,
         may_accumulate=False,
+    )
+
+
+def _mean_cost(
+    costs: Mapping[object, DivisionCost], measured: Mapping[object, Profile], calls: Mapping[object, int]
+) -> DivisionCost:
+    """Return the cost of an average pass of a step that calls several models."""
+    times_s = {each: calls[each] * measured[each].machines[0].pass_s(measured[each].rows) for each in costs}
+    whole_s = {each: times_s[each] * cost.whole_share for each, cost in costs.items()}
+
+    def mean(name: str) -> float:
+        return float(sum(calls[each] * getattr(cost, name) for each, cost in costs.items()) / sum(calls.values()))
+
+    return DivisionCost(
+        sum(whole_s.values()) / (sum(times_s.values()) or 1),
+        mean("joined_bytes"),
+        math.ceil(mean("joins")),
+        math.ceil(mean("norm_exchanges")),
+        costs[max(costs, key=lambda each: (bool(costs[each].reason), whole_s[each]))].reason,
     )
 
 

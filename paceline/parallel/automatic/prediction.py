@@ -8,12 +8,13 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from paceline.costs import pipeline, transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
-from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Prediction, Profile, Way
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.sharing.memory import MARGINS, Room
@@ -38,6 +39,9 @@ STEP_LATENCIES = 2
 """The one-way delays of a step outside its passes: the machines pool their checks, and the leader answers."""
 
 MAX_MICRO_BATCHES_PER_STAGE = 4
+
+MAX_SIDE_ROWS = 64
+"""The shares of a side call with more rows are rounded to so many parts."""
 
 BLOCKING = 0.3
 """A forward pass waits for this share of the stages' backward tasks, because a running one is not interrupted."""
@@ -80,6 +84,7 @@ def predict(profile: Profile, way: Way) -> Prediction:
     trained = trained_shares(profile, way)
     rest_s = [each.optimizer_s * share + each.other_s for each, share in zip(machines, trained, strict=True)]
     step_s = sums * passes_s + max(*rest_s, profile.machines[0].other_s) + ALONE_S
+    step_s += sum(each.count * _side_call(profile, way, each).total_s for each in profile.side_calls)
     if len(way.members) > 1:
         fetched = profile.fetched_bytes * _largest_foreign_share(way.shares)
         step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, STEP_LATENCIES + bool(fetched))
@@ -133,6 +138,53 @@ def _recomputed_bytes(profile: Profile, recomputes: bool) -> float:
     return max(layer.kept_bytes for layer in profile.layers if layer.place >= 0) if recomputes else 0.0
 
 
+# Calls that train nothing ---------------------------------------------------------------------------------------------
+
+
+class _SharedCall(NamedTuple):
+    """How a way's members compute one side call. Without `shares`, each computes all rows."""
+
+    shares: tuple[float, ...]
+    busy_s: list[float]
+    total_s: float
+
+
+def side_shares(profile: Profile, way: Way) -> dict[str, tuple[float, ...]]:
+    """Return by name the rows that each of the way's members computes of a frozen model's calls."""
+    return {each.name: _side_call(profile, way, each).shares for each in profile.side_calls if each.is_frozen}
+
+
+def side_busy_s(profile: Profile, way: Way, rank: int) -> float:
+    """Return a machine's time in the side calls of a step."""
+    index = way.members.index(rank)
+    return sum(each.count * _side_call(profile, way, each).busy_s[index] for each in profile.side_calls)
+
+
+def _side_call(profile: Profile, way: Way, call: SideCall) -> _SharedCall:
+    """Dividing a call makes the machines meet, which would end the overlap of a step's passes in some ways."""
+    whole_s = [call.times_s[rank] * (1 + call.is_differentiated) for rank in way.members]
+    whole = _SharedCall((), whole_s, max(whole_s))
+    if way.kind == "turns" and profile.is_library_loss:  # The calls are part of the passes.
+        busy_s = [each * share / sum(way.shares) for each, share in zip(whole_s, way.shares, strict=True)]
+        return _SharedCall((), busy_s, max(busy_s))
+    can_meet = way.kind == "divided" or (way.kind == "pipeline" and profile.passes_per_sum == 1)
+    if not (can_meet and call.can_divide and 1 < len(whole_s) <= call.rows):
+        return whole
+    if way.kind == "pipeline" and (call.is_differentiated if call.is_frozen else not call.has_blocks):
+        return whole
+    rows = [1] * len(whole_s)
+    for _ in range(min(call.rows, MAX_SIDE_ROWS) - len(rows)):
+        rows[min(range(len(rows)), key=lambda index: (rows[index] + 1) * whole_s[index])] += 1
+    shares = tuple(rows) if call.is_frozen or len(way.shares) != len(rows) else way.shares
+    busy_s = [each * share / sum(shares) for each, share in zip(whole_s, shares, strict=True)]
+    # The output of a prepared model travels only when the script reads it, which `fetched_bytes` counts.
+    cost = DivisionCost(joined_bytes=call.is_frozen * call.output_bytes * (1 + call.is_differentiated), joins=2)
+    divided = _SharedCall(
+        shares, busy_s, max(busy_s) + TASK_S + _exchanges_s(profile, replace(way, shares=shares), cost)
+    )
+    return divided if not call.is_frozen or divided.total_s < (1 - MIN_GAIN) * whole.total_s else whole
+
+
 # Every machine holds the whole model ----------------------------------------------------------------------------------
 
 
@@ -181,7 +233,9 @@ def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
     def offer(index: int) -> tuple[float, float, int]:
         rows, machine = shares[index] + 1, machines[index]
         load = max(MARGINS[0], (fixed + rows * per_row) / machine.memory_bytes)
-        return load, _part_s(machine, profile.division, rows, profile.rows), index
+        side_s = sum(each.count * each.times_s[way.ranks[index]] for each in profile.side_calls if not each.is_frozen)
+        step_s = profile.passes * _part_s(machine, profile.division, rows, profile.rows) + side_s * rows / profile.rows
+        return load, step_s, index
 
     offers = sorted(map(offer, range(len(shares))))
     for _ in range(profile.rows - len(shares)):

@@ -85,6 +85,17 @@ def candidate_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> l
     return lines + (division_lines(profile, chosen) if "divided" not in profile.obstacles else [])
 
 
+def side_lines(profile: Profile, chosen: Way) -> list[str]:
+    """Return the time of the calls that train nothing, and how the machines share those of frozen models."""
+    shares, lines = prediction.side_shares(profile, chosen), []
+    for call in profile.side_calls:
+        rows = shares.get(call.name)
+        how = "" if rows is None or len(chosen.members) == 1 else ", and is not divided"
+        how = f", and is divided into {listed(rows)} rows" if rows else how
+        lines.append(f"{call.name} takes machine 0 {Seconds(call.count * call.times_s[0])} in each step{how}")
+    return lines
+
+
 def division_lines(profile: Profile, chosen: Way) -> list[str]:
     """Return what a divided batch computes whole, and the costs that have decided against it."""
     cost, lines = profile.division, []
@@ -116,7 +127,8 @@ def _deciding_costs(profile: Profile) -> str:
 
 def idle_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> list[str]:
     """Return for each machine that computes nothing what keeps it idle, and what would help."""
-    idle = [rank for rank in range(len(profile.machines)) if rank not in chosen.ranks]
+    used = chosen.members if any(prediction.side_shares(profile, chosen).values()) else chosen.ranks
+    idle = [rank for rank in range(len(profile.machines)) if rank not in used]
     return [idle_line([machines[rank]], *_idle_cause(profile, chosen, rank)) for rank in idle]
 
 
@@ -161,7 +173,7 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
         cause = f"its link of {BitsPerSecond(link.bits_per_s)} and {Seconds(link.latency_s)} costs more than it saves"
         return cause, "use larger batches, fewer trained weights or a faster link"
     cause = f"a pass of {Seconds(used.pass_s(profile.rows))} is too short to share"
-    return cause, "use larger batches"
+    return cause, "use larger batches, and pass any frozen model to worker.prepare_frozen()"
 
 
 def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list[str]:

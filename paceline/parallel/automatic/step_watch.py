@@ -116,7 +116,8 @@ def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Prof
         if expected_s and observed[rank].model_s:
             machines[rank] = machines[rank].scaled(observed[rank].model_s / expected_s)
     for rank, times in enumerate(observed):
-        rest_s = max(0.0, times.step_s - times.model_s - times.waited_s - prediction.TOGETHER_S)
+        known_s = times.model_s + times.waited_s + prediction.side_busy_s(profile, way, rank)
+        rest_s = max(0.0, times.step_s - known_s - prediction.TOGETHER_S)
         share = optimizer_shares.get(rank, 0.0)
         optimizer_s = min(machines[rank].optimizer_s, rest_s / share) if share else machines[rank].optimizer_s
         machines[rank] = replace(machines[rank], optimizer_s=optimizer_s, other_s=rest_s - share * optimizer_s)

@@ -129,6 +129,28 @@ class Machine(Struct):
         return replace(self, passes_s=self.passes_s + larger)
 
 
+class SideCall(Struct):
+    """The calls of a module that train nothing, as those of a frozen encoder or a teacher do.
+
+    Attributes:
+        is_frozen: Whether the module is from `prepare_frozen`. A prepared one is shared as its training passes are.
+        has_blocks: Whether it is prepared, and a pipeline would divide it.
+        is_differentiated: Whether a gradient passes through it to its inputs, which takes as long as the call.
+        count: The calls in each step.
+        times_s: By rank, the time of one call over all rows.
+    """
+
+    name: str
+    rows: int
+    output_bytes: float
+    is_frozen: bool = True
+    has_blocks: bool = False
+    is_differentiated: bool = False
+    can_divide: bool = True
+    count: float = 1.0
+    times_s: list[float] = []
+
+
 class Profile(Struct):
     """A model's training pass on a worker's machines.
 
@@ -146,6 +168,8 @@ class Profile(Struct):
         is_serial: Whether each forward pass must end before the next starts, as when the script reads each loss.
         is_random: Whether the pass draws random numbers.
         called_share: The share of the model's weights that belong to the called module.
+        has_other_models: Whether the script has prepared further models, which a step may call too.
+        side_calls: Those of a step, once a whole one has been seen.
         fetched_bytes: The large outputs that the script reads in each step.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
         division: What a divided batch costs. Until a trial has found that, it is nothing.
@@ -167,6 +191,8 @@ class Profile(Struct):
     is_serial: bool = False
     is_random: bool = False
     called_share: float = 1.0
+    has_other_models: bool = False
+    side_calls: list[SideCall] = []
     fetched_bytes: float = 0.0
     activation_scale: float = 1.0
     division: DivisionCost = DivisionCost()
@@ -177,7 +203,8 @@ class Profile(Struct):
         return float(sum(getattr(layer, attribute) for layer in (*self.layers, self.outer)))
 
     def of_ranks(self, ranks: Sequence[int]) -> Profile:
-        return replace(self, machines=[self.machines[rank] for rank in ranks])
+        calls = [replace(each, times_s=[each.times_s[rank] for rank in ranks]) for each in self.side_calls]
+        return replace(self, machines=[self.machines[rank] for rank in ranks], side_calls=calls)
 
 
 class Prediction(Struct):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch import Tensor
@@ -81,6 +82,15 @@ class Deliveries:
     def _receive(self, source: int) -> None:
         message = self.channel.receive(source, TOPIC)
         self._expected[source].popleft().accept(message)
+
+    @contextlib.contextmanager
+    def unreported(self) -> Iterator[None]:
+        """Surround fetches that are paceline's own choice, and not the script's."""
+        before, self._has_warned = (self.fetched_bytes, self._has_warned), True
+        try:
+            yield
+        finally:
+            self.fetched_bytes, self._has_warned = before
 
     def holder(self, rank: int) -> Holder:
         key = rank, *self.channel.mesh.machines

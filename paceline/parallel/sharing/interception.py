@@ -89,6 +89,8 @@ class Interceptor:
 
     Attributes:
         enter: Handles the script's outermost call into the model. It gets the module, the function and its arguments.
+        modules: The names of the model's modules.
+        roots: The outermost modules that can be called. There are several if the script has prepared several models.
     """
 
     enter: Entry
@@ -102,7 +104,9 @@ class Interceptor:
             self._patch(unit)
             if unit.rank is not None:
                 owned.add(unit.module)
-        roots = set(_callable_roots(model)) if enters_roots else set()
+        self.modules = {module: name for name, module in model.named_modules()}
+        self.roots = set(_callable_roots(model))
+        roots = self.roots if enters_roots else set()
         for module in model.modules():
             if has_forward(module) and module not in owned and (module in roots or owned & set(module.modules())):
                 _EntryPoint(module, self)

@@ -113,7 +113,11 @@ class SplitPreparation(Preparation):
         exchange.attach(split)
         if split.shared is not None:
             split.shared.steps = lambda: stepper.count
-        if (adaptive := split.adaptive) is not None and adaptive.chooser is not None:
+        if (adaptive := split.adaptive) is not None:
+            cleanup.callback(adaptive.frozen.close)
+            while stepper.frozen_models:
+                adaptive.frozen.add(stepper.frozen_models.pop(0))
+        if adaptive is not None and adaptive.chooser is not None:
             adaptive.is_representative = self._is_in_loop
             adaptive.chooser.on_event = functools.partial(context.log.write, "arrangement", is_joined=job.is_open)
         stepper.clipper = SplitClipper(stepper.windows, job, split)

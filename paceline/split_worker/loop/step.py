@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from paceline.artifacts.events.event_types import StageBlocks
 from paceline.artifacts.events.memory_use import MemorySampler
@@ -55,6 +55,8 @@ class SplitStepper(Stepper):
         self.gradient_check = SplitGradientCheck(self)
         self._memory, self._has_timeline = MemorySampler(), False
         self._random_hashes: dict[str, str] = {}
+        self.frozen_models: list[nn.Module] = []
+        """Those that `prepare_frozen` has got before `split` exists."""
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         calls = self._in_flight.model_calls

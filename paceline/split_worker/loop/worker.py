@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.time_breakdown import Meter
@@ -17,6 +17,8 @@ from paceline.errors import PacelineError, ScriptError
 from paceline.exchange.client.all_gather import all_gather, check_plain
 from paceline.job import Job
 from paceline.model import trees
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.split_model import equalize_frozen
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
@@ -66,6 +68,14 @@ class SplitWorker(Worker):
 
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
         return SplitPreparation(self._context, self._stepper, things, shard, per_rank, self._mesh)
+
+    def _share_frozen(self, model: nn.Module) -> None:
+        if isinstance(self._mesh, LinkMesh):
+            if self._context.model is None:
+                self._stepper.frozen_models.append(model)
+            elif (adaptive := self._stepper.split.adaptive) is not None:
+                adaptive.frozen.add(model)
+            equalize_frozen(model, self._mesh)
 
     def _backward(self, loss: BatchLoss) -> Tensor:
         if self._context.model is not None and (shared := self._stepper.split.shared) is not None:
