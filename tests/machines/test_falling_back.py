@@ -81,8 +81,11 @@ def training(build, unusual=plain, start=0, width=6):
 def test_a_shared_pass_is_repeated_for_a_backward_pass_that_only_one_machine_can_make(way, unusual, start):
     ways, said = on_machines(training(layers, unusual, start), [way])
     assert ways[:start] == [way] * start
-    assert ways[-1] == Way("alone")
-    assert "a divided batch or a pipeline, because the script" in said
+    if way == DIVIDED and unusual in (twice, twice_through_two_calls):
+        assert ways[-1] == way
+    else:
+        assert ways[-1] == Way("alone")
+        assert "a pipeline, because the script" in said
 
 
 def test_a_kept_graph_alone_changes_nothing():

@@ -361,7 +361,7 @@ class AdaptiveModel(WayRunner):
 
     def _read_marks(self) -> tuple[float, ...]:
         gradients, deliveries = self._shared.gradients, self._shared.deliveries
-        audit_s = self._divided.bodies.trial_s
+        audit_s = self._divided.bodies.trial_s + self.frozen.trial_s
         times_s = time.perf_counter() - audit_s, gradients.model_s, self._mesh.waited_s - audit_s
         return *times_s, self._passes, deliveries.fetched_bytes, gradients.sums, deliveries.waits
 
@@ -389,11 +389,7 @@ class AdaptiveModel(WayRunner):
         if call.is_training and not call.has_cache:
             self._before_pass(call.work, call.module)
         finish = self._watcher(call) if call.is_training else None
-        try:
-            result = self._runner.forward(call)
-        except PathChanged:
-            self._passes -= call.is_training
-            return self.forward(Call(call.module, call.forward, *call.arguments))
+        result = self._runner.forward(call)
         return result if finish is None else then(result, finish)
 
     def _trains(self, call: Call) -> bool:
@@ -414,10 +410,7 @@ class AdaptiveModel(WayRunner):
         shares = way.shares if way.kind == "divided" and way.shares else [1] * len(way.ranks) * (way.kind == "pipeline")
         share = shares[way.ranks.index(rank)] / sum(shares) if shares and rank in way.ranks else 1.0
         name = f"{type(call.module).__name__} {shared.interceptor.modules.get(call.module, '')}".strip()
-        try:
-            return self._side_calls.run(name, call, forward, share, is_frozen=False)
-        except PathChanged:
-            return self._side_call(Call(call.module, call.forward, *call.arguments))
+        return self._side_calls.run(name, call, forward, share, is_frozen=False)
 
     def _watcher(self, call: Call) -> Callable[[Any], Any] | None:
         """Return what prepares a training pass's output for an unusual backward pass."""
@@ -425,7 +418,7 @@ class AdaptiveModel(WayRunner):
             return functools.partial(differentiation.watch, on_seen=self._rule_out)
         is_shared = self.way.kind == "pipeline" or (self.way.kind == "divided" and self.way.shares)
         if self.chooser is not None and self.chooser.has_chosen and is_shared and not self._is_in_library_loss:
-            return self._recomputations.before(call)
+            return self._recomputations.before(call, may_repeat=self.way.kind == "divided")
         return None
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:

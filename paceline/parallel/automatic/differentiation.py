@@ -1,4 +1,4 @@
-"""Serve a script that calls `torch.autograd.grad`, or runs backward twice, which only one machine can do.
+"""Serve a script that calls `torch.autograd.grad`, which no shared pass allows, or runs a pipeline's backward twice.
 
 A first step that every machine computes whole only has to `watch` for it. If it comes after the machines have shared a
 pass, each of them computes that pass again, and differentiates its own copy.
@@ -25,7 +25,7 @@ from paceline.parallel.whole.scope import using_shards
 DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
 REPEATS_BACKWARD = "the script runs backward twice for one forward pass"
 
-EXCLUDED_KINDS = {DIFFERENTIATES: ("turns", "divided", "pipeline"), REPEATS_BACKWARD: ("divided", "pipeline")}
+EXCLUDED_KINDS = {DIFFERENTIATES: ("turns", "divided", "pipeline"), REPEATS_BACKWARD: ("pipeline",)}
 """Passes in turn serve `torch.autograd.grad`, but gain nothing."""
 
 Gradients = Sequence[Tensor | None]
@@ -63,9 +63,13 @@ class Recomputations:
         self.shared, self.hold_everything = shared, hold_everything
         self.terms: dict[Tensor, Tensor | None] = {}
 
-    def before(self, call: Call) -> Callable[[Any], Any]:
-        """Note the state before a shared pass. Return the function that prepares its output for the script."""
-        return _SharedPass(self, call).attach
+    def before(self, call: Call, may_repeat: bool) -> Callable[[Any], Any]:
+        """Note the state before a shared pass. Return the function that prepares its output for the script.
+
+        Args:
+            may_repeat: Whether the way can run several backward passes by itself.
+        """
+        return _SharedPass(self, call, may_repeat).attach
 
     def grad(self, outputs: Any, inputs: Sequence[Tensor], **options: Any) -> Gradients:
         """Carry out `torch.autograd.grad` with `allow_unused`, for inputs that include the model's parameters."""
@@ -79,9 +83,9 @@ class Recomputations:
 
 
 class _SharedPass:
-    """Lets the first plain backward pass through to the machines, and recomputes the call for any other."""
+    """Lets a backward pass through to the machines if they can make it, and otherwise recomputes the call."""
 
-    def __init__(self, owner: Recomputations, call: Call) -> None:
+    def __init__(self, owner: Recomputations, call: Call, may_repeat: bool) -> None:
         shared, device = owner.shared, owner.shared.mesh.device
         self._owner, self._shared = owner, shared
         self._call: Call | None = call
@@ -90,14 +94,14 @@ class _SharedPass:
         self._step, self._inputs = shared.steps(), len(trees.differentiable(call.arguments))
         self._positions: list[int] = []
         """Those of the differentiable tensors among the output's."""
-        self._has_run = False
+        self._has_run, self._may_repeat = False, may_repeat
 
     def attach(self, output: Any) -> Any:
         """An output that code on every machine has derived from the shared part stays as it is, with that graph."""
         assert self._call is not None
         tensors = trees.tensors(output)
         own = {i: each for i, each in enumerate(tensors) if not isinstance(each, UnknownShape) and each.requires_grad}
-        if not own or not all(map(script_graph.is_attached, own.values())):
+        if not own or not all(script_graph.is_attached(each, self._call.arguments) for each in own.values()):
             return output
         self._positions = list(own)
         attached = _Switch.apply(self._backward, len(own), *own.values(), *trees.differentiable(self._call.arguments))
@@ -108,7 +112,7 @@ class _SharedPass:
         call, is_plain, passed_on = self._call, _is_plain_backward(), [*gradients, *[None] * self._inputs]
         if not torch._C._autograd._get_current_graph_task_keep_graph() and is_plain:
             self._call = None
-        if is_plain and not self._has_run:
+        if is_plain and (self._may_repeat or not self._has_run):
             self._has_run = True
             return passed_on
         given = {index: each for index, each in zip(self._positions, gradients, strict=True) if each is not None}

@@ -17,7 +17,6 @@ from paceline.model import trees
 from paceline.parallel.automatic.side_calls import SideCalls
 from paceline.parallel.blocks import has_forward
 from paceline.parallel.divided.divided_batch import DividedBatch
-from paceline.parallel.divided.path_guard import PathChanged
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.interception import Resumable, Steps, run
@@ -49,6 +48,11 @@ class FrozenModels:
 
     def __bool__(self) -> bool:
         return bool(self._names)
+
+    @property
+    def trial_s(self) -> float:
+        """The time of the trials and audits."""
+        return self._divided.bodies.trial_s
 
     def add(self, model: nn.Module) -> None:
         """Intercept the script's calls into a model. Raises ModelError if it has weights of the prepared one."""
@@ -103,10 +107,7 @@ class FrozenModels:
         """Fetch the whole output at once, as the prediction assumes."""
         self._shared.gradients.drain()
         self._divided.shares = shares
-        try:
-            result = self._divided.forward(call)
-        except PathChanged:
-            return self._divide(shares, Call(call.module, call.forward, *call.arguments))
+        result = self._divided.forward(call)
         with self._shared.deliveries.unreported():
             return result if isinstance(result, Resumable) else trees.map_tensors(with_values, result)
 

@@ -108,7 +108,10 @@ def attach(
     way: str = "a pipeline",
     may_repeat: bool = False,
 ) -> Sequence[Tensor]:
-    """Return what `makers` create, with a graph that calls `backward` once and continues into `arguments`."""
+    """Return what `makers` create, with a graph that calls `backward` and continues into `arguments`.
+
+    If it `may_repeat`, `backward` also gets whether the script keeps the graph. Otherwise, it is called once.
+    """
     unused, count = [backward], len(trees.differentiable(arguments))
 
     def once(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
@@ -125,9 +128,12 @@ def attach(
     return _attached(once, makers, _new_anchor(), *trees.differentiable(arguments))
 
 
-def is_attached(tensor: Tensor) -> bool:
-    """Return whether a tensor comes straight from the machines' work."""
-    return getattr(tensor.grad_fn, "_forward_cls", None) is _SharedBackward
+def is_attached(tensor: Tensor, arguments: Any) -> bool:
+    """Return whether nothing but the machines' work lies between `arguments` and a tensor."""
+    if (node := tensor.grad_fn) is None or getattr(node, "_forward_cls", None) is not _SharedBackward:
+        return False
+    inputs = [torch.autograd.graph.get_gradient_edge(each).node for each in trees.differentiable(arguments)]
+    return all(each in inputs for each, _ in node.next_functions[1:])
 
 
 def plain(gradient: Tensor) -> Tensor:
