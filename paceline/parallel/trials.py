@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 
 from paceline.errors import ModelError
 from paceline.model import trees
-from paceline.model.dirty_tracking import PLAIN_DATA
+from paceline.model.dirty_tracking import PLAIN_DATA, aliases
 from paceline.model.random_states import python_preserved, torch_preserved
 from paceline.parallel.model_state import ModelState, is_plain, overwrite
 
@@ -138,6 +138,8 @@ class _TensorState:
         tensor = self._tensor
         if _place(tensor) != _place(self.data):
             PLAIN_DATA.__set__(tensor, self.data)
+            if (alias := aliases.get(id(tensor))) is not None:  # `.data` would still return the trial's values.
+                alias.on_assigned(tensor)
         if tensor.is_leaf and tensor.requires_grad != self._requires_grad:
             tensor.requires_grad_(self._requires_grad)
         if tensor.is_leaf and tensor.grad is not self.gradient:

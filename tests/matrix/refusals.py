@@ -74,11 +74,14 @@ REFUSALS = [
     Refusal("ObserveActivations ObserveLater", PIPELINES, ModelError, "updates the buffer", FREEZE_OBSERVERS),
     Refusal(
         "ObserveWeights",
-        f"{PIPELINES} {CHOSEN}",
+        PIPELINES,
         ModelError,
         "updates the buffer",
         FREEZE_OBSERVERS,
         in_pairs="ObserveLater CalibrateAfterTraining",
+    ),
+    Refusal(
+        "", CHOSEN, ModelError, "updates the buffer", "", in_pairs="ObserveWeights ObserveLater CalibrateAfterTraining"
     ),
     Refusal(
         "RateFromGatheredLoss",

@@ -157,7 +157,7 @@ class AdaptiveModel(WayRunner):
         if caller is not None and way.kind == "pipeline":
             self._pipeline.find_plan(work, caller)
         elif caller is not None and (way.kind == "divided" or way.micro_batches > 1):
-            self._place(Way("divided", tuple(range(self._mesh.size))))
+            self._place(Way("divided", tuple(range(self._mesh.size)), micro_batches=way.micro_batches))
             return self._divided.find_division(work, caller)
         return None
 
@@ -230,7 +230,7 @@ class AdaptiveModel(WayRunner):
         now = (placement.sharers, placement.stage_ranks, placement.cuts) if is_pipeline else placement.sharers
         if now != (((), way.ranks, way.cuts) if is_pipeline else way.ranks):
             self._pipeline.assignment.move(functools.partial(self._assign, way))
-        self._pipeline.micro_batches = way.micro_batches
+        self._pipeline.micro_batches = self._divided.micro_batches = way.micro_batches
 
     def _assign(self, way: Way) -> None:
         if way.kind == "pipeline":

@@ -73,7 +73,8 @@ class Recomputations:
 
     def grad(self, outputs: Any, inputs: Sequence[Tensor], **options: Any) -> Gradients:
         """Carry out `torch.autograd.grad` with `allow_unused`, for inputs that include the model's parameters."""
-        self.terms = terms = {each: None for each in inputs if isinstance(each, nn.Parameter)}
+        self.terms = dict.fromkeys(each for each in inputs if isinstance(each, nn.Parameter))
+        terms = self.terms
         try:
             found = self.shared.collector.grad(outputs, inputs, **options)
         finally:
