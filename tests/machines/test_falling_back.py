@@ -49,6 +49,10 @@ def assigned(model, x):
         parameter.grad = gradient
 
 
+def into_some_weights(model, x):
+    model(x).square().mean().backward(inputs=list(model[0].parameters()))
+
+
 def plain(model, x):
     model(x).square().mean().backward()
 
@@ -76,6 +80,7 @@ def training(build, unusual=plain, start=0, width=6):
         (adversarial, 2),
         (weight_penalty, 2),
         (assigned, 2),
+        (into_some_weights, 2),
     ],
 )
 def test_a_shared_pass_is_repeated_for_a_backward_pass_that_only_one_machine_can_make(way, unusual, start):

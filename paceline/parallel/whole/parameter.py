@@ -293,6 +293,8 @@ class WholeParameter(nn.Parameter):
                 return func(*args, **kwargs)
         if func is torch.autograd.grad:
             return _differentiate(*args, **kwargs)
+        if func is torch.autograd.backward and any(map(_is_on_machines, kwargs.get("inputs") or ())):
+            return _backward_into(*args, **kwargs)
         if name in _EXPORTS:
             return getattr(args[0].detach(), name)(*args[1:], **kwargs)
         parameters: dict[int, tuple[Tensor, WholeParameter]] = {}
@@ -458,6 +460,19 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
             own = SplitValues(f"the gradient of {shard.name}", shard, to_local(own)).gather()
         found[index] = direct if own is None else own if direct is None else own + direct
     return tuple(found[: len(leaves)])
+
+
+def _is_on_machines(tensor: Any) -> bool:
+    mesh = tensor.binding.shard.mesh if isinstance(tensor, WholeParameter) else None
+    return isinstance(mesh, LinkMesh) and mesh.size > 1
+
+
+def _backward_into(outputs: Any, inputs: Any, grad_tensors: Any = None, **options: Any) -> None:
+    """`backward(inputs=...)`. Autograd would skip the machines' passes, because no edge leads from them to a weight."""
+    inputs = list(dict.fromkeys(inputs))
+    for leaf, found in zip(inputs, _differentiate(outputs, inputs, grad_outputs=grad_tensors, **options), strict=True):
+        if found is not None:
+            leaf.grad = found.clone() if leaf.grad is None else leaf.grad + found
 
 
 def _plain_grad(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor, ...]:
