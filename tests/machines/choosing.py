@@ -6,7 +6,7 @@ import logging
 import torch
 
 from paceline.job import Job
-from paceline.parallel.automatic import chooser, measurement
+from paceline.parallel.automatic import measurement, whole_step
 from paceline.parallel.split_model import SplitModel, equalize_frozen
 from tests.machines import tour
 from tests.support.ranks import run_ranks
@@ -66,11 +66,11 @@ def on_machines(script, ways=(), memory=(None, None), watches=False, bits_per_s=
 
         measurement.MAX_REPEATS, measurement.measure_links = 1, lambda mesh: [(0.0, bits_per_s)] * mesh.size
         mesh.parallel, mesh.on_leaving, mesh.memory_bytes = Job(machines=2).parallel, on_leaving, memory[mesh.rank]
-        cannot_be_repeated, chooser.MAX_WATCHED_SLOWDOWN = chooser.cannot_be_repeated, float("inf")
+        cannot_be_repeated, whole_step.MAX_WATCHED_SLOWDOWN = whole_step.cannot_be_repeated, float("inf")
         if ways:
             tour.follow(ways, reviews=False)
         if watches:
-            chooser.cannot_be_repeated = cannot_be_repeated
+            whole_step.cannot_be_repeated = cannot_be_repeated
         logging.getLogger("paceline").addHandler(machine := Machine(mesh))
         logging.getLogger("paceline").setLevel(logging.INFO)
         with contextlib.suppress(LeftOut):

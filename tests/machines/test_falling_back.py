@@ -109,6 +109,18 @@ def test_the_first_step_of_a_model_with_dropout_is_watched_and_a_later_one_raise
         on_machines(training(build, input_penalty, start=2), [DIVIDED], watches=True)
 
 
+def test_a_run_that_resumes_from_one_machine_watches_its_first_step_too():
+    def script(machine):
+        model = machine.prepare(layers(nn.Dropout(0.5)).double())
+        if machine.split is not None:
+            machine.split.adaptive.restore(Way("alone"), is_on_same_machines=True)
+        for x in torch.randn(2, 6, 6).double():
+            input_penalty(model, x)
+            machine.step()
+
+    assert on_machines(script, [DIVIDED], watches=True)[0][1] == Way("alone")
+
+
 class Shrinking(nn.Linear):
     def forward(self, x):
         self.bias.data.mul_(0.9)

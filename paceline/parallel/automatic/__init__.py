@@ -7,8 +7,9 @@ Read it in this order:
    time and memory.
 3. `adaptive_model.py` passes the script's calls to the current way, and changes from one to another.
 4. `chooser.py` decides, when `step_watch.py` asks for it, and `report.py` explains the decision.
+   `whole_step.py` covers a first step with several passes or models.
 5. `side_calls.py` times the calls that train nothing, and `frozen_models.py` divides those of `prepare_frozen`.
 6. `differentiation.py` serves the backward passes that only one machine can make.
 
-`ways.py`, `prediction.py` and `step_watch.py` use no clock, link or tensor.
+`ways.py`, `prediction.py`, `whole_step.py` and `step_watch.py` use no clock, link or tensor.
 """

@@ -189,21 +189,24 @@ class AdaptiveModel(WayRunner):
         self._placement.keeps_spares = self._mesh.is_leader
         self._arrange(Way("alone"))
 
-    def _compute_everywhere(self, cause: str) -> bool:
+    @using_shards()
+    def compute_everywhere(self) -> None:
+        if self.way != (everywhere := Way("divided", tuple(range(self._mesh.size)))) or not self._placement.sharers:
+            with torch.no_grad():
+                self._shared.gradients.settle()
+                self._arrange(everywhere)
+                self._shared.gradients.before_forward()
+
+    def _end_step_everywhere(self, cause: str) -> bool:
         """Let every machine compute the rest of the step whole. Return False if one lacks the room for the weights.
 
         No machine loses a weight, so the backward passes of a pipeline's earlier calls remain possible.
         """
         assert self.chooser is not None
-        if not self._placement.sharers and not self._memory.fits_whole(MARGINS[-1]):
-            return False
-        if self.way != (everywhere := Way("divided", tuple(range(self._mesh.size)))):
-            with using_shards(), torch.no_grad():
-                self._shared.gradients.settle()
-                self._arrange(everywhere)
-                self._shared.gradients.before_forward()
-        self.chooser.choose_soon(cause)
-        return True
+        if has_room := bool(self._placement.sharers) or self._memory.fits_whole(MARGINS[-1]):
+            self.compute_everywhere()
+            self.chooser.choose_soon(cause)
+        return has_room
 
     def _arrange(self, way: Way) -> None:
         mesh, shared = self._mesh, self._shared
@@ -308,7 +311,7 @@ class AdaptiveModel(WayRunner):
             self.fall_back(error)
         elif self._runner is self._pipeline:
             self.chooser.rule_out({"pipeline": error.what})
-            if not (self.chooser.has_chosen and self._compute_everywhere(NEW_CALL)):
+            if not (self.chooser.has_chosen and self._end_step_everywhere(NEW_CALL)):
                 raise error
 
     def _is_idle(self) -> bool:
@@ -338,7 +341,7 @@ class AdaptiveModel(WayRunner):
     def _on_unusual_backward(self, reason: str) -> bool:
         """Leave a way that shares passes, and return whether every machine holds all weights now."""
         self._rule_out(reason)
-        return self._mesh.size == 1 or self._compute_everywhere("an unusual backward pass")
+        return self._mesh.size == 1 or self._end_step_everywhere("an unusual backward pass")
 
     def _rule_out(self, reason: str, *kinds: str) -> None:
         if self.chooser is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 from paceline.costs.units import Bytes, Seconds
 from paceline.errors import ModelError
 from paceline.log import notice
-from paceline.parallel.automatic import prediction, report, step_watch
+from paceline.parallel.automatic import prediction, report, step_watch, whole_step
 from paceline.parallel.automatic.measurement import measure_links, with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
@@ -29,12 +28,7 @@ MIN_HORIZON_S = 300.0
 """Moving weights must pay within this time, or within as long again as the run has trained."""
 
 
-MANY_PASSES, MAX_WATCHED_SLOWDOWN, MAX_WATCHED_MODULES = 16, 5.0, 4
-"""The machines watch the first step if so many passes would use more of them, and if none is so much slower."""
-
-
-SHORT_PASS_S = 0.2
-"""A machine with such a pass is never too slow for that. Short times say little about speed."""
+MAX_WATCHED_MODULES = 4
 
 NEW_CALL = "a new kind of call of the model"
 
@@ -65,6 +59,9 @@ class Arrangeable(Protocol):
 
     def adopt(self, chosen: Prediction) -> None:
         """Continue in this way. On a machine that it leaves out, the call does not return."""
+
+    def compute_everywhere(self) -> None:
+        """Let every machine hold all weights, and compute every call whole."""
 
     def fall_back(self, error: ModelError) -> None:
         """Continue on the leader alone, without a prediction. Raise `error` if it lacks the memory."""
@@ -178,7 +175,7 @@ class Chooser:
         if self._profile is None and (self.awaits_step or not self._measured):
             self._measure(work, caller, began_s)
         elif self._profile is None:
-            self._profile = _whole_step(self._measured, self._calls, self._obstacles)
+            self._profile = whole_step.combine(self._measured, self._calls, self._obstacles)
             self._profile.side_calls = self._model.side_calls()
             found = self._find_best(self._first_ranking, self._profile, work, caller, is_needed=True)
             self._take_first(found, began_s - self._measuring_s)
@@ -201,7 +198,7 @@ class Chooser:
         assert profile is not None
         if self.is_one_of_several(caller):
             self._costs[caller] = cost
-            cost = _mean_cost(self._costs, self._measured, self._calls)
+            cost = whole_step.mean_cost(self._costs, self._measured, self._calls)
         before_s, profile.division = prediction.predict(profile, self._model.way).step_s, cost
         if (step_s := prediction.predict(profile, self._model.way).step_s) > before_s:
             self._plan_review(_Review(profile, step_s, "a change in how the batch is divided"))
@@ -248,15 +245,19 @@ class Chooser:
             self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
             self._adopt(kept, began_s)
             return True
-        may_watch = way.kind == "divided" and _can_watch(profile)
-        if not (may_watch and _depends_on_step(profile)):
+        can_watch = whole_step.can_watch(profile)
+
+        def depends_on_step() -> bool:
+            return can_watch and way.kind == "divided" and whole_step.depends_on_step(profile)
+
+        if not depends_on_step():
             found = self._find_best(self._first_ranking, profile, work, caller, is_needed=True)
             # A trial may have shown that one pass cannot use the machines after all.
-            if not (may_watch and found and (_depends_on_step(profile) or cannot_be_repeated(profile, found.way))):
+            if not (found and (depends_on_step() or (can_watch and whole_step.cannot_be_repeated(profile, found.way)))):
                 self._profile = profile
                 self._take_first(found, began_s)
                 return True
-            self._model.try_way(way, work, None)
+        self._model.compute_everywhere()
         self._say("every machine computes the first step, because the choice depends on all that the script does in it")
         return False
 
@@ -332,7 +333,7 @@ class Chooser:
                 self._costs[each] = self._model.try_way(way, own, each) or DivisionCost()
             except ModelError as error:
                 self._costs[each] = DivisionCost(whole_share=1.0, reason=error.what)
-        return _mean_cost(self._costs, self._measured, self._calls)
+        return whole_step.mean_cost(self._costs, self._measured, self._calls)
 
     def _announce(self, chosen: Prediction, began_s: float, cause: str) -> None:
         """Explain a choice, and adopt it."""
@@ -397,90 +398,6 @@ def may_fit(profile: Profile, way: Prediction) -> bool:
     factor, machines = max(MIN_OVERCOMMIT, len(profile.machines)), [profile.machines[rank] for rank in way.way.ranks]
     pairs = zip(way.memory_bytes, machines, strict=True)
     return all(need <= each.memory_bytes * (1 if each.is_memory_given else factor) for need, each in pairs)
-
-
-def _can_watch(profile: Profile) -> bool:
-    """Return whether every machine has the speed and the memory to compute a whole step."""
-    passes_s = [each.pass_s(profile.rows) for each in profile.machines]
-    everywhere = Way("turns", tuple(range(len(passes_s))), (1,) * len(passes_s))
-    return (
-        max(passes_s) <= max(MAX_WATCHED_SLOWDOWN * min(passes_s), SHORT_PASS_S)
-        and prediction.predict(profile, everywhere).load <= 1
-    )
-
-
-def cannot_be_repeated(profile: Profile, way: Way) -> bool:
-    """Return whether a pass in this way would end the run, should the script differentiate it in an unusual way."""
-    if profile.is_loss or profile.is_library_loss or way.kind in ("alone", "turns"):
-        return False
-    return profile.is_random or (way.kind == "divided" and bool(profile.division.reason or profile.division.joins))
-
-
-def _depends_on_step(profile: Profile) -> bool:
-    """Return whether there are several models, or one pass would leave machines idle that the whole step might use.
-
-    The step shows how many passes it has, which other models they call, and how the script differentiates them.
-    """
-    if profile.has_other_models:
-        return True
-    if profile.is_library_loss and profile.called_share > 0.5:
-        return False
-    single = replace(profile, passes=profile.passes / profile.passes_per_sum, passes_per_sum=1)
-    most = replace(profile, passes=MANY_PASSES, passes_per_sum=MANY_PASSES) if profile.may_accumulate else profile
-    if profile.called_share <= 0.5:
-        most = replace(most, machines=[each.scaled(1 / profile.called_share) for each in most.machines])
-    return len(prediction.candidates(single)[0].way.ranks) < len(prediction.candidates(most)[0].way.ranks)
-
-
-def _whole_step(measured: Mapping[object, Profile], calls: Mapping[object, int], obstacles: dict[str, str]) -> Profile:
-    """Return the profile of the call that takes most of a step, with the time and the gradients of all calls."""
-
-    def total_s(caller: object, rank: int) -> float:
-        return calls[caller] * measured[caller].machines[rank].pass_s(measured[caller].rows)
-
-    main = max(measured, key=lambda caller: total_s(caller, 0))
-    profile, passes = measured[main], sum(calls.values())
-    machines = [
-        machine.scaled(sum(total_s(each, rank) for each in measured) / (passes * machine.pass_s(profile.rows)))
-        for rank, machine in enumerate(profile.machines)
-    ]
-    others = [each for each in measured.values() if each is not profile]
-    trained_bytes = sum(layer.trained_bytes for each in others for layer in each.layers)
-    kept_bytes = sum(each.total("kept_bytes") * each.rows / profile.rows for each in others)
-    outer = profile.outer
-    outer = replace(outer, trained_bytes=outer.trained_bytes + trained_bytes, kept_bytes=outer.kept_bytes + kept_bytes)
-    obstacles = {kind: why for each in (*others, profile) for kind, why in each.obstacles.items()} | obstacles
-    if len(calls) > 1:
-        obstacles["pipeline"] = "the script calls several models"
-    per_sum = passes if profile.may_accumulate else profile.passes_per_sum
-    return replace(
-        profile,
-        machines=machines,
-        outer=outer,
-        obstacles=obstacles,
-        passes=passes,
-        passes_per_sum=per_sum,
-        may_accumulate=False,
-    )
-
-
-def _mean_cost(
-    costs: Mapping[object, DivisionCost], measured: Mapping[object, Profile], calls: Mapping[object, int]
-) -> DivisionCost:
-    """Return the cost of an average pass of a step that calls several models."""
-    times_s = {each: calls[each] * measured[each].machines[0].pass_s(measured[each].rows) for each in costs}
-    whole_s = {each: times_s[each] * cost.whole_share for each, cost in costs.items()}
-
-    def mean(name: str) -> float:
-        return float(sum(calls[each] * getattr(cost, name) for each, cost in costs.items()) / sum(calls.values()))
-
-    return DivisionCost(
-        sum(whole_s.values()) / (sum(times_s.values()) or 1),
-        mean("joined_bytes"),
-        math.ceil(mean("joins")),
-        math.ceil(mean("norm_exchanges")),
-        costs[max(costs, key=lambda each: (bool(costs[each].reason), whole_s[each]))].reason,
-    )
 
 
 def _blamed(way: Way) -> str:
