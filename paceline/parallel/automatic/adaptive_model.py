@@ -291,7 +291,7 @@ class AdaptiveModel(WayRunner):
         if chooser.has_chosen and self.way.kind == "divided" and not self.way.shares:  # It only ends the step.
             return
         try:
-            if (cost := self._runner.check(work, caller)) is not None:
+            if isinstance(cost := self._runner.check(work, caller), DivisionCost):
                 chooser.on_division(cost, caller)
         except ModelError as error:
             self._leave_way(error, work, caller)

@@ -13,7 +13,6 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import Parallel
 from paceline.model import trees
-from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import huggingface, micro_batches, randomness
@@ -47,11 +46,11 @@ class Call:
 class WayRunner(ABC):
     """Computes the script's calls in one way. All ranks make each call together, with the same inputs."""
 
-    def check(self, work: Workload, caller: object) -> DivisionCost | None:
+    def check(self, work: Workload, caller: object) -> object:
         """Raise ModelError unless this way keeps the result of a training pass. Each kind of call is tried once.
 
         Returns:
-            The cost of a divided batch, if it has changed.
+            The `DivisionCost` of a divided batch, if it has changed.
         """
         return None
 
