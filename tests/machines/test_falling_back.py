@@ -100,13 +100,50 @@ def test_a_kept_graph_alone_changes_nothing():
     assert on_machines(training(layers, keeping), [DIVIDED])[0] == [DIVIDED] * STEPS
 
 
-def test_the_first_step_of_a_model_with_dropout_is_watched_and_a_later_one_raises():
+class Centred(nn.Module):
+    """It is no body, but its blocks are."""
+
+    def __init__(self):
+        super().__init__()
+        self.blocks = nn.ModuleList([layers(nn.BatchNorm1d(6)), layers()])
+
+    def forward(self, x):
+        hidden = self.blocks[1](self.blocks[0](x))
+        return hidden - hidden.mean(0) / 2
+
+
+@pytest.mark.parametrize("unusual", [input_penalty, adversarial, weight_penalty, assigned])
+def test_the_bodies_inside_a_model_are_repeated_too(unusual):
+    ways, _ = on_machines(training(Centred, unusual, start=2), [DIVIDED])
+    assert (ways[1], ways[-1]) == (DIVIDED, Way("alone"))
+
+
+def test_a_repeated_pass_gets_the_dropout_masks_of_the_divided_one():
+    class Masked(nn.Sequential):
+        def forward(self, x):
+            return super().forward(x), nn.functional.dropout(x, 0.5), torch.native_dropout(x, 0.5, True)[0]
+
+    def script(machine):
+        model = machine.prepare(Masked(*layers(nn.BatchNorm1d(6, track_running_stats=False), nn.Dropout(0.5))).double())
+        for step, x in enumerate(torch.randn(3, 6, 6).double()):
+            _, *dropped = model(x.requires_grad_())
+            for each in dropped if step == 2 else ():
+                (gradient,) = torch.autograd.grad(each.sum(), x, retain_graph=True)
+                torch.testing.assert_close(gradient * x, each)
+            sum(dropped).sum().backward()
+            model.zero_grad()
+            machine.step()
+
+    assert on_machines(script, [DIVIDED])[0][1] == DIVIDED
+
+
+def test_the_first_step_of_a_pipeline_with_dropout_is_watched_and_a_later_one_raises():
     def build():
         return layers(nn.Dropout(0.5))
 
-    assert on_machines(training(build, input_penalty), [DIVIDED], watches=True)[0][1] == Way("alone")
+    assert on_machines(training(build, input_penalty), [PIPELINE], watches=True)[0][1] == Way("alone")
     with pytest.raises(ScriptError, match=r"(?s)draws random numbers.*in the first step too"):
-        on_machines(training(build, input_penalty, start=2), [DIVIDED], watches=True)
+        on_machines(training(build, input_penalty, start=2), [PIPELINE], watches=True)
 
 
 def test_a_run_that_resumes_from_one_machine_watches_its_first_step_too():

@@ -25,7 +25,7 @@ from paceline.parallel.automatic.side_calls import SideCalls
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
-from paceline.parallel.divided.divided_batch import DividedBatch
+from paceline.parallel.divided.divided_batch import DividedBatch, Draws
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.pipeline.stage_assignment import assign_first_cuts
@@ -62,6 +62,7 @@ class AdaptiveModel(WayRunner):
         is_given, ranks = bool(parallel.shares or parallel.turns), tuple(range(mesh.size))
         self._pipeline, self._turns = pipeline, PassesInTurn(shared)
         self._divided = DividedBatch(shared, job.seed, is_required=is_given)
+        self._divided.on_body = self._before_shared_pass
         self._side_calls = SideCalls(mesh, shared)
         self.frozen = FrozenModels(shared, self._side_calls, job.seed)
         self._recomputable = {} if job.recompute else choose_blocks(shared.model, 1, parallel.blocks)
@@ -419,10 +420,12 @@ class AdaptiveModel(WayRunner):
         """Return what prepares a training pass's output for an unusual backward pass."""
         if self._is_watched:
             return functools.partial(differentiation.watch, on_seen=self._rule_out)
-        is_shared = self.way.kind == "pipeline" or (self.way.kind == "divided" and self.way.shares)
-        if self.chooser is not None and self.chooser.has_chosen and is_shared and not self._is_in_library_loss:
-            return self._recomputations.before(call, may_repeat=self.way.kind == "divided")
-        return None
+        return self._before_shared_pass(call, None) if self.way.kind == "pipeline" else None
+
+    def _before_shared_pass(self, call: Call, draws: Draws | None) -> Callable[[Any], Any] | None:
+        if self.chooser is None or not self.chooser.has_chosen or self._is_in_library_loss:
+            return None
+        return self._recomputations.before(call, self.way.kind == "divided", draws)
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)

@@ -6,6 +6,7 @@ pass, each of them computes that pass again, and differentiates its own copy.
 
 from __future__ import annotations
 
+import contextlib
 import random
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,8 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from paceline.errors import ScriptError
+from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
+from paceline.parallel.divided.divided_batch import Draws
 from paceline.parallel.model_state import numpy_state
 from paceline.parallel.sharing import randomness, script_graph
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, with_values
@@ -63,13 +65,14 @@ class Recomputations:
         self.shared, self.hold_everything = shared, hold_everything
         self.terms: dict[Tensor, Tensor | None] = {}
 
-    def before(self, call: Call, may_repeat: bool) -> Callable[[Any], Any]:
+    def before(self, call: Call, may_repeat: bool, draws: Draws | None) -> Callable[[Any], Any]:
         """Note the state before a shared pass. Return the function that prepares its output for the script.
 
         Args:
             may_repeat: Whether the way can run several backward passes by itself.
+            draws: Repeats the pass's random numbers.
         """
-        return _SharedPass(self, call, may_repeat).attach
+        return _SharedPass(self, call, may_repeat, draws).attach
 
     def grad(self, outputs: Any, inputs: Sequence[Tensor], **options: Any) -> Gradients:
         """Carry out `torch.autograd.grad` with `allow_unused`, for inputs that include the model's parameters."""
@@ -86,7 +89,7 @@ class Recomputations:
 class _SharedPass:
     """Lets a backward pass through to the machines if they can make it, and otherwise recomputes the call."""
 
-    def __init__(self, owner: Recomputations, call: Call, may_repeat: bool) -> None:
+    def __init__(self, owner: Recomputations, call: Call, may_repeat: bool, draws: Draws | None) -> None:
         shared, device = owner.shared, owner.shared.mesh.device
         self._owner, self._shared = owner, shared
         self._call: Call | None = call
@@ -95,7 +98,7 @@ class _SharedPass:
         self._step, self._inputs = shared.steps(), len(trees.differentiable(call.arguments))
         self._positions: list[int] = []
         """Those of the differentiable tensors among the output's."""
-        self._has_run, self._may_repeat = False, may_repeat
+        self._has_run, self._may_repeat, self._draws = False, may_repeat, draws
 
     def attach(self, output: Any) -> Any:
         """An output that code on every machine has derived from the shared part stays as it is, with that graph."""
@@ -114,7 +117,7 @@ class _SharedPass:
         if not torch._C._autograd._get_current_graph_task_keep_graph() and is_plain:
             self._call = None
         if is_plain and (self._may_repeat or not self._has_run):
-            self._has_run = True
+            self._has_run, self._draws = True, self._draws if self._call else None  # They hold the inputs.
             return passed_on
         given = {index: each for index, each in zip(self._positions, gradients, strict=True) if each is not None}
         reason = REPEATS_BACKWARD if is_plain else DIFFERENTIATES
@@ -163,15 +166,20 @@ class _SharedPass:
         shared.gradients.drain()
         with (
             using_shards(),
-            self._snapshot.replayed(),
             shared.interceptor.computing(),
             randomness.preserved(device),
             torch.autocast(device.type, *self._autocast),
         ):
-            before = _random_states(device)
-            tensors = trees.tensors(call.forward(*arguments[0], **arguments[1]))
-            if _random_states(device) != before:
-                raise _error(reason, "it draws random numbers, as dropout does")
+            try:
+                draws = self._draws(self._snapshot.replayed) if self._draws else contextlib.nullcontext()
+                with self._snapshot.replayed(), draws:
+                    before = _random_states(device, self._draws is None)
+                    tensors = trees.tensors(call.function(arguments))
+                    is_repeated = _random_states(device, self._draws is None) == before
+            except ModelError as error:
+                raise _error(reason, error.what) from None
+        if not is_repeated:
+            raise _error(reason, "it draws random numbers, as dropout does")
         return tensors
 
 
@@ -206,8 +214,8 @@ def _versions(arguments: Any) -> list[int]:
     return [0 if each.is_inference() else each._version for each in trees.tensors(arguments)]
 
 
-def _random_states(device: torch.device) -> object:
-    return randomness.fingerprint(device), random.getstate(), numpy_state(np.random.get_state())
+def _random_states(device: torch.device, of_torch: bool) -> object:
+    return of_torch and randomness.fingerprint(device), random.getstate(), numpy_state(np.random.get_state())
 
 
 def _error(reason: str, obstacle: str) -> ScriptError:

@@ -30,10 +30,10 @@ def can_watch(profile: Profile) -> bool:
 
 
 def cannot_be_repeated(profile: Profile, way: Way) -> bool:
-    """Return whether a pass in this way would end the run, should the script differentiate it in an unusual way."""
+    """Return whether a pass in this way might end the run, should the script differentiate it in an unusual way."""
     if profile.is_loss or profile.is_library_loss or way.kind in ("alone", "turns"):
         return False
-    return profile.is_random or (way.kind == "divided" and bool(profile.division.reason or profile.division.joins))
+    return profile.is_random or (way.kind == "divided" and profile.division != DivisionCost())
 
 
 def depends_on_step(profile: Profile) -> bool:

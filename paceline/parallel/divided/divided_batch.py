@@ -14,19 +14,24 @@ from torch import Tensor, nn
 from paceline.errors import ModelError, PacelineError
 from paceline.log import notice
 from paceline.model import trees
-from paceline.parallel.divided import passes, rows, submodules
+from paceline.parallel.divided import draws, passes, rows, submodules
 from paceline.parallel.divided.bodies import Bodies, Body, Site
 from paceline.parallel.divided.cost import DivisionCost, Tally
-from paceline.parallel.divided.division import UNDIVIDED
+from paceline.parallel.divided.division import UNDIVIDED, Division
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
-from paceline.parallel.sharing import huggingface, micro_batches, randomness
+from paceline.parallel.sharing import micro_batches, randomness
 from paceline.parallel.sharing.deliveries import NOTICE_BYTES
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.trials import trial_pass, undone
 
 Pass = TypeVar("Pass", bound=passes.DividedPass)
+
+Draws = Callable[[draws.Restoring], contextlib.AbstractContextManager[Any]]
+"""`draws.as_divided` for one pass."""
+
+NO_BODY = object()
 
 MUCH_JOINED_BYTES = 32 << 20
 
@@ -41,6 +46,8 @@ class DividedBatch(WayRunner):
     Attributes:
         shares: The proportions of the machines' rows. Without any, every machine computes all.
         micro_batches: The parts of each machine's rows under `worker.backward`.
+        on_body: Is called before a body's training pass, with what repeats its random draws if it makes any. It may
+            return a function that changes the output.
     """
 
     def __init__(self, shared: SharedModel, seed: int, is_required: bool) -> None:
@@ -48,6 +55,7 @@ class DividedBatch(WayRunner):
         self.shares: Sequence[float] = ()
         self.micro_batches = 1
         self.bodies = Bodies(shared)
+        self.on_body: Callable[[Call, Draws | None], Callable[[Any], Any] | None] = lambda *_: None
         self._shared, self._mesh, self._seed, self._is_required = shared, shared.mesh, seed, is_required
         self._checked: dict[Hashable, int] = {}
         """By kind of call, the number of failed audits before its cost was found."""
@@ -107,26 +115,26 @@ class DividedBatch(WayRunner):
         if not self.shares or call.is_recomputation or call.fills_cache or submodules.is_checkpointed():
             return shared.whole(call)
         self._review_evaluation()
-        site, tally = self._site(Workload(call.work.function, call.arguments), call.module), Tally(self._mesh)
+        site, tally = self._site(Workload(call.function, call.arguments), call.module), Tally(self._mesh)
         if not self._can_divide(site):
             return shared.whole(call)
         with shared.gradients.timed(call.is_training), shared.interceptor.computing():
-            if (started := self._start(site, passes.ForwardPass, tally)) is not None:
+            if (output := self._as_body(call, site, tally)) is not NO_BODY:
                 if not call.is_training:
                     reads = shared.deliveries.fetched_bytes, shared.deliveries.fetched_s
                     self._evaluation = self.bodies.find(site), tally.body_s, *reads
-                return self._finish(started, site)
+                return output
             if (body := self.bodies.find(site)).is_whole:
                 return shared.whole(call)
             with self._dividing_inside(site, body.reason):
-                return site.work.function(call.arguments)
+                return call.function(call.arguments)
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         shared, site, count = self._shared, self._site(work, caller), self.micro_batches
         if not (self.shares or count > 1) or not self._can_divide(site):
             return shared.whole_backward(work, scale)
         with shared.gradients.timed(), shared.interceptor.computing():
-            if (started := self._start(site, passes.LossPass, Tally(self._mesh), count)) is not None:
+            if (started := self._start(site, Tally(self._mesh), functools.partial(passes.LossPass, count))) is not None:
                 return started.finish(functools.partial(self._backward_pass, shared.model, count == 1), scale)
             if self.shares and not (body := self.bodies.find(site)).is_whole:
                 with self._dividing_inside(site, body.reason):
@@ -163,17 +171,13 @@ class DividedBatch(WayRunner):
         tally.is_open, tally.reason, joined = True, reason, shared.deliveries.joined
 
         def on_call(module: nn.Module, forward: Callable[..., Any], arguments: Any) -> Any:
-            work = Workload(lambda batch: forward(*batch[0], **batch[1]), arguments)
-            if (
-                not self._is_in_body
-                and (module in large or any(map(rows.is_divided, trees.leaves(arguments))))
-                and not (submodules.is_checkpointed() or huggingface.find_caches(arguments))
-                and torch._C._current_graph_task_id() == -1
-                and self._can_divide(inner := Site(module, module, work, is_inner=True))
-                and (started := self._start(inner, passes.ForwardPass, tally)) is not None
-            ):
-                return self._finish(started, inner)
-            return work.function(arguments)
+            if not self._is_in_body and (module in large or any(map(rows.is_divided, trees.leaves(arguments)))):
+                call = Call(module, forward, *arguments)
+                inner = Site(module, module, Workload(call.function, arguments), is_inner=True)
+                is_repeated = call.is_recomputation or submodules.is_checkpointed()
+                if not (is_repeated or call.has_cache) and (output := self._as_body(call, inner, tally)) is not NO_BODY:
+                    return output
+            return forward(*arguments[0], **arguments[1])
 
         shared.gradients.drain()
         try:
@@ -195,13 +199,38 @@ class DividedBatch(WayRunner):
 
     # Bodies -----------------------------------------------------------------------------------------------------------
 
-    def _start(self, site: Site, kind: type[Pass], tally: Tally, *options: int) -> Pass | None:
+    def _as_body(self, call: Call, site: Site, tally: Tally) -> Any:
+        """Return the call's output, or NO_BODY."""
+        shared, work, finish = self._shared, site.work, None
+        is_training = site.has_gradients and not self._is_survey
+
+        def new_pass(module: nn.Module, work: Workload, division: Division, *others: Any) -> passes.ForwardPass:
+            nonlocal finish
+            repeat = functools.partial(draws.as_divided, module, work, division.batched, self._mesh.device)
+            finish = self.on_body(call, repeat if division.is_random else None) if is_training else None
+            return passes.ForwardPass(module, work, division, *others)
+
+        @contextlib.contextmanager
+        def summed(keeps_graph: bool) -> Iterator[None]:
+            self._mesh.check_in("a backward pass")
+            with shared.interceptor.computing(), self._backward_pass(call.module, True, []):
+                yield
+            shared.open_passes.difference_update([] if keeps_graph else [work])
+
+        if not self._can_divide(site) or (started := self._start(site, tally, new_pass)) is None:
+            return NO_BODY
+        if is_training:
+            shared.open_passes.add(work)
+        output = started.finish(summed)
+        return output if finish is None else finish(output)
+
+    def _start(self, site: Site, tally: Tally, new_pass: Callable[..., Pass]) -> Pass | None:
         """Compute this machine's rows of a call, and audit that if it is due. Return None if the call is no body."""
         shared, work, size = self._shared, site.work, micro_batches.count_rows(site.work.batch)
-        work.parts, self._is_in_body = passes.divide_rows(size, self.shares or [1]), True
-        # An audit must not need more memory than two micro-batches.
-        audited = [each for own in passes.micro_ranges(work.parts, *options or [1]) for each in own]
-        audited = audited[:2] if site.has_micro_batches else audited
+        audited = work.parts = passes.divide_rows(size, self.shares or [1])
+        if site.has_micro_batches:  # An audit must not need much more memory than a pass.
+            audited = [each for own in passes.micro_ranges(work.parts, self.micro_batches) for each in own][:2]
+        self._is_in_body = True
         try:
             while (body := self.bodies.find(site)).admits(work, self._is_survey):
                 division, audits, was_due = body.division, body.audits, body.audits.is_due and not self._is_survey
@@ -212,8 +241,7 @@ class DividedBatch(WayRunner):
                 shared.micro_batches_run += self._mesh.size * (not self._is_survey)
                 work.seed = randomness.draw_seed() if division.is_random else self._seed + shared.micro_batches_run
                 before = ModelState(site.module).copy_values()
-                started = kind(site.module, work, division, shared.deliveries, tally)
-                started.start(audits, *options)  # type: ignore[attr-defined]
+                (started := new_pass(site.module, work, division, shared.deliveries, tally)).start(audits)
                 is_new = not self._is_survey and not started.problem and audits.is_new(started.paths)
                 if started.problem or (is_new and not was_due):
                     with before.replayed():
@@ -228,20 +256,6 @@ class DividedBatch(WayRunner):
         finally:
             self._is_in_body = False
         return None
-
-    def _finish(self, started: passes.ForwardPass, site: Site) -> Any:
-        shared, module, token = self._shared, site.module, Workload(site.work.function, None)
-
-        @contextlib.contextmanager
-        def summed(keeps_graph: bool) -> Iterator[None]:
-            self._mesh.check_in("a backward pass")
-            with shared.interceptor.computing(), self._backward_pass(module, True, []):
-                yield
-            shared.open_passes.difference_update([] if keeps_graph else [token])
-
-        if site.has_gradients and not self._is_survey:
-            shared.open_passes.add(token)
-        return started.finish(summed)
 
     @contextlib.contextmanager
     def _backward_pass(self, module: nn.Module, sends_early: bool, inputs: list[Tensor]) -> Iterator[None]:

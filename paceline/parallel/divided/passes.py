@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import accumulate, pairwise
@@ -71,7 +72,7 @@ def _gather_vectors(channel: LinkChannel, name: str, own: Tensor) -> list[Tensor
     return [torch.frombuffer(bytearray(x), dtype=own.dtype) for x in _gather(channel, name, bytes(as_bytes(own)))]
 
 
-class DividedPass:
+class DividedPass(ABC):
     """One call of a body. `work.parts` has each machine's rows.
 
     Attributes:
@@ -88,6 +89,10 @@ class DividedPass:
         self._channel, self._sizes = deliveries.channel, [each.stop - each.start for each in work.parts]
         self._norms = batch_norm.training_layers(module) if len(work.parts) > 1 else []
         self._normalized: Roots = []
+
+    @abstractmethod
+    def start(self, audits: Audits) -> None:
+        """Run the forward pass. It has no effect beyond the module's own state, so it can still be discarded."""
 
     def _compute(self, batch: Any, audits: Audits, describe: Callable[[Any, PassObserver], Any]) -> list[Any]:
         """Run the forward pass, and return what each machine has described."""
@@ -315,12 +320,15 @@ def micro_ranges(parts: Sequence[slice], count: int) -> list[list[slice]]:
 
 
 class LossPass(DividedPass):
-    """A loss function of `worker.backward`. Call `start`, which computes no gradient yet, and then `finish`."""
+    """A loss function of `worker.backward`. Each machine makes `count` passes. Call `start`, and then `finish`."""
 
-    def start(self, audits: Audits, count: int) -> None:
-        """Each machine makes `count` passes."""
+    def __init__(self, count: int, *args: Any) -> None:
+        super().__init__(*args)
+        self._count = count
+
+    def start(self, audits: Audits) -> None:
         work, batched, rank = self._work, self._division.batched, self._channel.rank
-        ranges = micro_ranges(work.parts, count)
+        ranges = micro_ranges(work.parts, self._count)
         self._weights = [[work.weigh(batched, each) for each in own] for own in ranges]
         self._batches = (take_rows(work.batch, batched, each) for each in ranges[rank])
         self._first: list[Tensor] = []

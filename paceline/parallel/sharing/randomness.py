@@ -53,6 +53,11 @@ def own_draws(device: torch.device) -> Iterator[None]:
     yield
 
 
+def are_generators_alike() -> bool:
+    """Return whether all ranks draw the same numbers from one seed with their devices' own kernels."""
+    return not _marks
+
+
 def is_own_stream() -> bool:
     return torch.initial_seed() >> 32 == OWN_STREAM
 

@@ -32,7 +32,7 @@ Scale = Callable[[Tensor], Tensor]
 
 
 class Call:
-    """The script's call of a module. `work` has a detached copy of its arguments."""
+    """A call of a module. `function` takes the positional and the named `arguments` as one pair."""
 
     def __init__(self, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> None:
         self.module, self.forward, self.arguments = module, forward, (args, kwargs)
@@ -40,7 +40,12 @@ class Call:
         self.is_training = torch.is_grad_enabled() and not self.is_recomputation
         self.has_cache = bool(huggingface.find_caches(self.arguments))
         self.fills_cache = self.has_cache or bool(kwargs.get("use_cache") and not self.is_training)
-        self.work = Workload(lambda batch: forward(*batch[0], **batch[1]), trees.detach(self.arguments))
+        self.function: Callable[[Any], Any] = lambda arguments: forward(*arguments[0], **arguments[1])
+
+    @functools.cached_property
+    def work(self) -> Workload:
+        """The call with a detached copy of its arguments."""
+        return Workload(self.function, trees.detach(self.arguments))
 
 
 class WayRunner(ABC):
