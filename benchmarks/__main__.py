@@ -24,6 +24,7 @@ BENCHMARKS = {
     "recipes_full": "pooled.recipes",
     "recipes_full_gigabit": "pooled.recipes",
     "recipes_four_machines": "pooled.recipes",
+    "recipes_resnet": "pooled.recipes",
     "recipes_whole_command": "pooled.recipes",
     "automatic_steps": "automatic",
     "automatic_choice": "automatic",

@@ -1,4 +1,4 @@
-"""Usual fine-tuning recipes, with small batches and accumulation, on machines that choose how to share them."""
+"""Usual training recipes, most with small batches and accumulation, on machines that choose how to share them."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class Job(NamedTuple):
         limit_target: The least speed as a share of the host's limit, if there is a target for it.
         machines: The number of machines. The host's limit is measured for two.
         bits_per_s: The bandwidth of each machine's link.
+        latency_s: The delay of that link in each direction.
         slowdown: How many times slower the second machine is.
         flags: Further flags of `paceline serve`.
     """
@@ -39,12 +40,14 @@ class Job(NamedTuple):
     limit_target: float | None = None
     machines: int = 2
     bits_per_s: float = BITS_PER_S
+    latency_s: float = LATENCY_S
     slowdown: float = 1.0
     flags: Sequence[str] = ()
 
     def start(self, run: Run) -> None:
         """Start the server and the machines."""
-        run.start_served(*self.flags, machines=self.machines, bits_per_s=self.bits_per_s, split={})
+        link = {"bits_per_s": self.bits_per_s, "latency_s": self.latency_s}
+        run.start_served(*self.flags, machines=self.machines, split={}, **link)
 
     def advance(self, run: Run, steps: int = 1) -> float:
         """Take steps as `Run.advance` does. A slow machine is slow only during them, which includes the choice."""
@@ -58,6 +61,7 @@ FULL = Recipe("smollm", steps=0, batch=1, passes=8, tokens=256, trainer="Trainer
 LORA = FULL._replace(lora_targets="all-linear", rank=8)
 SFT = LORA._replace(trainer="SFTTrainer")
 QLORA = SFT._replace(quantized=True, optim="adamw_bnb_8bit", recompute=True)
+RESNET = Recipe("resnet", steps=0, batch=32)
 JOBS = {
     "sft": Job("SFTTrainer with LoRA", SFT, 1.65, 0.92),
     "half_speed": Job("SFTTrainer with LoRA, one machine at half speed", SFT, 1.3, slowdown=2.0),
@@ -66,6 +70,7 @@ JOBS = {
     "full": Job("full fine-tuning with Trainer", FULL, 1.5),
     "full_gigabit": Job("full fine-tuning with Trainer at 1 Gbit/s", FULL, 1.6, bits_per_s=1e9),
     "four_machines": Job("Trainer with LoRA on four machines", LORA._replace(model="sleeping-llama"), 3.2, machines=4),
+    "resnet": Job("ResNet-50 at 1 Gbit/s", RESNET, 1.4, bits_per_s=1e9, latency_s=0.0005),
 }
 
 
@@ -97,6 +102,11 @@ def recipes_full_gigabit(long: bool = False) -> Rows:
 def recipes_four_machines(long: bool = False) -> Rows:
     """A step of Trainer with LoRA on four machines, whose layers sleep in place of computing."""
     return compare_steps([JOBS["four_machines"]], _turns(long))
+
+
+def recipes_resnet(long: bool = False) -> Rows:
+    """A step of ResNet-50 on two machines at 1 Gbit/s and 0.5 ms, whose batch norm needs the whole batch."""
+    return compare_steps([JOBS["resnet"]], _turns(long))
 
 
 def recipes_whole_command(long: bool = False) -> Rows:
@@ -161,7 +171,7 @@ def compare_commands(job: Job, pairs: int) -> Rows:
 
         def seconds(side: str) -> float:
             run = last[side] = stack.enter_context(Run(side, job.recipe))
-            ddp = functools.partial(run.start_ddp, job.machines, job.bits_per_s)
+            ddp = functools.partial(run.start_ddp, job.machines, job.bits_per_s, job.latency_s)
             taken_s = run.whole_command_s(ddp if side == DDP else functools.partial(job.start, run))
             if len(run.losses()) != job.recipe.steps:
                 raise RuntimeError(f"{side} took {len(run.losses())} steps of {job.recipe.steps}.")
@@ -202,18 +212,30 @@ def _speed(
     return row(name, (seen[sides[0]], seen[sides[1]]), target, cases=sides, how=how, higher_is_better=True)
 
 
-def _describe(recipe: Recipe, jobs: Sequence[Job]) -> str:
+def _describe_training(recipe: Recipe) -> list[str]:
+    if recipe.model == "resnet":
+        return [
+            "transformers' ResNet-50 in float32, from random weights",
+            "SGD with momentum and clipping",
+            f"a step is one pass of {recipe.batch} generated images of {recipe.pixels} x {recipe.pixels}",
+        ]
     model = MODELS.get(recipe.model, recipe.model).rpartition("/")[2]
     if recipe.model == "sleeping-llama":
         model = f"a tiny Llama that sleeps for {LLAMA_SLEEP_S * 1e3:g} ms per token in forward, and again in backward,"
     modules = "all linear layers" if recipe.lora_targets == "all-linear" else recipe.lora_targets.replace("+", " and ")
     tokens = f"{recipe.min_tokens} to {recipe.tokens}" if recipe.min_tokens else recipe.tokens
-    facts = [
+    return [
         f"{model} in {'NF4, computing in ' * recipe.quantized}float32, without dropout",
         f"LoRA of rank {recipe.rank} on {modules}" if modules else "all weights are trained",
         f"`{recipe.optim}` with clipping{' and gradient checkpointing' * recipe.recompute}",
         f"a step is {recipe.passes} passes of {recipe.batch} x {tokens} tokens",
-        f"`serve` and `join` with TLS, {jobs[0].bits_per_s / 1e6:g} Mbit/s and {LATENCY_S * 1e3:g} ms each way",
+    ]
+
+
+def _describe(recipe: Recipe, jobs: Sequence[Job]) -> str:
+    facts = [
+        *_describe_training(recipe),
+        f"`serve` and `join` with TLS, {jobs[0].bits_per_s / 1e6:g} Mbit/s and {jobs[0].latency_s * 1e3:g} ms each way",
         "one thread in each process, and the same allocator settings on all sides",
     ]
     for slowdown in sorted({job.slowdown for job in jobs} - {1.0}):

@@ -26,10 +26,11 @@ WIDTH = 768
 SLEEPING_BLOCKS, SLEEP_S = 4, 0.05
 """A sleeping block's forward pass takes SLEEP_S for each example, and its backward pass takes twice as long."""
 HELD_OUT = 512
+IMAGE_CLASSES = 1000
 TINY_LLAMAS = ("tiny-llama", "sleeping-llama")
 LLAMA_LAYERS, LLAMA_SLEEP_S = 8, 0.002
 """The sleeping Llama's layers together sleep for LLAMA_SLEEP_S for each token, in forward and again in backward."""
-BUILT_HERE = ("sleeping", "mlp", *TINY_LLAMAS)
+BUILT_HERE = ("sleeping", "mlp", "resnet", *TINY_LLAMAS)
 PADDING = {"input_ids": 0, "attention_mask": 0, "labels": -100}
 
 
@@ -43,6 +44,7 @@ class Recipe(NamedTuple):
         passes: The number of forward and backward passes in a step.
         tokens: The length of a row of text.
         min_tokens: Unless it is 0, the rows of a language model have random lengths from this to `tokens`.
+        pixels: The height and width of an image.
         seed: Seeds the layers that are not pretrained, and the lengths.
         trainer: "Trainer" or "SFTTrainer" trains in place of the loop.
         reads_each_loss: The loop reads the loss after each pass, and not only after the step.
@@ -52,7 +54,7 @@ class Recipe(NamedTuple):
         lora_targets: Train only an adapter on these modules: "all-linear", or names as in "q_proj+v_proj".
         rank: The rank of that adapter, or of the one that the model "lora" always has.
         quantized: Load the language model's weights in bitsandbytes' NF4.
-        optim: A trainer's optimizer. The loop always uses fused AdamW.
+        optim: A trainer's optimizer. The loop uses SGD with momentum for the ResNet, and otherwise fused AdamW.
         parts: The number of processes that divide a step's passes among them without paceline.
         part: Which of them this is, if they never communicate.
         folder: Where the script writes its reports, and reads how many steps it may take.
@@ -64,6 +66,7 @@ class Recipe(NamedTuple):
     passes: int = 1
     tokens: int = TOKENS
     min_tokens: int = 0
+    pixels: int = 224
     seed: int = 0
     trainer: str = ""
     reads_each_loss: bool = False
@@ -170,6 +173,9 @@ def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]
     if recipe.model == "mlp":
         inputs = torch.randn(count, 64)
         return Perceptron(), StackDataset(inputs=inputs, labels=inputs[:, :10].argmax(1)), None
+    if recipe.model == "resnet":
+        images = torch.randn(count, 3, recipe.pixels, recipe.pixels)
+        return _resnet50(), StackDataset(pixel_values=images, labels=torch.randint(IMAGE_CLASSES, (count,))), None
     if recipe.model == "minilm":
         from benchmarks.scaling_jobs import minilm
 
@@ -205,6 +211,17 @@ def save_tiny_llama(folder: Path) -> str:
     config = LlamaConfig(vocab_size=len(vocabulary), bos_token_id=None, eos_token_id=0, pad_token_id=0, **sizes)
     LlamaForCausalLM(config).save_pretrained(folder)
     return str(folder)
+
+
+def _resnet50() -> nn.Module:
+    """Each residual branch starts at zero, as in timm. Otherwise rounding errors grow too fast to compare losses."""
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    model = ResNetForImageClassification(ResNetConfig(num_labels=IMAGE_CLASSES))
+    for stage in model.resnet.encoder.stages:
+        for block in stage.layers:
+            nn.init.zeros_(block.layer[-1].normalization.weight)
+    return model
 
 
 def _language_model(recipe: Recipe, source: str) -> nn.Module:

@@ -20,7 +20,7 @@ from benchmarks.pooled.runs import Run
 from benchmarks.pooled.tasks import Recipe
 
 SIDES = ("paceline", "plain", "limit", "ddp", "all", "commands")
-JOB_FIELDS = ("machines", "bits_per_s", "slowdown")
+JOB_FIELDS = ("machines", "bits_per_s", "latency_s", "slowdown")
 
 
 def changed(job: Job, changes: Sequence[str]) -> Job:
@@ -42,7 +42,7 @@ def run_side(job: Job, side: str) -> None:
         if side == "paceline":
             job.start(run)
         elif side == "ddp":
-            run.start_ddp(job.machines, job.bits_per_s)
+            run.start_ddp(job.machines, job.bits_per_s, job.latency_s)
         else:
             run.start_plain(job.machines if side == "limit" else 1)
         run.wait_until_ready()

@@ -66,11 +66,14 @@ def fit(recipe: Recipe, worker: Any = None) -> nn.Module:
 
 
 def fit_with_loop(recipe: Recipe, model: nn.Module, examples: Any, held_out: Any, worker: Any) -> None:
-    model.eval()
+    model.train(recipe.model == "resnet")  # It has batch norm, and no dropout.
     if recipe.recompute:
         model.train().gradient_checkpointing_enable()  # Transformers recomputes only in training mode.
     trained = [each for each in model.parameters() if each.requires_grad]
-    optimizer = torch.optim.AdamW(trained, lr=_learning_rate(recipe), fused=True)
+    if recipe.model == "resnet":
+        optimizer = torch.optim.SGD(trained, lr=0.01, momentum=0.9, weight_decay=1e-4)
+    else:
+        optimizer = torch.optim.AdamW(trained, lr=_learning_rate(recipe), fused=True)
     loader = DataLoader(examples, batch_size=recipe.batch, collate_fn=collate)
     if worker is not None:
         model, optimizer, loader = worker.prepare(model, optimizer, loader)

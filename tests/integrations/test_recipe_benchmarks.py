@@ -39,6 +39,13 @@ def test_the_processes_of_the_hosts_limit_divide_the_passes(tmp_path: Path) -> N
     assert losses(recipe, tmp_path / "whole") == pytest.approx([(first + second) / 2], rel=1e-6)
 
 
+def test_the_resnet_is_resnet_50_and_trains_its_batch_norm(tmp_path: Path) -> None:
+    (tmp_path / "allowed-steps").write_text(json.dumps({"steps": 1000, "from_s": 0}))
+    model = workload.fit(recipes.JOBS["resnet"].recipe._replace(steps=2, batch=2, pixels=32, folder=str(tmp_path)))
+    assert sum(each.numel() for each in model.parameters()) == 25_557_032
+    assert [int(each) for name, each in model.named_buffers() if name.endswith("num_batches_tracked")] == [2] * 53
+
+
 def test_the_example_equals_one_process(tmp_path: Path) -> None:
     model, report = tasks.save_tiny_llama(tmp_path / "model"), tmp_path / "report.json"
     args = {"steps": 2, "model": model, "report": str(report)}
