@@ -10,7 +10,7 @@ INSTALL_FOR_TESTS := $(INSTALL) --no-compile
 PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
-.PHONY: cluster ray spark integrations deploy matrix gpu monitoring keras versions fuzz lint bench docs clean
+.PHONY: cluster ray spark integrations deploy matrix corpus gpu monitoring keras versions fuzz lint bench docs clean
 
 ## make demo: install, then train a real model under four policies, with one slow worker, and compare them
 demo: $(READY)
@@ -35,6 +35,7 @@ test-optional:
 	$(MAKE) ray
 	$(MAKE) integrations
 	$(MAKE) matrix CELLS=90 PAIRS=60
+	$(MAKE) corpus $(if $(SHARE),RUNS=30)
 	$(if $(call in_share,1),$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40))
 	$(MAKE) monitoring
 	$(MAKE) spark
@@ -81,6 +82,13 @@ matrix: $(READY)
 	$(PYTEST) -n 2 tests/matrix $(if $(CELLS),--cells $(CELLS)) --pairs $(or $(PAIRS),200) \
 		--seed $(or $(SEED),0)
 	$(BIN)/python -m docs.make
+
+## make corpus: ordinary scripts on two machines against one process, or a seeded sample with RUNS=10 SEED=1
+## The libraries that only it needs get a folder of their own, because transformers imports torchvision if it finds it.
+corpus: $(READY)
+	$(INSTALL) -e '.[huggingface,lightning]' trl importlib_metadata requests
+	$(INSTALL_FOR_TESTS) --no-deps --upgrade --target .venv/corpus diffusers sentence-transformers timm torchvision
+	$(PYTEST) tests/corpus $(if $(RUNS),--runs $(RUNS)) --seed $(or $(SEED),0)
 
 ## make gpu: the matrix's sample and a comparison with DDP on this host's GPUs, written to gpu-report.md
 ## DEVICE=fake uses two test devices instead

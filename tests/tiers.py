@@ -16,7 +16,7 @@ import pytest
 DURATIONS = Path(__file__).with_name("durations.txt")
 SLOW_S = 0.4
 """A test function belongs to the slow tier from this duration."""
-OPTIONAL = ("cluster", "deploy", "integrations", "keras", "matrix", "monitoring", "ray", "spark")
+OPTIONAL = ("cluster", "corpus", "deploy", "integrations", "keras", "matrix", "monitoring", "ray", "spark")
 """These folders mostly have whole runs on real servers and libraries."""
 REMINDER_S = 10.0
 """The summary names tests of the fast tier that took longer than this, since their duration may not be recorded."""

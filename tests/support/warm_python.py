@@ -108,7 +108,7 @@ def _serve(requests):
     gc.enable()
     _set_up_process(outputs, cwd, env, namespace)
     if words[:2] == ["-m", "paceline"]:
-        fork_client._start = functools.partial(_start_fork_server, otherwise=fork_client._start)
+        fork_client._start = start_fork_server
     _run(words)
 
 
@@ -142,8 +142,8 @@ def _reopened(stream):
     return io.TextIOWrapper(binary, stream.encoding, stream.errors, "\n", by_line, stream.write_through)
 
 
-def _start_fork_server(otherwise):
-    """Fork the command's own fork server too, which it starts before it opens any file."""
+def start_fork_server(otherwise=fork_client._start):
+    """Fork a command's fork server from it, with all of its imports. Call this before a run has opened any file."""
     if not fork_server.can_fork():
         return otherwise()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -1,0 +1,5 @@
+"""Ordinary training scripts on the real libraries, each on two machines against one plain process.
+
+`recipes/` has the scripts, `script.py` wraps one for a run, and `outcomes.py` runs and compares it. `results.json`
+stores what `python -m tests.corpus --write` found. `page.py` makes the manual's table of it, and the tests check it.
+"""

@@ -1,0 +1,71 @@
+"""The train function of a run. It calls one recipe on an imitated slow device, and saves each machine's result."""
+
+import collections
+import contextlib
+import logging
+import time
+from pathlib import Path
+from unittest import mock
+
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from paceline.parallel.automatic import measurement
+from tests.corpus.recipes import diffusion, embeddings, handwritten, language, speech, vision  # noqa: F401
+from tests.corpus.recipes.common import DATA, RECIPES, is_plain
+
+LINK = (0.0005, 1e9)
+"""The delay in seconds and the bits per second that the machines find, whatever this host's loopback can do."""
+
+PRODUCTS = {
+    **dict.fromkeys(
+        (nn.Linear, nn.Conv1d, nn.Conv2d), lambda layer, output: output.numel() * layer.weight.shape[1:].numel()
+    ),
+    nn.LSTM: lambda layer, packed: len(packed.data) * sum(each.numel() for each in layer.parameters()),
+}
+"""By class, the number of multiplications in a call of a layer."""
+
+
+@contextlib.contextmanager
+def slow_device(seconds_per_product, on_products):
+    """Make layers sleep in proportion to their multiplications, and twice as long in the backward pass.
+
+    Patching the classes leaves the models as they are. A hook or a wrapper would change what paceline does with them.
+    """
+
+    def slowed(forward, count):
+        def slow_forward(layer, *args, **kwargs):
+            result = forward(layer, *args, **kwargs)
+            output = result[0] if isinstance(result, tuple) else result
+            with torch._C.DisableTorchFunction():
+                on_products(products := count(layer, output))
+                time.sleep(products * seconds_per_product)
+                if node := getattr(output, "grad_fn", None) if torch.is_tensor(output) else output.data.grad_fn:
+                    node.register_prehook(lambda _: time.sleep(2 * products * seconds_per_product))
+            return result
+
+        return slow_forward
+
+    with contextlib.ExitStack() as stack:
+        for cls, count in PRODUCTS.items():
+            stack.enter_context(mock.patch.object(cls, "forward", slowed(cls.forward, count)))
+        yield
+
+
+def train(worker):
+    """Write `machine-N.pt`, with the final weights and buffers, and the multiplications before each update."""
+    args, folder, products = worker.args, Path(worker.args["folder"]), collections.Counter()
+    if is_plain(worker):
+        register_optimizer_step_post_hook(lambda *_: setattr(worker, "version", worker.version + 1))
+    else:
+        measurement.measure_links = lambda mesh: [(0.0, float("inf")), LINK]
+        logging.getLogger("paceline").addHandler(logging.FileHandler(folder / "messages"))
+    machine = worker.process_rank
+    torch.manual_seed(0)
+    DATA.manual_seed(args["data_seed"])
+    with slow_device(args["seconds_per_product"], lambda count: products.update({worker.version: count})):
+        trained = RECIPES[args["recipe"]](worker)
+    models = trained if isinstance(trained, tuple) else [trained]
+    state = {f"{i}.{name}": each.clone() for i, model in enumerate(models) for name, each in model.state_dict().items()}
+    torch.save({"state": state, "products": dict(products)}, folder / f"machine-{machine}.pt")
