@@ -35,7 +35,7 @@ test-optional:
 	$(MAKE) ray
 	$(MAKE) integrations
 	$(MAKE) matrix CELLS=90 PAIRS=60
-	$(MAKE) corpus $(if $(SHARE),RUNS=30)
+	$(MAKE) corpus $(if $(SHARE),GIVEN=10)
 	$(if $(call in_share,1),$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40))
 	$(MAKE) monitoring
 	$(MAKE) spark
@@ -83,12 +83,12 @@ matrix: $(READY)
 		--seed $(or $(SEED),0)
 	$(BIN)/python -m docs.make
 
-## make corpus: ordinary scripts on two machines against one process, or a seeded sample with RUNS=10 SEED=1
+## make corpus: ordinary scripts on two machines against one process; GIVEN=10 SEED=1 samples the ways that they are given
 ## The libraries that only it needs get a folder of their own, because transformers imports torchvision if it finds it.
 corpus: $(READY)
 	$(INSTALL) -e '.[huggingface,lightning]' trl importlib_metadata requests
 	$(INSTALL_FOR_TESTS) --no-deps --upgrade --target .venv/corpus diffusers sentence-transformers timm torchvision
-	$(PYTEST) tests/corpus $(if $(RUNS),--runs $(RUNS)) --seed $(or $(SEED),0)
+	$(PYTEST) tests/corpus $(if $(GIVEN),--given $(GIVEN)) --given-seed $(or $(SEED),0)
 
 ## make gpu: the matrix's sample and a comparison with DDP on this host's GPUs, written to gpu-report.md
 ## DEVICE=fake uses two test devices instead

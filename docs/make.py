@@ -29,6 +29,7 @@ from paceline.runtime.compare.runner import Compared
 from paceline.train.base_worker import BaseWorker
 from paceline.train.weight_average import WeightAverage
 from paceline.train.worker import Joined
+from tests.corpus.page import page as recipes_page
 from tests.matrix.page import page as conformance_page
 
 REFERENCE = Path(__file__).parent / "reference"
@@ -326,6 +327,7 @@ PAGES = {
     "presets.md": presets_page,
     "combinations.md": combinations_page,
     "conformance.md": lambda: conformance_page(table),
+    "recipes.md": lambda: recipes_page(table),
 }
 
 

@@ -9,7 +9,7 @@ from unittest import mock
 import torch
 
 import paceline
-from paceline.errors import ModelError, PacelineError
+from paceline.errors import Interrupted, ModelError, PacelineError
 from paceline.runtime.process import fork_client
 from paceline.runtime.process.setup import warm_up_optimizers
 from tests.corpus import script
@@ -61,7 +61,9 @@ def run(recipe, way, folder):
     try:
         finished = paceline.launch(script.train, args=args, progress=False, **settings)
     except ModelError as error:
-        return Outcome("refused", reason=error.what)
+        return Outcome("refused", reason=error.what.removeprefix("worker 0: "))
+    except Interrupted:
+        raise
     except (PacelineError, TimeoutError) as error:
         return Outcome("failed", reason=str(error))
 
@@ -82,5 +84,6 @@ def _busiest_share(machines, expected):
 
 
 def _why_not_shared(folder):
-    reasons = [line for line in (folder / "messages").read_text().splitlines() if "because" in line]
+    lines = (folder / "messages").read_text().splitlines()
+    reasons = [line for line in lines if "idle, because" in line] or [line for line in lines if "because" in line]
     return reasons[-1] if reasons else ""

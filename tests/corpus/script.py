@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paceline.parallel.automatic import measurement
+from paceline.parallel.pipeline import weight_gradients
 from tests.corpus.recipes import diffusion, embeddings, handwritten, language, speech, vision  # noqa: F401
 from tests.corpus.recipes.common import DATA, RECIPES, is_plain
 
@@ -20,11 +21,13 @@ LINK = (0.0005, 1e9)
 
 PRODUCTS = {
     **dict.fromkeys(
-        (nn.Linear, nn.Conv1d, nn.Conv2d), lambda layer, output: output.numel() * layer.weight.shape[1:].numel()
+        [(nn.Linear, "forward"), (nn.Conv1d, "forward"), (nn.Conv2d, "forward")],
+        lambda layer, output: output.numel() * layer.weight.shape[1:].numel(),
     ),
-    nn.LSTM: lambda layer, packed: len(packed.data) * sum(each.numel() for each in layer.parameters()),
+    (nn.LSTM, "forward"): lambda layer, output: len(output) * sum(each.numel() for each in layer.parameters()),
+    (weight_gradients._Product, "apply"): lambda rows, output: output.numel() * rows.shape[1],  # a stage's nn.Linear
 }
-"""By class, the number of multiplications in a call of a layer."""
+"""For each method, the multiplications in a call, given its first argument and its first output."""
 
 
 @contextlib.contextmanager
@@ -34,22 +37,24 @@ def slow_device(seconds_per_product, on_products):
     Patching the classes leaves the models as they are. A hook or a wrapper would change what paceline does with them.
     """
 
-    def slowed(forward, count):
-        def slow_forward(layer, *args, **kwargs):
-            result = forward(layer, *args, **kwargs)
-            output = result[0] if isinstance(result, tuple) else result
+    def slowed(method, count):
+        def slow_method(first, *args, **kwargs):
+            output = result = method(first, *args, **kwargs)
+            while isinstance(output, tuple):
+                output = output[0]
             with torch._C.DisableTorchFunction():
-                on_products(products := count(layer, output))
-                time.sleep(products * seconds_per_product)
-                if node := getattr(output, "grad_fn", None) if torch.is_tensor(output) else output.data.grad_fn:
-                    node.register_prehook(lambda _: time.sleep(2 * products * seconds_per_product))
+                on_products(products := count(first, output))
+                if seconds := products * seconds_per_product:
+                    time.sleep(seconds)
+                    if output.grad_fn is not None:
+                        output.grad_fn.register_prehook(lambda _: time.sleep(2 * seconds))
             return result
 
-        return slow_forward
+        return slow_method
 
     with contextlib.ExitStack() as stack:
-        for cls, count in PRODUCTS.items():
-            stack.enter_context(mock.patch.object(cls, "forward", slowed(cls.forward, count)))
+        for (cls, name), count in PRODUCTS.items():
+            stack.enter_context(mock.patch.object(cls, name, slowed(getattr(cls, name), count)))
         yield
 
 
