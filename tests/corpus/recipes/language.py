@@ -152,8 +152,8 @@ def merged_lora(worker):
 
 @recipe
 def distillation(worker):
-    """Distillation of BERT's logits and `hidden_states`, from a teacher that is not prepared."""
-    teacher = BertForSequenceClassification(bert_config(layers=4, num_labels=3)).eval()
+    """Distillation of BERT's logits and `hidden_states`, from a teacher in `prepare_frozen`."""
+    teacher = worker.prepare_frozen(BertForSequenceClassification(bert_config(layers=4, num_labels=3)).eval())
     student = BertForSequenceClassification(bert_config(layers=2, num_labels=3))
     student, optimizer, loader = worker.prepare(student, adamw(student.parameters()), labelled_sentences())
     for batch in loader:

@@ -21,8 +21,8 @@ from tests.corpus.recipes.common import DATA, EXAMPLES, adamw, batches, integers
 CLASSES = 5
 
 
-def labelled_images(size=32):
-    return batches(TensorDataset(normal(EXAMPLES, 3, size, size), integers(0, CLASSES, EXAMPLES)))
+def labelled_images(size=32, dtype=torch.float32):
+    return batches(TensorDataset(normal(EXAMPLES, 3, size, size).to(dtype), integers(0, CLASSES, EXAMPLES)))
 
 
 def classify(worker, model, optimizer, loader, criterion):
@@ -48,9 +48,10 @@ def vit(worker):
 @recipe
 def resnet(worker):
     """timm's ResNet, with batch norm."""
-    model = timm.create_model("test_resnet", num_classes=CLASSES, channels=(8, 8, 16, 16))
+    # In float32, rounding decides the sign of a few of its many ReLU inputs, and each of those changes a gradient.
+    model = timm.create_model("test_resnet", num_classes=CLASSES, channels=(8, 8, 16, 16)).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4)
-    return classify(worker, model, optimizer, labelled_images(64), nn.CrossEntropyLoss())
+    return classify(worker, model, optimizer, labelled_images(64, torch.float64), nn.CrossEntropyLoss())
 
 
 @recipe

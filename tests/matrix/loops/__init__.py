@@ -28,6 +28,9 @@ class OneProcess:
         self.model = things[0]
         return things
 
+    def prepare_frozen(self, model):
+        return model.to(self.device)
+
     def epochs(self, count):
         return range(count)
 
