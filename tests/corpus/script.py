@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import logging
+import threading
 import time
 from pathlib import Path
 from unittest import mock
@@ -30,8 +31,23 @@ PRODUCTS = {
 """For each method, the multiplications in a call, given its first argument and its first output."""
 
 
+class Meter:
+    """Counts the multiplications before each update.
+
+    paceline leaves an object with a lock alone. It would take a plain counter for state that a forward pass changes,
+    and every machine would then repeat each pass.
+    """
+
+    def __init__(self, worker):
+        self.by_update, self._worker, self._lock = collections.Counter(), worker, threading.Lock()
+
+    def add(self, products):
+        with self._lock:
+            self.by_update[self._worker.version] += products
+
+
 @contextlib.contextmanager
-def slow_device(seconds_per_product, on_products):
+def slow_device(seconds_per_product, meter):
     """Make layers sleep in proportion to their multiplications, and twice as long in the backward pass.
 
     Patching the classes leaves the models as they are. A hook or a wrapper would change what paceline does with them.
@@ -43,7 +59,7 @@ def slow_device(seconds_per_product, on_products):
             while isinstance(output, tuple):
                 output = output[0]
             with torch._C.DisableTorchFunction():
-                on_products(products := count(first, output))
+                meter.add(products := count(first, output))
                 if seconds := products * seconds_per_product:
                     time.sleep(seconds)
                     if output.grad_fn is not None:
@@ -60,7 +76,7 @@ def slow_device(seconds_per_product, on_products):
 
 def train(worker):
     """Write `machine-N.pt`, with the final weights and buffers, and the multiplications before each update."""
-    args, folder, products = worker.args, Path(worker.args["folder"]), collections.Counter()
+    args, folder, meter = worker.args, Path(worker.args["folder"]), Meter(worker)
     if is_plain(worker):
         register_optimizer_step_post_hook(lambda *_: setattr(worker, "version", worker.version + 1))
     else:
@@ -69,8 +85,8 @@ def train(worker):
     machine = worker.process_rank
     torch.manual_seed(0)
     DATA.manual_seed(args["data_seed"])
-    with slow_device(args["seconds_per_product"], lambda count: products.update({worker.version: count})):
+    with slow_device(args["seconds_per_product"], meter):
         trained = RECIPES[args["recipe"]](worker)
     models = trained if isinstance(trained, tuple) else [trained]
     state = {f"{i}.{name}": each.clone() for i, model in enumerate(models) for name, each in model.state_dict().items()}
-    torch.save({"state": state, "products": dict(products)}, folder / f"machine-{machine}.pt")
+    torch.save({"state": state, "products": dict(meter.by_update)}, folder / f"machine-{machine}.pt")
