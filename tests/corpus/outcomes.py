@@ -77,7 +77,7 @@ def run(recipe, way, folder):
 
 
 def _busiest_share(machines, expected):
-    """Return the busier machine's share of one process's multiplications, in a step without trials or audits."""
+    """Return the busier machine's share of one process's multiplications, in the step with the fewest audits."""
     steps = [step for step in expected["products"] if step > 0]
     shares = [max(each["products"].get(step, 0) for each in machines) / expected["products"][step] for step in steps]
     return round(min(shares), 2)

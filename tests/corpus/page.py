@@ -21,7 +21,8 @@ def page(table):
     yield (
         "For the choice, layers sleep to imitate a step of 0.8 s, and the link counts as 1 Gbit/s with 0.5 ms. "
         "Another size or link may lead to another choice. The percentage is the busier machine's share of a step's "
-        "multiplications, so 50% is the best. `turns` is tried only if a step calls a model several times."
+        "multiplications, so 50% is the best, and more than 100% means that every step was audited. "
+        "`turns` is tried only if a step calls a model several times."
     )
     yield table(
         ["Recipe", "Script", "Ways that work", "Automatic choice"],
@@ -31,7 +32,7 @@ def page(table):
     for name, row in rows.items():
         for way, outcome in row.outcomes.items():
             if outcome.result != "equal" or (way == "chosen" and not outcome.uses_both):
-                result = "one machine" if outcome.result == "equal" else outcome.result
+                result = "no gain" if outcome.result == "equal" else outcome.result
                 reasons["automatic" if way == "chosen" else f"`{way}`", result, outcome.reason].append(f"`{name}`")
     yield "## Ways that do not work"
     yield "The reasons are paceline's own messages."

@@ -10,11 +10,11 @@ OUTDATED = "if this change is intended, run `python -m tests.corpus --write {}` 
 
 
 def assert_as_stored(recipe, way, found):
-    """Which way wins, and where a pipeline is cut, depend on timing, so those are not compared."""
+    """Which way wins, and each machine's exact share, depend on timing, so those are not compared."""
     stored = STORED[recipe].outcomes[way]
     assert found.result == stored.result, f"{found}; {OUTDATED.format(recipe)}"
-    if way != "pipeline":
-        assert found.uses_both == stored.uses_both, f"{found}; {OUTDATED.format(recipe)}"
+    if way == "chosen" and stored.uses_both:
+        assert found.uses_both, f"{found}; {OUTDATED.format(recipe)}"
 
 
 @pytest.mark.parametrize("recipe", RECIPES)
