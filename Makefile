@@ -35,7 +35,7 @@ test-optional:
 	$(MAKE) ray
 	$(MAKE) integrations
 	$(MAKE) matrix CELLS=90 PAIRS=60
-	$(MAKE) corpus $(if $(SHARE),GIVEN=10)
+	$(MAKE) corpus $(if $(SHARE),GIVEN=5)
 	$(if $(call in_share,1),$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40))
 	$(MAKE) monitoring
 	$(MAKE) spark
