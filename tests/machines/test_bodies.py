@@ -334,6 +334,21 @@ def test_a_module_that_takes_a_graph_from_an_attribute_is_computed_whole():
     assert assert_exact(lambda: Model(rest, head=Shifted(WIDTH, WIDTH))) == (OWN_ROWS, [])
 
 
+def test_a_later_hook_sees_the_whole_batch_and_its_copies_cause_no_trials():
+    kept, trials = [], queue.SimpleQueue()
+
+    def step_of(model, x, batch, parted):
+        if model.calls >= 2:
+            model.blocks[0].register_forward_hook(lambda *call: kept.append(call[-1]))
+        (model(x, batch).sin().mean() + sum(each.std() for each in kept)).backward()
+        kept.clear()
+        if parted:
+            trials.put(parted.adaptive._divided.bodies.trial_s)
+            assert model.calls < STEPS or len(set(drained(trials)[-3:])) == 1
+
+    assert assert_exact(lambda: Model(lambda _, hidden, batch: hidden), step_of, TIME_SHARE=0) == (OWN_ROWS, [])
+
+
 def test_a_weight_of_a_body_and_of_the_rest_counts_once_in_each():
     def rest(model, hidden, batch):
         return contrastive(model, model.blocks[0](hidden @ model.blocks[1][0].weight), batch)

@@ -48,7 +48,12 @@ class Site:
     def kind(self) -> Hashable:
         _, *inner = self.module.modules()
         modes = bytes([self.has_gradients, self.has_micro_batches, self.module.training, *(x.training for x in inner)])
-        hooks = sum(len(each._forward_hooks) + len(each._forward_pre_hooks) for each in inner)
+        # Some libraries add another copy of one hook in every step.
+        hooks = frozenset(
+            (index, getattr(hook, "__code__", type(hook)))
+            for index, each in enumerate(inner)
+            for hook in (*each._forward_hooks.values(), *each._forward_pre_hooks.values())
+        )
         batch, outputs = micro_batches.signature(self.work.batch), huggingface.configured_outputs(self.module)
         return self._caller, self.is_inner, batch, modes, hooks, outputs
 
