@@ -32,7 +32,7 @@ from paceline.parallel.sharing.comparison import (
     is_coarse,
     weight_norms,
 )
-from paceline.parallel.sharing.dataflow import END, Dataflow, Source, side_channel_error
+from paceline.parallel.sharing.dataflow import END, WITHOUT_STAGES, Dataflow, Source, side_channel_error
 from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.messages import Channel, encode
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, take_rows
@@ -76,6 +76,8 @@ class Probe:
             except ModelError as error:
                 errors.append(error)
         if len(work.parts) > 1 and errors[0].what.startswith(TRIAL_FAILED):
+            if "more than 1 value per channel" in errors[0].what:
+                raise ModelError("batch norm in training mode needs the whole batch, not micro-batches", WHOLE_BATCHES)
             rows = "If some inputs do not have one row for each example, as with the images of a vision-language batch"
             raise ModelError(errors[0].what, f"{errors[0].fix}. {rows}, {WHOLE_BATCHES}") from errors[0].__cause__
         raise errors[0]
@@ -166,7 +168,7 @@ def check_buffers(placement: Placement, changed: Sequence[str], micro_batches: i
             "quantization observers with disable_observer(), or"
         )
         if len(placement.holders(name)) > 1:
-            raise ModelError(f"{what}, and pipeline stages would repeat the update", f"{fix} use `fsdp`")
+            raise ModelError(f"{what}, and pipeline stages would repeat the update", f"{fix} {WITHOUT_STAGES}")
         if micro_batches > 1:
             raise ModelError(f"{what}, so micro-batches would change the result", f"{fix} {WHOLE_BATCHES}")
 
