@@ -99,7 +99,7 @@ def side_lines(profile: Profile, chosen: Way) -> list[str]:
 def division_lines(profile: Profile, chosen: Way) -> list[str]:
     """Return what a divided batch computes whole, and the costs that have decided against it."""
     cost, lines = profile.division, []
-    if cost.reason:
+    if cost.reason and round(100 * cost.whole_share):
         share = f"{cost.whole_share:.0%} of the model's work"
         lines.append(f"in a divided batch, every machine does {share} for all rows, because {cost.reason}")
     if chosen.kind != "divided" and (costs := _deciding_costs(profile)):

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
+from torch import Tensor
+
 from paceline.parallel.pass_observer import PassObserver
 
 FIRST_PASSES = 2
@@ -80,6 +82,7 @@ class Audits:
 
     def describe(self, observer: PassObserver) -> Path:
         """Return this machine's path."""
+        del observer.calls[Tensor.requires_grad_]  # Transformers' hook calls it, and may be added again in every step.
         path, has_new_function = frozenset(observer.calls.items()), not self._functions.issuperset(observer.calls)
         self._functions.update(observer.calls)
         if len(self._own_paths) < MAX_PATHS:
