@@ -20,6 +20,7 @@ STEPS = (
     ("the same, if one machine has half the speed", "recipes_sft", "SFTTrainer with LoRA, one machine at half speed"),
     ("the same with QLoRA and an 8-bit optimizer, on equal machines", "recipes_qlora", "SFTTrainer with QLoRA"),
     ("full fine-tuning of that model with Trainer", "recipes_full", "full fine-tuning with Trainer"),
+    ("ResNet-50 on 32 images, with batch norm, at 1 Gbit/s", "recipes_resnet", "ResNet-50 at 1 Gbit/s"),
     ("LoRA on distilgpt2, one pass of 8 rows", "automatic_steps", "LoRA, equal machines, 100 Mbit/s"),
     ("a tiny MLP", "automatic_steps", "a tiny MLP, equal machines, 100 Mbit/s"),
 )

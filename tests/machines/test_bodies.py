@@ -177,6 +177,9 @@ PLANTED = {
     "a weight that ramps up": lambda model, h, _: h + max(0, model.calls - LATE) * h.mean(0),
     "a gated neighbour": lambda _, h, batch: torch.where(batch["found"][..., None], h.roll(1, 0), h),
     "a warm-up": lambda model, h, _: h + h.flip(0) if model.calls > LATE else h,
+    "a late neighbour": lambda model, h, _: h + max(0, model.calls - LATE) * h[torch.arange(len(h)).roll(1)],
+    "a late matrix": lambda model, h, _: h[:, 0] + max(0, model.calls - LATE) * h.new_ones(len(h), len(h)) @ h[:, 1],
+    "sorted rows": lambda _, h, batch: h + h[batch["ids"].argsort(stable=True)],
     "repeated ids": same_ids,
     "an expert's capacity": capacity,
     "later rows": later_rows,
@@ -190,6 +193,26 @@ def test_models_that_couple_only_later_batches_or_rows_stay_exact(name):
     """Joining counts as costly, so a loss is divided if it can be. No audit is scheduled after the first passes."""
     rows, warnings = assert_exact(lambda: Model(PLANTED[name]), CHEAP_BYTES=0, TIME_SHARE=0)
     assert (rows, warnings) == (OWN_ROWS, [])
+
+
+def test_a_batch_with_more_rows_than_before_is_audited():
+    def step_of(model, x, batch, _):
+        model(x if model.calls >= LATE else x[:6], None).sin().mean().backward()
+
+    make = lambda: Model(lambda _, hidden, batch: hidden / max(1, len(hidden) - 6))  # noqa: E731
+    assert assert_exact(make, step_of, TIME_SHARE=0) == ([{4, 6}, {2, 3}], [])
+
+
+def test_indexing_and_selecting_within_rows_keep_a_model_in_one_piece():
+    def rest(model, hidden, batch):
+        if torch.is_grad_enabled():
+            computed.put(len(hidden))
+        last, routed = hidden[torch.arange(len(hidden)), batch["lengths"] - 1], hidden.clone()
+        routed[hidden[..., 0] > 0] = hidden[hidden[..., 0] > 0].sin()
+        chosen = hidden.softmax(1).gather(2, batch["found"].long()[..., None]) * F.one_hot(batch["ids"], 9)[:, None, :1]
+        return last[:, None] + routed.cumsum(1) + chosen
+
+    assert assert_exact(lambda: Model(rest)) == (OWN_ROWS, [])
 
 
 class Hidden(Model):
@@ -218,7 +241,7 @@ def test_audits_come_at_growing_intervals_within_their_share_of_the_time(monkeyp
             now_s[0] += 1.5
             schedule.on_audit(1.5, True)
         now_s[0] += 1
-        schedule.is_new([schedule.describe(observer)])
+        schedule.is_new([schedule.describe(observer)], ROWS)
         schedule.on_pass(step + 1, is_due)
     gaps = torch.tensor(audited).diff()
     assert audited[:2] == [0, 1]

@@ -52,7 +52,7 @@ class Audits:
     """The schedule for one body. All ranks make the same calls, and get the same answers.
 
     A model may start to mix examples after a warm-up, or only in some batches. A pass is therefore audited at growing
-    intervals, and whenever the machines take a new path through the code.
+    intervals, whenever the machines take a new path through the code, and when a batch has more rows than any before.
 
     Attributes:
         unaudited: The first and the last update with a pass that no audit has covered.
@@ -61,7 +61,7 @@ class Audits:
     def __init__(self, budget: Budget, first_passes: int) -> None:
         self.unaudited: tuple[int, int] | None = None
         self._budget, self._first_passes = budget, first_passes
-        self._passes = self._next = self._interval = 0
+        self._passes = self._next = self._interval = self._most_rows = 0
         self._audit_s, self._has_time = 0.0, True
         self._own_paths: dict[frozenset[tuple[object, int]], int] = {}
         self._functions: set[object] = set()
@@ -89,9 +89,10 @@ class Audits:
             self._own_paths.setdefault(path, len(self._own_paths))
         return Path(self._own_paths.get(path, -1), has_new_function, observer.reads, self._budget.allows(self._audit_s))
 
-    def is_new(self, by_rank: Sequence[Path]) -> bool:
+    def is_new(self, by_rank: Sequence[Path], rows: int) -> bool:
         """Record all machines' paths. After `MAX_PATHS`, as loops over a length make, only new functions count."""
-        self._has_time, is_new = by_rank[0].has_time, any(each.has_new_function for each in by_rank)
+        is_new = rows > self._most_rows or any(each.has_new_function for each in by_rank)
+        self._has_time, self._most_rows = by_rank[0].has_time, max(rows, self._most_rows)
         if (numbers := tuple(each.number for each in by_rank)) not in self._paths and len(self._paths) < MAX_PATHS:
             is_new = True
             self._paths.add(numbers)

@@ -94,6 +94,7 @@ class DividedBatch(WayRunner):
                 undone(module, work.function),
                 trial_pass(module, self._mesh.device),
                 torch.set_grad_enabled(site.has_gradients),
+                torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0)),  # Keep nothing.
             ):
                 batch = trees.map_tensors(Tensor.clone, rows.for_trial(work.batch))
                 with self._dividing_inside(site, reason) as tally:
@@ -242,7 +243,7 @@ class DividedBatch(WayRunner):
                 work.seed = randomness.draw_seed() if division.is_random else self._seed + shared.micro_batches_run
                 before = ModelState(site.module).copy_values()
                 (started := new_pass(site.module, work, division, shared.deliveries, tally)).start(audits)
-                is_new = not self._is_survey and not started.problem and audits.is_new(started.paths)
+                is_new = not self._is_survey and not started.problem and audits.is_new(started.paths, size)
                 if started.problem or (is_new and not was_due):
                     with before.replayed():
                         holds = self.bodies.audit(site, audited, problem=started.problem)

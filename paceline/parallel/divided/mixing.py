@@ -13,7 +13,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -29,7 +29,7 @@ from paceline.parallel.trials import written_tensors
 EXTREMES = frozenset({"max", "min", "amax", "amin", "any", "all", "_is_all_true", "_is_any_true"})
 SUMS = frozenset({"sum", "nansum", "count_nonzero", "dot"})
 LINEAR = frozenset({"add", "sub", "neg", "clone", "_to_copy", "sum", "mean", "stack"})
-ALONG_DIMS = frozenset({"roll", "flip", "cumsum", "cumprod", "cummax", "cummin", "_softmax", "_log_softmax"})
+ALONG_DIMS = frozenset({"roll", "flip", "cumsum", "cumprod", "cummax", "cummin", "_softmax", "_log_softmax", "gather"})
 """They keep the size, and mix the elements along a dimension."""
 SELECTIONS = frozenset({"nonzero", "masked_select", "_pack_padded_sequence"})
 ARRAY_READS = frozenset({Tensor.tolist, Tensor.numpy, Tensor.__array__})
@@ -51,6 +51,11 @@ class Level(enum.IntEnum):
     RATIO = 5
     """It involves a mean, or a quotient of such sums."""
     MIXED = 6
+
+
+class _Shapes(NamedTuple):
+    inputs: list[tuple[int, ...]]
+    outputs: list[tuple[int, ...]]
 
 
 class RowTracker(TorchDispatchMode):
@@ -76,7 +81,8 @@ class RowTracker(TorchDispatchMode):
         self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
         self.children: list[nn.Module] = []
         self._rows, self._reference = rows, reference
-        self._shapes: dict[Hashable, list[tuple[int, ...]]] = {}
+        self._larger_rows: int = reference._rows if reference else rows
+        self._shapes: dict[Hashable, _Shapes] = {}
         self._counts = Counter[Hashable]()
         self._levels = WeakIdKeyDictionary()
         """By storage, the level of all of it under the key None, and those of its views."""
@@ -139,21 +145,40 @@ class RowTracker(TorchDispatchMode):
             return result
         key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
         self._counts[key] += 1
-        shapes = self._shapes[key, self._counts[key]] = [tuple(each.shape) * is_plain(each) for each in outputs]
+        own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(inputs), _shapes(outputs))
+        larger = self._reference._shapes.get((key, self._counts[key])) if self._reference else None
+        if larger is not None and tuple(map(len, larger)) != tuple(map(len, own)):
+            larger = None
         if len(self._stack) == 1:
             sizes = (each.nbytes for each, level in zip(inputs, levels, strict=True) if level == Level.ROWS)
             self.own_bytes = max(self.own_bytes, *sizes, 0)
-        larger = self._reference._shapes.get((key, self._counts[key]), []) if self._reference else []
         if name == "_local_scalar_dense" and self._is_script and self._function is not functional.one_hot:
             self.has_read |= not (levels[0] == Level.EXTREME and isinstance(result, bool))
         given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
         written = written_tensors(func, args, kwargs)
+        moves_rows = larger is not None and self._is_script and self._moves_rows(name, given, levels, own, larger)
         for index, output in enumerate(outputs):
-            level = self._level_of(name, given, levels, shapes[index], larger[index] if index < len(larger) else None)
-            if level == Level.MIXED and max(levels) < Level.MIXED:
+            level = self._level_of(name, given, levels, own.outputs[index], larger and larger.outputs[index])
+            if (level := Level.MIXED if moves_rows else level) == Level.MIXED and max(levels) < Level.MIXED:
                 self.culprit = self.culprit or name.removeprefix("_")
             self._label(output, level, func.is_view and not any(output is each for each in written))
         return result
+
+    def _moves_rows(self, name: str, given: dict[str, Any], levels: list[Level], own: _Shapes, larger: _Shapes) -> bool:
+        """Return whether an operation takes elements from other rows, although it may keep the size."""
+        if max(levels) != Level.ROWS:
+            return False
+        for level, shape, other in zip(levels, own.inputs, larger.inputs, strict=True):
+            if not level and math.prod(shape) * self._larger_rows < math.prod(other) * self._rows:
+                return True  # A constant grows faster than the batch, as a matrix between its rows does.
+        pairs = zip(own.inputs[0], larger.inputs[0], strict=False)
+        row_dims = [dim for dim, (size, other) in enumerate(pairs) if size != other] if levels[0] else []
+        if name == "index":
+            indices = [each for dim, each in enumerate(given["indices"]) if dim in row_dims and each is not None]
+            return any(each.dtype is not torch.bool and (self.level(each) or _is_unsorted(each)) for each in indices)
+        dims = given.get("dims", given.get("dim", ())) if name in ALONG_DIMS and row_dims else None
+        dims = [dims] if isinstance(dims, int) else [] if dims is None else dims or row_dims
+        return any(dim % len(own.inputs[0]) in row_dims for dim in dims)
 
     def _level_of(
         self, name: str, given: dict[str, Any], levels: list[Level], shape: tuple[int, ...], larger: Any
@@ -169,9 +194,8 @@ class RowTracker(TorchDispatchMode):
         has_mask = name == "index" and any(each.dtype is torch.bool for each in trees.tensors(given["indices"]))
         if name in SELECTIONS or has_mask:
             return Level.SELECTED
-        if shape and (larger is None or self._is_proportional(shape, larger)):
-            is_mixed = larger is not None and name in ALONG_DIMS and _is_along_rows(given, shape, larger)
-            return Level.MIXED if is_mixed else top if larger is None else min(rows)
+        if shape and (larger is None or math.prod(shape) * self._larger_rows == math.prod(larger) * self._rows):
+            return top if larger is None else min(rows)
         if shape and top == Level.SELECTED:
             return top
         if name in SUMS or given.get("reduction") == 2:
@@ -179,10 +203,6 @@ class RowTracker(TorchDispatchMode):
         if name == "mean" or "loss" in name or name.startswith("binary_cross_entropy"):
             return Level.RATIO
         return Level.EXTREME if name in EXTREMES else Level.MIXED
-
-    def _is_proportional(self, shape: Sequence[int], larger: Sequence[int]) -> bool:
-        assert self._reference is not None
-        return math.prod(shape) * self._reference._rows == math.prod(larger) * self._rows
 
 
 def _of_statistics(name: str, levels: list[Level]) -> Level:
@@ -197,10 +217,13 @@ def _of_statistics(name: str, levels: list[Level]) -> Level:
     return Level.RATIO if is_quotient or (name.startswith("clamp") and found == [Level.TOTAL]) else Level.MIXED
 
 
-def _is_along_rows(given: dict[str, Any], shape: Sequence[int], larger: Sequence[int]) -> bool:
-    dims = given.get("dims", given.get("dim", ()))
-    dims = [dims] if isinstance(dims, int) else dims or range(len(shape))
-    return len(shape) == len(larger) and any(shape[dim] != larger[dim] for dim in dims)
+def _shapes(tensors: Iterable[Tensor]) -> list[tuple[int, ...]]:
+    return [tuple(each.shape) if is_plain(each) else () for each in tensors]
+
+
+def _is_unsorted(index: Tensor) -> bool:
+    """`arange` leaves every row in its place."""
+    return bool((index.flatten().diff() < 0).any())
 
 
 def _has_graph(tensor: Tensor) -> bool:
