@@ -37,6 +37,7 @@ class PassObserver(TorchFunctionMode):
 
     Attributes:
         calls: How often the pass has called each function.
+        backward_coupling: Why the backward pass may combine the rows of the batch, if there is a reason.
         reads: The values of the conditions that it has tested, and the lengths to which it has unpacked sequences.
 
     >>> with PassObserver() as observer:
@@ -49,6 +50,7 @@ class PassObserver(TorchFunctionMode):
         super().__init__()
         self.calls: Counter[object] = Counter()
         self.reads: list[int] = []
+        self.backward_coupling = ""
         self._known: dict[int, tuple[Tensor, int, list[Term]]] = {}
         """By id, each sum of means, its version and its terms. Keeping the tensor keeps its id unique."""
         self._sums: dict[int, tuple[Tensor, Tensor]] = {}
@@ -69,6 +71,10 @@ class PassObserver(TorchFunctionMode):
         result = func(*args, **(kwargs := kwargs or {}))
         if func in CONDITIONS and isinstance(result, bool):
             self.reads.append(result)
+        elif func is Tensor.register_hook and args[0].grad_fn is not None:
+            self.backward_coupling = "the forward pass registers a gradient hook, which must see the whole batch"
+        elif func is functional.embedding and kwargs.get("scale_grad_by_freq") and result.requires_grad:
+            self.backward_coupling = "an embedding scales its gradient by the frequencies in the batch"
         elif func is torch._pad_packed_sequence:
             self.reads.append(result[0].numel() // len(result[1]))
         if type(result) is not Tensor or result.ndim or not args:

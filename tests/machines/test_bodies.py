@@ -22,9 +22,14 @@ LATE = 4
 computed = queue.SimpleQueue()  # A trial would undo additions to a list.
 
 
+def is_real_pass():
+    """Trials run in a dispatch mode."""
+    return torch.is_grad_enabled() and not torch._C._len_torch_dispatch_stack()
+
+
 class Counted(nn.Linear):
     def forward(self, x):
-        if torch.is_grad_enabled():
+        if is_real_pass():
             computed.put(len(x))
         return super().forward(x)
 
@@ -166,7 +171,33 @@ def unpacked(model, hidden, batch):
     return pad_packed_sequence(packed, batch_first=True)[0].mean(1)
 
 
+def clipped(gradient):
+    return gradient / (100 * gradient.norm()).clamp(min=1)
+
+
+def hooked(model, hidden, batch):
+    if hidden.requires_grad and model.calls > LATE:
+        (hidden := hidden.clone()).register_hook(clipped)
+    return hidden
+
+
+class Clip(torch.autograd.Function):
+    forward = staticmethod(lambda ctx, x: x.clone())
+    backward = staticmethod(lambda ctx, gradient: clipped(gradient))
+
+
+class Reverse(torch.autograd.Function):
+    forward = staticmethod(lambda ctx, x: x.clone())
+    backward = staticmethod(lambda ctx, gradient: -gradient)
+
+
 PLANTED = {
+    "a gradient hook": hooked,
+    "an autograd function": lambda _, h, batch: Clip.apply(h),
+    "frequent ids": lambda _, h, batch: (
+        h + F.embedding(batch["ids"], _.scale.expand(9, 1), scale_grad_by_freq=True)[:, None]
+    ),
+    "NumPy": lambda _, h, batch: h / max(2, batch["sizes"].numpy().max()),
     "positives as a number": lambda _, h, batch: h.square().sum() / max(1, batch["found"].sum().item()),
     "positives as a length": lambda _, h, batch: h.square().sum() / max(1, len(h[batch["found"]])),
     "a clamped count": lambda _, h, batch: h.square().sum() / batch["found"].sum().clamp(min=4),
@@ -205,12 +236,12 @@ def test_a_batch_with_more_rows_than_before_is_audited():
 
 def test_indexing_and_selecting_within_rows_keep_a_model_in_one_piece():
     def rest(model, hidden, batch):
-        if torch.is_grad_enabled():
+        if is_real_pass():
             computed.put(len(hidden))
         last, routed = hidden[torch.arange(len(hidden)), batch["lengths"] - 1], hidden.clone()
         routed[hidden[..., 0] > 0] = hidden[hidden[..., 0] > 0].sin()
         chosen = hidden.softmax(1).gather(2, batch["found"].long()[..., None]) * F.one_hot(batch["ids"], 9)[:, None, :1]
-        return last[:, None] + routed.cumsum(1) + chosen
+        return last[:, None] + routed.cumsum(1) + Reverse.apply(chosen)
 
     assert assert_exact(lambda: Model(rest)) == (OWN_ROWS, [])
 
@@ -253,7 +284,7 @@ def test_audits_come_at_growing_intervals_within_their_share_of_the_time(monkeyp
 @pytest.mark.parametrize("cheap_bytes", [0, bodies.CHEAP_BYTES])
 def test_an_own_mean_is_divided_only_where_joining_is_costly(cheap_bytes):
     def rest(model, hidden, batch):
-        if torch.is_grad_enabled():
+        if is_real_pass():
             computed.put(100 + len(hidden))
         return F.cross_entropy(hidden.mT, batch["found"].long())
 
@@ -263,7 +294,7 @@ def test_an_own_mean_is_divided_only_where_joining_is_costly(cheap_bytes):
 
 def test_a_squeezed_output_is_divided_in_one_piece():
     def rest(model, hidden, batch):
-        if torch.is_grad_enabled():
+        if is_real_pass():
             computed.put(len(hidden))
         return hidden.sum((1, 2), keepdim=True).squeeze()
 

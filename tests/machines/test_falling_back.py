@@ -158,6 +158,25 @@ def test_a_run_that_resumes_from_one_machine_watches_its_first_step_too():
     assert on_machines(script, [DIVIDED], watches=True)[0][1] == Way("alone")
 
 
+class LateCoupling(nn.Linear):
+    def forward(self, x):
+        return super().forward(x / x.abs().max().clamp(min=100))
+
+
+class Clipping(nn.Linear):
+    def forward(self, x):
+        if (x := super().forward(x)).requires_grad:
+            x.register_hook(lambda gradient: gradient / gradient.norm())
+        return x
+
+
+@pytest.mark.parametrize(("layer", "cause"), [(LateCoupling, "combines the rows"), (Clipping, "a gradient hook")])
+def test_a_block_that_may_combine_rows_gets_no_micro_batches(layer, cause):
+    ways, said = on_machines(training(lambda: layers(layer(6, 6))), [PIPELINE])
+    assert ways[-1] == Way("alone")
+    assert cause in said
+
+
 class Shrinking(nn.Linear):
     def forward(self, x):
         self.bias.data.mul_(0.9)

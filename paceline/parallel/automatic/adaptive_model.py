@@ -25,15 +25,17 @@ from paceline.parallel.automatic.side_calls import SideCalls
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
+from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.divided.divided_batch import DividedBatch, Draws
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.model_state import is_script_class
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.pipeline.stage_assignment import assign_first_cuts
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
 from paceline.parallel.sharing.interception import then
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
 from paceline.parallel.sharing.messages import INT8_SCALE
-from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.micro_batches import Workload, batched_leaves
 from paceline.parallel.sharing.shared_model import Call, Scale, WayRunner
 from paceline.parallel.turns.passes import PassesInTurn
 from paceline.parallel.whole.scope import using_shards, using_stand_ins
@@ -153,6 +155,8 @@ class AdaptiveModel(WayRunner):
     def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         """Without a `caller`, only place the weights. A way that needs no trial leaves that to `adopt`."""
         self._shared.interceptor.intercept_units(way.kind != "turns")
+        if caller is not None and way.kind == "pipeline" and way.micro_batches > 1 and self._placement.sharers:
+            self._check_blocks(work)
         if way.kind == "pipeline" or caller is None:
             self._place(way)
         if caller is not None and way.kind == "pipeline":
@@ -161,6 +165,17 @@ class AdaptiveModel(WayRunner):
             self._place(Way("divided", tuple(range(self._mesh.size)), micro_batches=way.micro_batches))
             return self._divided.find_division(work, caller)
         return None
+
+    def _check_blocks(self, work: Workload) -> None:
+        """Raise ModelError if micro-batches might change a later batch's result. The leader needs all weights."""
+        shared, blocks = self._shared, [unit.module for unit in self._placement.blocks]
+        self._mesh.barrier("a trial pass")
+        with shared.gradients.paused(), shared.interceptor.computing():
+            model, batched = shared.model, batched_leaves(work.batch)
+            is_own = self._mesh.is_leader and any(is_script_class(type(each)) for each in model.modules())
+            found = find_coupling(model, work, batched, self._mesh.device, blocks) if is_own else ""
+        if found := self._mesh.broadcast(found, name="a coupling of rows"):
+            raise ModelError(found)
 
     def adopt(self, chosen: Prediction) -> None:
         way, mesh, queue = chosen.way, self._mesh, self._pipeline.queue

@@ -52,7 +52,11 @@ class Site:
         hooks = frozenset(
             (index, getattr(hook, "__code__", type(hook)))
             for index, each in enumerate(inner)
-            for hook in (*each._forward_hooks.values(), *each._forward_pre_hooks.values())
+            for hook in (
+                *each._forward_hooks.values(),
+                *each._forward_pre_hooks.values(),
+                *each._backward_hooks.values(),
+            )
         )
         batch, outputs = micro_batches.signature(self.work.batch), huggingface.configured_outputs(self.module)
         return self._caller, self.is_inner, batch, modes, hooks, outputs
@@ -135,7 +139,7 @@ class Bodies:
                 raise ModelError(problem)
         except ModelError as error:
             body.division, body.reason, self.failures = None, error.what, self.failures + 1
-            self._report(site, body, is_scheduled or bool(problem))
+            self._report(site, body, is_scheduled or (bool(problem) and error.what != problem))
             return False
         body.audits.on_audit(time.monotonic() - began_s, is_scheduled)
         if is_same and body.drawn.issuperset(found.drawn):
@@ -155,7 +159,7 @@ class Bodies:
             body.division = division
 
     def _report(self, site: Site, body: Body, may_be_older: bool) -> None:
-        """A new path through the code has not affected the earlier passes."""
+        """A new path has not affected the earlier passes, and nor has a problem for which each of them was checked."""
         if may_be_older and (updates := body.audits.unaudited) is not None:
             first, last = updates
             which = f"updates {first} to {last}" if first < last else f"update {first}"

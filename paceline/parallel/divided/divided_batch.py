@@ -17,6 +17,7 @@ from paceline.model import trees
 from paceline.parallel.divided import draws, passes, rows, submodules
 from paceline.parallel.divided.bodies import Bodies, Body, Site
 from paceline.parallel.divided.cost import DivisionCost, Tally
+from paceline.parallel.divided.coupling import keeping_no_activations
 from paceline.parallel.divided.division import UNDIVIDED, Division
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
@@ -94,7 +95,7 @@ class DividedBatch(WayRunner):
                 undone(module, work.function),
                 trial_pass(module, self._mesh.device),
                 torch.set_grad_enabled(site.has_gradients),
-                torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0)),  # Keep nothing.
+                keeping_no_activations(),
             ):
                 batch = trees.map_tensors(Tensor.clone, rows.for_trial(work.batch))
                 with self._dividing_inside(site, reason) as tally:

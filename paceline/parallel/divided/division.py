@@ -18,6 +18,7 @@ from paceline.errors import ModelError
 from paceline.model import batch_norm, trees
 from paceline.model.float32 import full_precision
 from paceline.parallel.divided import submodules
+from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.divided.mixing import Level, RowTracker
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
@@ -151,6 +152,7 @@ class _Trials:
     ) -> None:
         self._model, self._work, self._device, self._is_inner = model, work, device, is_inner
         self._layers = [] if has_micro_batches else batch_norm.training_layers(model)
+        self._has_gradients = torch.is_grad_enabled()
         self._statistics: list[batch_norm.Statistics] = []
         self._sizes: list[list[int]] = []
         """By pass, the number of values in each call of batch norm."""
@@ -182,6 +184,15 @@ class _Trials:
         ]
         for part in parts:
             _check_code(part, rules or ["mean"])
+        if any(each._backward_hooks or each._backward_pre_hooks for each in list(self._model.modules())[1:]):
+            raise ModelError("a module has a backward hook, which must see the whole batch")
+        if (
+            whole.tracker.has_functions
+            and known is None
+            and self._has_gradients
+            and (coupling := find_coupling(self._model, work, batched, self._device))
+        ):
+            raise ModelError(coupling)
         trackers, least = [each.tracker for each in (whole, *parts)], min(each.stop - each.start for each in ranges)
         return Division(
             batched,

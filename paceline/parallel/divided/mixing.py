@@ -12,7 +12,7 @@ import enum
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -32,7 +32,7 @@ LINEAR = frozenset({"add", "sub", "neg", "clone", "_to_copy", "sum", "mean", "st
 ALONG_DIMS = frozenset({"roll", "flip", "cumsum", "cumprod", "cummax", "cummin", "_softmax", "_log_softmax", "gather"})
 """They keep the size, and mix the elements along a dimension."""
 SELECTIONS = frozenset({"nonzero", "masked_select", "_pack_padded_sequence"})
-ARRAY_READS = frozenset({Tensor.tolist, Tensor.numpy, Tensor.__array__})
+ARRAY_READS = frozenset({"tolist", "numpy", "__array__"})
 SIZE_READS = frozenset({"__len__", "numel", "nelement", "size", "shape"})
 
 
@@ -63,21 +63,25 @@ class RowTracker(TorchDispatchMode):
 
     Args:
         reference: The tracker of a pass over more rows. Without one, this one only records sizes.
+        blocks: The modules for `mixed_block`.
 
     Attributes:
         culprit: The first operation by which the script's modules have mixed rows.
         has_read: Whether they have turned values of the batch into Python numbers.
         has_counted: Whether they have read the size of a selection.
         has_outside_graph: Whether the pass has used a tensor with a graph that is none of its arguments.
+        has_functions: Whether the script's modules have called an autograd function that is not built in.
+        mixed_block: Is set, to the end of a sentence, if rows were combined before one of the `blocks` has ended.
         own_bytes: The largest tensor with rows that the called module's own code has used.
         own_s: The part of `total_s` that this code has taken.
         children: The modules that it has called itself.
     """
 
-    def __init__(self, rows: int, reference: RowTracker | None = None) -> None:
+    def __init__(self, rows: int, reference: RowTracker | None = None, blocks: Collection[nn.Module] = ()) -> None:
         super().__init__()
         self.culprit, self.has_read, self.has_counted = "", False, False
-        self.has_outside_graph = False
+        self.has_outside_graph = self.has_functions = self._is_in_backward = False
+        self.mixed_block, self._blocks = "", set(blocks)
         self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
         self.children: list[nn.Module] = []
         self._rows, self._reference = rows, reference
@@ -88,6 +92,7 @@ class RowTracker(TorchDispatchMode):
         """By storage, the level of all of it under the key None, and those of its views."""
         self._stack: list[nn.Module | None] = []
         self._function: object = None
+        self._is_in_function = False
 
     @contextlib.contextmanager
     def watching(self, model: nn.Module, is_called: bool, inputs: Iterable[Any]) -> Iterator[None]:
@@ -109,6 +114,19 @@ class RowTracker(TorchDispatchMode):
         levels = self._levels.get(tensor.untyped_storage()) if is_plain(tensor) else None
         return Level.NONE if levels is None else Level(max(levels.get(None, 0), levels.get(_view(tensor), 0)))
 
+    def backward_level(self, node: Any, gradients: Sequence[Tensor]) -> Level:
+        """Run the backward pass of one of the script's autograd functions, and return its highest level."""
+        self._counts[key := node._forward_cls] += 1
+        own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(gradients), [])
+        larger = self._reference._shapes.get((key, self._counts[key]), own) if self._reference else None
+        for index, each in enumerate(gradients):  # That of a weight has no rows.
+            self._label(each, Level(larger is None or larger.inputs[index] != own.inputs[index]), is_view=False)
+        had_read, self.has_read, self._is_in_backward = self.has_read, False, True
+        with torch.no_grad():
+            levels = list(map(self.level, trees.tensors(node.apply(*gradients))))
+        has_read, self.has_read, self._is_in_backward = self.has_read, had_read, False
+        return Level.NONE if larger is None else Level.MIXED if has_read else max(levels, default=Level.NONE)
+
     def _label(self, tensor: Any, level: Level, is_view: bool) -> None:
         if level and is_plain(tensor):
             levels, key = self._levels.setdefault(tensor.untyped_storage(), {}), _view(tensor) if is_view else None
@@ -120,20 +138,25 @@ class RowTracker(TorchDispatchMode):
             self.own_s += time.perf_counter()
         self._stack.append(module)
 
-    def _leave(self, module: nn.Module, *_: Any) -> None:
+    def _leave(self, module: nn.Module, _: Any, output: Any) -> None:
+        if self._reference is not None and module in self._blocks:
+            if self.has_read:
+                self.mixed_block = ", or turns its values into Python numbers"
+            elif Level.MIXED in map(self.level, trees.tensors(output)):
+                self.mixed_block = f" in {self.culprit}()"
         if len(self._stack) > 1 and self._stack[-1] is module:
             self._stack.pop()
             self.own_s -= time.perf_counter() * (len(self._stack) == 1)
 
     @property
     def _is_script(self) -> bool:
-        return self._stack[-1] is not None and is_script_class(type(self._stack[-1]))
+        return self._is_in_backward or (self._stack[-1] is not None and is_script_class(type(self._stack[-1])))
 
     def _on_function(self, func: Any, args: Sequence[Any]) -> None:
-        self._function = func
+        self._function, self._is_in_function = func, not torch._C._is_fwd_grad_enabled()
         if args and self._is_script and (level := self.level(args[0])):
             name = getattr(getattr(func, "__self__", func), "__name__", "")
-            self.has_read |= func in ARRAY_READS
+            self.has_read |= name in ARRAY_READS
             self.has_counted |= level == Level.SELECTED and name in SIZE_READS
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -143,6 +166,7 @@ class RowTracker(TorchDispatchMode):
         self.has_outside_graph |= any(map(_has_graph, inputs))
         if not any(levels) or name in ("isnan", "isinf"):  # A pass that fails such a check takes a new path.
             return result
+        self.has_functions |= self._is_script and self._is_in_function
         key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
         self._counts[key] += 1
         own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(inputs), _shapes(outputs))

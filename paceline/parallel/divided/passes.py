@@ -106,6 +106,8 @@ class DividedPass(ABC):
                 _gather(
                     self._channel, f"it failed on a part of the batch with {type(error).__name__}: {error}", None, True
                 )
+            if observer.backward_coupling:
+                _gather(self._channel, observer.backward_coupling, None, True)
             own = audits.describe(observer), describe(output, observer)
             paths, found = zip(*_gather(self._channel, END, own), strict=True)
         except _Parted as parted:
