@@ -16,7 +16,7 @@ from tests.integrations import recipes
 from tests.support.ranks import run_ranks
 from tests.support.ways import run_way
 
-WIDTH = 192
+WIDTH = 320  # A snapshot of the model copies smaller tensors, which would count as weights in memory.
 INPUTS = torch.randn(4, WIDTH, generator=torch.Generator().manual_seed(0))
 LAYERS = {
     "nf4": lambda: bnb.nn.LinearNF4(WIDTH, WIDTH, compute_dtype=torch.bfloat16),
