@@ -43,6 +43,9 @@ NOISE = 1.25
 OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 """The limits of a trial step."""
 
+OPTIMIZER_STEPS = 3
+"""The fastest counts, because scaling to the whole model would multiply a single disturbance."""
+
 RARE_DRAW = 0.001
 
 PROBE_BYTES = (64 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)
@@ -296,9 +299,12 @@ class Profiler:
                 weights = [torch.zeros(size, 1, device=device) for _ in range(count)]
                 step = trial_optimizer(optimizer, weights) or trial_optimizer(torch.optim.Adam(weights), weights)
                 assert step is not None
-                began_s = read_clock(device)
-                step()
-                total_s += (read_clock(device) - began_s) * sum(sizes) / (size * count)
+                times_s = []
+                for _ in range(OPTIMIZER_STEPS):
+                    began_s = read_clock(device)
+                    step()
+                    times_s.append(read_clock(device) - began_s)
+                total_s += min(times_s) * sum(sizes) / (size * count)
         return total_s
 
 
