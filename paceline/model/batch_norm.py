@@ -42,10 +42,14 @@ class Statistics(NamedTuple):
         return Statistics(int(sizes.sum()), mean, (shares * (variances + (means - mean).square())).sum(0))
 
 
+def all_layers(model: nn.Module) -> list[nn.Module]:
+    """Return the model's batch norm layers. Those of timm derive from PyTorch's."""
+    return [each for each in model.modules() if isinstance(each, _BatchNorm)]
+
+
 def training_layers(model: nn.Module) -> list[nn.Module]:
-    """Return the layers that now normalize by the batch's statistics. Those of timm derive from PyTorch's."""
-    layers = (each for each in model.modules() if isinstance(each, _BatchNorm))
-    return [each for each in layers if each.training or each.running_mean is None]
+    """Return the layers that now normalize by the batch's statistics."""
+    return [each for each in all_layers(model) if each.training or each.running_mean is None]
 
 
 @contextlib.contextmanager

@@ -15,7 +15,6 @@ from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 from torch.distributed.nn import all_gather as all_gather_with_gradients
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
@@ -23,6 +22,7 @@ from paceline.integrations.lightning.reporter import Reporter
 from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.workers import lockstep_for
 from paceline.log import notice
+from paceline.model import batch_norm
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import TIMEOUT_S, LoopCheckpoints, ShardedLoader, of_source, reduce
 
@@ -108,7 +108,7 @@ class PacelineStrategy(Strategy):
     def setup(self, trainer: Any) -> None:
         layer_sync = trainer._accelerator_connector._layer_sync
         if layer_sync is not None and trainer.state.fn == "fit" and not self.worker.job.is_pooled:
-            norms = (each for each in self.model.modules() if isinstance(each, _BatchNorm))
+            norms = batch_norm.all_layers(self.model)
             if not all(isinstance(each, torch.nn.SyncBatchNorm) for each in norms):  # as after an earlier fit
                 layer_sync.apply(self.model)
         super().setup(trainer)
