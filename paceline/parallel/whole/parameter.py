@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.hooks import RemovableHandle
 
 from paceline.errors import ModelError
+from paceline.log import notice
 from paceline.model.dirty_tracking import PLAIN_DATA
 from paceline.model.tensor_bytes import is_own_hook
 from paceline.parallel.link_mesh import LinkMesh
@@ -293,7 +294,7 @@ class WholeParameter(nn.Parameter):
                 return func(*args, **kwargs)
         if func is torch.autograd.grad:
             return _differentiate(*args, **kwargs)
-        if func is torch.autograd.backward and any(map(_is_on_machines, kwargs.get("inputs") or ())):
+        if func is torch.autograd.backward and any(map(_needs_replay, kwargs.get("inputs") or ())):
             return _backward_into(*args, **kwargs)
         if name in _EXPORTS:
             return getattr(args[0].detach(), name)(*args[1:], **kwargs)
@@ -462,9 +463,17 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
     return tuple(found[: len(leaves)])
 
 
-def _is_on_machines(tensor: Any) -> bool:
+def _needs_replay(tensor: Any) -> bool:
+    """A way that cannot replay its passes only warns, because the weight may be used outside them."""
     mesh = tensor.binding.shard.mesh if isinstance(tensor, WholeParameter) else None
-    return isinstance(mesh, LinkMesh) and mesh.size > 1
+    if not isinstance(mesh, LinkMesh) or mesh.size == 1:
+        return False
+    if not (can_replay := mesh.find_grad() is not None):
+        notice(
+            "backward(inputs=...) skips the passes that the machines share, so weights inside them get no gradient; "
+            "leave out `inputs`, or leave out `shares` and `pipeline`"
+        )
+    return can_replay
 
 
 def _backward_into(outputs: Any, inputs: Any, grad_tensors: Any = None, **options: Any) -> None:
