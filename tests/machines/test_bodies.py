@@ -210,6 +210,8 @@ PLANTED = {
     "a warm-up": lambda model, h, _: h + h.flip(0) if model.calls > LATE else h,
     "a late neighbour": lambda model, h, _: h + max(0, model.calls - LATE) * h[torch.arange(len(h)).roll(1)],
     "a late matrix": lambda model, h, _: h[:, 0] + max(0, model.calls - LATE) * h.new_ones(len(h), len(h)) @ h[:, 1],
+    "a gated position": lambda _, h, batch: h + (batch["found"] * torch.arange(len(h))[:, None])[..., None] * 0.1,
+    "a table of positions": lambda _, h, b: h + b["found"][..., None] * torch.linspace(0, 1, 99)[: len(h), None, None],
     "sorted rows": lambda _, h, batch: h + h[batch["ids"].argsort(stable=True)],
     "repeated ids": same_ids,
     "an expert's capacity": capacity,
@@ -241,6 +243,8 @@ def test_indexing_and_selecting_within_rows_keep_a_model_in_one_piece():
         last, routed = hidden[torch.arange(len(hidden)), batch["lengths"] - 1], hidden.clone()
         routed[hidden[..., 0] > 0] = hidden[hidden[..., 0] > 0].sin()
         chosen = hidden.softmax(1).gather(2, batch["found"].long()[..., None]) * F.one_hot(batch["ids"], 9)[:, None, :1]
+        last += hidden.flatten(0, 1)[LENGTH * torch.arange(len(hidden)) + 1]
+        last += torch.empty(len(hidden), 1).copy_(batch["sizes"][:, None]) + torch.ones(len(hidden), 1)
         return last[:, None] + routed.cumsum(1) + Reverse.apply(chosen)
 
     assert assert_exact(lambda: Model(rest)) == (OWN_ROWS, [])

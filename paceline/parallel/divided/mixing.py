@@ -32,6 +32,8 @@ LINEAR = frozenset({"add", "sub", "neg", "clone", "_to_copy", "sum", "mean", "st
 ALONG_DIMS = frozenset({"roll", "flip", "cumsum", "cumprod", "cummax", "cummin", "_softmax", "_log_softmax", "gather"})
 """They keep the size, and mix the elements along a dimension."""
 SELECTIONS = frozenset({"nonzero", "masked_select", "_pack_padded_sequence"})
+INDEXING = ("index", "_index", "_unsafe_index", "gather", "scatter", "take")
+"""The beginnings of the operations whose later integer arguments address elements of the first."""
 ARRAY_READS = frozenset({"tolist", "numpy", "__array__"})
 SIZE_READS = frozenset({"__len__", "numel", "nelement", "size", "shape"})
 
@@ -90,6 +92,8 @@ class RowTracker(TorchDispatchMode):
         self._counts = Counter[Hashable]()
         self._levels = WeakIdKeyDictionary()
         """By storage, the level of all of it under the key None, and those of its views."""
+        self._numbered = WeakIdKeyDictionary()
+        """The storages of integers that depend on a row's position in the batch. They are harmless as indices."""
         self._stack: list[nn.Module | None] = []
         self._function: object = None
         self._is_in_function = False
@@ -181,8 +185,13 @@ class RowTracker(TorchDispatchMode):
         given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
         written = written_tensors(func, args, kwargs)
         moves_rows = larger is not None and self._is_script and self._moves_rows(name, given, levels, own, larger)
+        uses_positions = larger is not None and self._is_script and self._uses_positions(name, inputs, written, larger)
         for index, output in enumerate(outputs):
             level = self._level_of(name, given, levels, own.outputs[index], larger and larger.outputs[index])
+            if uses_positions and is_plain(output) and not output.is_floating_point():
+                self._numbered[output.untyped_storage()] = True
+            elif uses_positions:
+                level = Level.MIXED
             if (level := Level.MIXED if moves_rows else level) == Level.MIXED and max(levels) < Level.MIXED:
                 self.culprit = self.culprit or name.removeprefix("_")
             self._label(output, level, func.is_view and not any(output is each for each in written))
@@ -203,6 +212,19 @@ class RowTracker(TorchDispatchMode):
         dims = given.get("dims", given.get("dim", ())) if name in ALONG_DIMS and row_dims else None
         dims = [dims] if isinstance(dims, int) else [] if dims is None else dims or row_dims
         return any(dim % len(own.inputs[0]) in row_dims for dim in dims)
+
+    def _uses_positions(self, name: str, inputs: list[Tensor], written: Sequence[Tensor], larger: _Shapes) -> bool:
+        """Return whether an operation computes with a constant that differs between the rows, as `arange` does."""
+        addresses_rows = name.startswith(INDEXING) and _shapes(inputs[:1]) != larger.inputs[:1]
+        for index, (each, other) in enumerate(zip(inputs, larger.inputs, strict=True)):
+            if not is_plain(each) or (addresses_rows and index and not each.is_floating_point()):
+                continue
+            if each.untyped_storage() in self._numbered:
+                return True
+            has_rows = each.numel() * self._larger_rows == math.prod(other) * self._rows
+            if has_rows and not self.level(each) and not any(each is x for x in written) and _varies(each, other):
+                return True
+        return False
 
     def _level_of(
         self, name: str, given: dict[str, Any], levels: list[Level], shape: tuple[int, ...], larger: Any
@@ -248,6 +270,12 @@ def _shapes(tensors: Iterable[Tensor]) -> list[tuple[int, ...]]:
 def _is_unsorted(index: Tensor) -> bool:
     """`arange` leaves every row in its place."""
     return bool((index.flatten().diff() < 0).any())
+
+
+def _varies(constant: Tensor, larger: tuple[int, ...]) -> bool:
+    """Return whether the values differ along a dimension whose size is another in the `larger` shape."""
+    dims = [dim for dim, (size, other) in enumerate(zip(constant.shape, larger, strict=False)) if 1 < size != other]
+    return any(not constant.equal(constant.narrow(dim, 0, 1).expand_as(constant)) for dim in dims)
 
 
 def _has_graph(tensor: Tensor) -> bool:
