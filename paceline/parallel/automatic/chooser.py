@@ -27,7 +27,6 @@ logger = logging.getLogger(__name__)
 MIN_HORIZON_S = 300.0
 """Moving weights must pay within this time, or within as long again as the run has trained."""
 
-
 MAX_WATCHED_MODULES = 4
 
 NEW_CALL = "a new kind of call of the model"
@@ -367,9 +366,10 @@ class Chooser:
         way, step_s = self._model.way, observed[0].step_s
         assert self._profile is not None
         # The script may accumulate other passes in a step than the choice has assumed.
-        predicted_s, self._predicted_s = self._predicted_s, None
+        predicted_s, self._predicted_s, subject = self._predicted_s, None, "the prediction"
         if observed[0].passes not in (0, self._profile.passes):
             predicted_s = prediction.predict(step_watch.recounted(self._profile, observed), way).step_s
+            subject += f" for its {observed[0].passes:g} pass{'es' * (observed[0].passes > 1)}"
         profile = step_watch.corrected(self._profile, way, observed)
         alone_s = min(prediction.predict(profile.of_ranks([rank]), Way("alone")).step_s for rank in way.ranks)
         self._event(way, predicted_s=predicted_s, measured_s=step_s)
@@ -379,7 +379,7 @@ class Chooser:
         names = report.listed([self._mesh.machines[rank] for rank in way.ranks])
         place = f" on machine{'s' * (len(way.ranks) > 1)} {names}" if len(way.ranks) < self._count else ""
         repeat = f"To repeat this without measuring, use {way.flags}{place}"
-        self._say(f"a step takes {Seconds(step_s)}; the prediction was {Seconds(predicted_s)}{alone}. {repeat}")
+        self._say(f"a step takes {Seconds(step_s)}; {subject} was {Seconds(predicted_s)}{alone}. {repeat}")
 
     def _describe(self, way: Way) -> str:
         return report.describe(way, self._mesh.machines)
