@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from paceline.costs.units import Bytes, Seconds
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.parallel.automatic import prediction, report, step_watch, whole_step
+from paceline.parallel.automatic.arrangement import Arrangement
 from paceline.parallel.automatic.measurement import measure_links, with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
@@ -40,27 +41,13 @@ Machines on one host count only a share of its memory each, so with more machine
 Ranking = Callable[[Profile], list[Prediction]]
 
 
-class Arrangeable(Protocol):
+class Measurable(Protocol):
     """The model's side. All ranks make each call together."""
-
-    way: Way
 
     def measure(self, work: Workload) -> Profile:
         """Raise ModelError if the model fails in trial passes."""
 
     def side_calls(self) -> list[SideCall]: ...
-
-    def share_side_calls(self, shares: Mapping[str, Sequence[float]]) -> None:
-        """Take `prediction.side_shares` for the current way."""
-
-    def try_way(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
-        """Raise ModelError unless this way keeps the call's result. Return the cost of a division."""
-
-    def adopt(self, chosen: Prediction) -> None:
-        """Continue in this way. On a machine that it leaves out, the call does not return."""
-
-    def compute_everywhere(self) -> None:
-        """Let every machine hold all weights, and compute every call whole."""
 
     def fall_back(self, error: ModelError) -> None:
         """Continue on the leader alone, without a prediction. Raise `error` if it lacks the memory."""
@@ -84,10 +71,10 @@ class Chooser:
         has_trained: Whether moving a trained weight means sending it.
     """
 
-    def __init__(self, model: Arrangeable, mesh: LinkMesh) -> None:
+    def __init__(self, model: Measurable, arrangement: Arrangement, mesh: LinkMesh) -> None:
         self.on_event: Callable[..., object] = lambda **_: None
         self.keeps_way = self.has_trained = False
-        self._model, self._mesh, self._watch = model, mesh, StepWatch()
+        self._model, self._arrangement, self._mesh, self._watch = model, arrangement, mesh, StepWatch()
         self._profile: Profile | None = None
         self._review: _Review | None = None
         self._has_stepped = False
@@ -133,7 +120,7 @@ class Chooser:
         self._steps += 1
         if (profile := self._profile) is None or self._cause:
             return
-        way, step_s, is_first, self._has_stepped = self._model.way, by_rank[0].step_s, not self._has_stepped, True
+        way, step_s, is_first, self._has_stepped = self._arrangement.way, by_rank[0].step_s, not self._has_stepped, True
         may_accumulate, profile.may_accumulate = profile.may_accumulate, False
         if may_accumulate and (recounted := step_watch.recounted(profile, by_rank)).passes_per_sum > 1:
             self._profile = profile = recounted
@@ -150,7 +137,7 @@ class Chooser:
             return
         if self._mesh.size > 1:
             profile.side_calls = self._model.side_calls()
-            self._model.share_side_calls(prediction.side_shares(profile, way))
+            self._arrangement.share_side_calls(prediction.side_shares(profile, way))
         if self._predicted_s is not None:
             self._report_result(observed)
         if self._mesh.size > 1:
@@ -165,7 +152,7 @@ class Chooser:
             self._review = review if self._mesh.broadcast(is_promising, name="a review of the way") else None
 
     def _improvements(self, review: _Review, profile: Profile) -> list[Prediction]:
-        found = step_watch.improvements(profile, way := self._model.way, review.step_s)
+        found = step_watch.improvements(profile, way := self._arrangement.way, review.step_s)
         return [each for each in found if not review.only_balances or step_watch.is_alike(way, each.way)]
 
     def decide(self, work: Workload, caller: object) -> None:
@@ -198,8 +185,8 @@ class Chooser:
         if self.is_one_of_several(caller):
             self._costs[caller] = cost
             cost = whole_step.mean_cost(self._costs, self._measured, self._calls)
-        before_s, profile.division = prediction.predict(profile, self._model.way).step_s, cost
-        if (step_s := prediction.predict(profile, self._model.way).step_s) > before_s:
+        before_s, profile.division = prediction.predict(profile, self._arrangement.way).step_s, cost
+        if (step_s := prediction.predict(profile, self._arrangement.way).step_s) > before_s:
             self._plan_review(_Review(profile, step_s, "a change in how the batch is divided"))
 
     def rule_out(self, obstacles: dict[str, str]) -> None:
@@ -209,7 +196,7 @@ class Chooser:
     def exclude(self, error: ModelError, work: Workload, caller: object) -> None:
         """Leave the current way, because it fails for this call. Raises `error` if no other way fits."""
         assert self._profile is not None
-        self._profile.obstacles[self._model.way.kind] = error.what
+        self._profile.obstacles[self._arrangement.way.kind] = error.what
         if not self._switch(prediction.candidates, work, caller, time.monotonic(), NEW_CALL, is_needed=True):
             raise error
 
@@ -238,7 +225,7 @@ class Chooser:
 
     def _choose_at_once(self, profile: Profile, work: Workload, caller: object, began_s: float) -> bool:
         """Choose from the first pass and return True, unless the machines should watch the whole step."""
-        way = self._model.way
+        way = self._arrangement.way
         if self.keeps_way and (kept := prediction.predict(profile, way)).load <= 1:
             self._profile, profile.may_accumulate = profile, False
             self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
@@ -256,7 +243,7 @@ class Chooser:
                 self._profile = profile
                 self._take_first(found, began_s)
                 return True
-        self._model.compute_everywhere()
+        self._arrangement.compute_everywhere()
         self._say("every machine computes the first step, because the choice depends on all that the script does in it")
         return False
 
@@ -275,20 +262,20 @@ class Chooser:
     def _improve(self, review: _Review, work: Workload, caller: object, began_s: float) -> None:
         """Leave the current way if another is clearly faster."""
         assert self._profile is not None
-        way = self._model.way
+        way = self._arrangement.way
 
         def ranking(profile: Profile) -> list[Prediction]:
             found = self._improvements(review, profile)
             return [each for each in found if self._with_moving_s(profile, each) < review.step_s]
 
         if not self._switch(ranking, work, caller, began_s, review.cause):
-            self._model.try_way(way, work, None)  # A rejected way may have moved the weights.
+            self._arrangement.try_way(way, work, None)  # A rejected way may have moved the weights.
             if self._improvements(review, self._profile):  # Moving may pay after a longer time.
                 self._watch.insist()
 
     def _with_moving_s(self, profile: Profile, other: Prediction) -> float:
         """Return another way's step time, with its share of the time to bring the weights there."""
-        moving_s = prediction.moving_s(profile, self._model.way, other.way) if self.has_trained else 0.0
+        moving_s = prediction.moving_s(profile, self._arrangement.way, other.way) if self.has_trained else 0.0
         return other.step_s * (1 + moving_s / max(MIN_HORIZON_S, self._watch.trained_s))
 
     def _switch(
@@ -326,10 +313,10 @@ class Chooser:
 
     def _try(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         if way.kind != "divided" or len(self._works) < 2:
-            return self._model.try_way(way, work, caller)
+            return self._arrangement.try_way(way, work, caller)
         for each, own in self._works.items():
             try:
-                self._costs[each] = self._model.try_way(way, own, each) or DivisionCost()
+                self._costs[each] = self._arrangement.try_way(way, own, each) or DivisionCost()
             except ModelError as error:
                 self._costs[each] = DivisionCost(whole_share=1.0, reason=error.what)
         return whole_step.mean_cost(self._costs, self._measured, self._calls)
@@ -355,15 +342,15 @@ class Chooser:
         idle = report.idle_lines(self._profile, chosen.way, self._mesh.machines) if self._mesh.is_leader else []
         self._say(*idle)
         self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s, idle=idle)
-        self._model.adopt(chosen)
-        self._model.share_side_calls(prediction.side_shares(self._profile, chosen.way))
+        self._arrangement.adopt(chosen)
+        self._arrangement.share_side_calls(prediction.side_shares(self._profile, chosen.way))
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
         self._predicted_s, self._review = chosen.step_s, None
         self._watch.restart()
 
     def _report_result(self, observed: Sequence[StepTimes]) -> None:
         assert self._predicted_s is not None
-        way, step_s = self._model.way, observed[0].step_s
+        way, step_s = self._arrangement.way, observed[0].step_s
         assert self._profile is not None
         # The script may accumulate other passes in a step than the choice has assumed.
         predicted_s, self._predicted_s, subject = self._predicted_s, None, "the prediction"

@@ -134,7 +134,7 @@ class PooledOperations(SingleWorkerOperations):
         """Write at once, because a copy for a background thread would double the stage's memory."""
         whole, file = self._whole, stage_file(self._mesh.machines[self._mesh.rank])
         shards = [whole.shard(name) for name in whole.specs.keys() - set(archived)]
-        way = "" if self._adaptive is None else msgspec.json.encode(self._adaptive.way_of_machines).decode()
+        way = "" if self._adaptive is None else msgspec.json.encode(self._adaptive.arrangement.way_of_machines).decode()
         writer = ModelWriter(whole.spec, self._pipeline.cuts, way)
         values = {shard.name: shard.value for shard in shards if shard.is_primary}
         checkpoints.add_tensors(writer, whole.spec, values, whole.shards.state)

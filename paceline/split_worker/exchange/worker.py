@@ -89,7 +89,7 @@ class SplitExchange(Exchange):
         if split.pipeline is not None:
             self._share_buffers = commands.register_one_way("share buffers", split.pipeline.buffers.after_loading)
         if split.adaptive is not None:
-            split.adaptive.on_rearranged["optimizer state"] = whole.follow_machines
+            split.adaptive.arrangement.on_rearranged["optimizer state"] = whole.follow_machines
         self._inner: Exchange
         if on_servers and self._chooses_allreduce(split):
             on_servers, context = False, (jobs.job(job, via="allreduce"), self._client, self._meter)
