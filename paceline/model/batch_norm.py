@@ -156,19 +156,19 @@ class _WholeBatchNorm(torch.autograd.Function):
         inverse = (variance + ctx.eps).rsqrt()
         scale = torch.ones_like(mean) if weight is None else weight.cpu().double()
         operands = _operands(values, scale, mean, variance, mean, inverse)
+        of_values, own = None, _operands(values, 0 * mean, 0 * mean)
         if values.numel():  # This takes the statistics for constants.
-            of_values, *own = torch.ops.aten.native_batch_norm_backward(
-                gradient, values, *operands, False, ctx.eps, [needs[0], True, True]
+            _, *own = torch.ops.aten.native_batch_norm_backward(
+                gradient, values, *operands, False, ctx.eps, [False, True, True]
             )
-        else:
-            of_values, own = torch.zeros_like(values), _operands(values, 0 * mean, 0 * mean)
         if needs[0]:
             terms = ctx.gather(f"the gradient of batch norm over {len(mean)} channels", torch.cat(own).cpu().double())
             of_weight, of_bias = (torch.stack(tuple(terms)).sum(0) / max(1, size)).chunk(2)
             factor = -scale * inverse * inverse * of_weight
             # Centring the values first keeps a mean that is large against their spread from costing precision.
             correction = Statistics(size, mean, torch.full_like(mean, 1 - ctx.eps))
-            of_values += normalize(values, factor, -scale * inverse * of_bias, correction, ctx.eps)
+            of_values = normalize(values, factor, -scale * inverse * of_bias, correction, ctx.eps)
+            of_values.addcmul_(gradient, *_operands(values, (scale * inverse).view(-1, *[1] * (values.ndim - 2))))
         return tuple(each if need else None for each, need in zip((of_values, *own), needs, strict=False))
 
 
