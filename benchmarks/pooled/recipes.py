@@ -124,7 +124,8 @@ def compare_steps(jobs: Sequence[Job], turns: int) -> Rows:
     warm_up = 1 if jobs[0].recipe.trainer else 2  # A plain loop shows the length of its step only by taking one.
     warm_up += jobs[0].recipe.passes == 1  # The first two steps of a divided batch are audited.
     recipe = jobs[0].recipe._replace(steps=warm_up + turns + 1)  # No timed step is the script's last.
-    has_limit = [job.machines == 2 and job.slowdown == 1 and recipe.passes % 2 == 0 for job in jobs]
+    divisible = recipe.passes if recipe.passes > 1 else recipe.batch
+    has_limit = [job.machines == 2 and job.slowdown == 1 and divisible % 2 == 0 for job in jobs]
     with contextlib.ExitStack() as stack:
         plain = {PLAIN: stack.enter_context(Run("plain", recipe))}
         plain[PLAIN].start_plain()

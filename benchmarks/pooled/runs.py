@@ -211,11 +211,14 @@ class Run(contextlib.ExitStack):
             return sum(self._counter.traffic())
 
     def _divide(self, parts: int) -> list[str]:
-        """Return the argument of each of `parts` processes without paceline."""
-        if self._recipe.passes % parts:
-            raise Unavailable(f"{parts} processes cannot divide the {self._recipe.passes} passes of a step equally.")
-        self._machines = parts
-        return [json.dumps(self._recipe._replace(parts=parts, part=part)._asdict()) for part in range(parts)]
+        """Return the argument of each of `parts` plain processes. They divide the passes, or the rows of only one."""
+        self._machines, recipe = parts, self._recipe
+        if recipe.passes == 1 and recipe.batch % parts == 0:
+            own = recipe._replace(batch=recipe.batch // parts)
+            return [json.dumps(own._replace(part=part)._asdict()) for part in range(parts)]
+        if recipe.passes % parts:
+            raise Unavailable(f"{parts} processes cannot divide the {recipe.passes} passes of a step equally.")
+        return [json.dumps(recipe._replace(parts=parts, part=part)._asdict()) for part in range(parts)]
 
     def _connect(self, bits_per_s: float, latency_s: float) -> None:
         if lacking := namespaces.why_unavailable():
