@@ -212,6 +212,7 @@ PLANTED = {
     "a late matrix": lambda model, h, _: h[:, 0] + max(0, model.calls - LATE) * h.new_ones(len(h), len(h)) @ h[:, 1],
     "a gated position": lambda _, h, batch: h + (batch["found"] * torch.arange(len(h))[:, None])[..., None] * 0.1,
     "a table of positions": lambda _, h, b: h + b["found"][..., None] * torch.linspace(0, 1, 99)[: len(h), None, None],
+    "a mask of positions": lambda _, h, b: h + (b["found"] & (torch.arange(len(h)) >= 6)[:, None])[..., None] * 0.1,
     "sorted rows": lambda _, h, batch: h + h[batch["ids"].argsort(stable=True)],
     "repeated ids": same_ids,
     "an expert's capacity": capacity,

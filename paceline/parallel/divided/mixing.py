@@ -58,6 +58,8 @@ class Level(enum.IntEnum):
 class _Shapes(NamedTuple):
     inputs: list[tuple[int, ...]]
     outputs: list[tuple[int, ...]]
+    varying: Sequence[list[int]] = ()
+    """For each input that is a constant, the dimensions that may be the rows, and along which its values differ."""
 
 
 class RowTracker(TorchDispatchMode):
@@ -173,7 +175,9 @@ class RowTracker(TorchDispatchMode):
         self.has_functions |= self._is_script and self._is_in_function
         key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
         self._counts[key] += 1
-        own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(inputs), _shapes(outputs))
+        written = written_tensors(func, args, kwargs)
+        varying = [self._varying_dims(each, written) for each in inputs]
+        own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(inputs), _shapes(outputs), varying)
         larger = self._reference._shapes.get((key, self._counts[key])) if self._reference else None
         if larger is not None and tuple(map(len, larger)) != tuple(map(len, own)):
             larger = None
@@ -183,9 +187,8 @@ class RowTracker(TorchDispatchMode):
         if name == "_local_scalar_dense" and self._is_script and self._function is not functional.one_hot:
             self.has_read |= not (levels[0] == Level.EXTREME and isinstance(result, bool))
         given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
-        written = written_tensors(func, args, kwargs)
         moves_rows = larger is not None and self._is_script and self._moves_rows(name, given, levels, own, larger)
-        uses_positions = larger is not None and self._is_script and self._uses_positions(name, inputs, written, larger)
+        uses_positions = larger is not None and self._is_script and self._uses_positions(name, inputs, larger)
         for index, output in enumerate(outputs):
             level = self._level_of(name, given, levels, own.outputs[index], larger and larger.outputs[index])
             if uses_positions and is_plain(output) and not output.is_floating_point():
@@ -213,16 +216,24 @@ class RowTracker(TorchDispatchMode):
         dims = [dims] if isinstance(dims, int) else [] if dims is None else dims or row_dims
         return any(dim % len(own.inputs[0]) in row_dims for dim in dims)
 
-    def _uses_positions(self, name: str, inputs: list[Tensor], written: Sequence[Tensor], larger: _Shapes) -> bool:
+    def _varying_dims(self, tensor: Tensor, written: Sequence[Tensor]) -> list[int]:
+        """Only the reference looks, because a mask such as `arange(rows) > 8` is uniform in a small part."""
+        if self._reference or not self._is_script or not is_plain(tensor) or self.level(tensor):
+            return []
+        dims = [dim for dim, size in enumerate(tensor.shape) if size > 1 and size % self._rows == 0]
+        is_read = not any(tensor is each for each in written)
+        return [dim for dim in dims if is_read and not tensor.equal(tensor.narrow(dim, 0, 1).expand_as(tensor))]
+
+    def _uses_positions(self, name: str, inputs: list[Tensor], larger: _Shapes) -> bool:
         """Return whether an operation computes with a constant that differs between the rows, as `arange` does."""
         addresses_rows = name.startswith(INDEXING) and _shapes(inputs[:1]) != larger.inputs[:1]
-        for index, (each, other) in enumerate(zip(inputs, larger.inputs, strict=True)):
+        for index, (each, other, dims) in enumerate(zip(inputs, larger.inputs, larger.varying, strict=True)):
             if not is_plain(each) or (addresses_rows and index and not each.is_floating_point()):
                 continue
             if each.untyped_storage() in self._numbered:
                 return True
             has_rows = each.numel() * self._larger_rows == math.prod(other) * self._rows
-            if has_rows and not self.level(each) and not any(each is x for x in written) and _varies(each, other):
+            if has_rows and any(each.shape[dim : dim + 1] != other[dim : dim + 1] for dim in dims):
                 return True
         return False
 
@@ -270,12 +281,6 @@ def _shapes(tensors: Iterable[Tensor]) -> list[tuple[int, ...]]:
 def _is_unsorted(index: Tensor) -> bool:
     """`arange` leaves every row in its place."""
     return bool((index.flatten().diff() < 0).any())
-
-
-def _varies(constant: Tensor, larger: tuple[int, ...]) -> bool:
-    """Return whether the values differ along a dimension whose size is another in the `larger` shape."""
-    dims = [dim for dim, (size, other) in enumerate(zip(constant.shape, larger, strict=False)) if 1 < size != other]
-    return any(not constant.equal(constant.narrow(dim, 0, 1).expand_as(constant)) for dim in dims)
 
 
 def _has_graph(tensor: Tensor) -> bool:
