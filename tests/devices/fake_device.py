@@ -41,8 +41,12 @@ class Guard(torch._C._acc.DeviceGuard):
 
 
 def _run_backward(*args: Any, original: Any = torch.autograd._engine_run_backward, **kwargs: Any) -> Any:
+    # Autograd has a thread only for the first device of a backend that is written in Python. The switch is set for
+    # each pass, because `torch.inference_mode(False)` turns it on again.
+    uses_thread = torch.autograd.is_multithreading_enabled() and not fake_module.module.current_device()
     try:
-        return original(*args, **kwargs)
+        with torch.autograd.set_multithreading_enabled(uses_thread):
+            return original(*args, **kwargs)
     except SystemError:
         if not books.errors:
             raise

@@ -51,10 +51,6 @@ class DeviceModule:
 
     def set_device(self, device: Any) -> None:
         self._thread.index = self.index_of(device)
-        if (
-            self._thread.index
-        ):  # Autograd has a thread only for the first device of a backend that is written in Python.
-            torch.autograd.set_multithreading_enabled(False)
 
     @contextlib.contextmanager
     def device(self, device: Any) -> Iterator[None]:

@@ -15,7 +15,7 @@ import paceline
 from examples import digits, gan
 from paceline.errors import PacelineError
 from tests.devices import fake_device
-from tests.support.models import logged
+from tests.support.models import logged, mse, regression, small_model
 
 launch = functools.partial(paceline.launch, progress=False, threads=1)
 
@@ -57,6 +57,29 @@ def on_cpu(worker: Any) -> None:
 def test_a_cpu_script_with_a_split_model_is_told_the_fix(split: dict[str, int], tmp_path: Path) -> None:
     with pytest.raises(PacelineError, match=r"\.to\(worker\.device\).*PACELINE_DEVICE=cpu"):
         launch(on_cpu, workers=1, runs=tmp_path, **split)
+
+
+def accumulate(worker: Any = None) -> dict[str, torch.Tensor]:
+    """Two steps of four passes. Without a worker, this is one plain process on the CPU."""
+    device = worker.device if worker else "cpu"
+    torch.manual_seed(0)
+    model = small_model().to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    if worker:
+        model, optimizer = worker.prepare(model, optimizer)
+    inputs, targets = regression(32)
+    for index, (x, y) in enumerate(zip(inputs.split(4), targets.split(4), strict=True)):
+        mse(model, x.to(device), y.to(device)).backward()
+        if index % 4 == 3:
+            optimizer.step()
+            optimizer.zero_grad()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("way", [{"turns": [1, 1]}, {"pipeline": 2}], ids=str)
+def test_queued_backward_passes_run_on_each_machine_s_own_device(way: dict[str, Any], tmp_path: Path) -> None:
+    run = launch(accumulate, workers=1, machines=2, runs=tmp_path, **way)
+    torch.testing.assert_close(run.weights(), dict(accumulate()))
 
 
 @pytest.mark.parametrize(
