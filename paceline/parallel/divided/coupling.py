@@ -63,7 +63,7 @@ def _run(model: nn.Module, work: Workload, batched: list[int], size: int, tracke
 
 def keeping_no_activations() -> contextlib.AbstractContextManager[Any]:
     """Build a graph that cannot be differentiated, and needs no memory."""
-    return torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda _: torch.empty(0))
+    return torch.autograd.graph.saved_tensors_hooks(lambda saved: saved.device, lambda at: torch.empty(0, device=at))
 
 
 def _script_functions(output: Any) -> Iterator[Any]:
