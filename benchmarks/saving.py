@@ -18,7 +18,7 @@ from torch import nn
 from benchmarks.harness import interleave, row
 from benchmarks.ours import Ours, answer, timed
 from benchmarks.perceptron import build
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.exchange.client.run_files import RunFolder
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.spec import ModelSpec

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from paceline import atomic_files
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_log
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import replay

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paceline._version import __version__
-from paceline.artifacts import checkpoint_folder, folder_lock
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts import folder_lock
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events import resumed_runs
 from paceline.artifacts.events.best_effort_file import to_json
 from paceline.artifacts.report.summary import load_summary

@@ -202,7 +202,7 @@ def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") ->
             "no training script or job file was given", "give a job file, script.py:function, or --resume runs/NAME"
         )
     if resume and not target.lower().endswith(".toml"):
-        from paceline.artifacts.checkpoint_folder import check_run_folder
+        from paceline.artifacts.checkpoints.checkpoint_folder import check_run_folder
 
         check_run_folder(Path(resume))
         return jobs.load(f"{resume}/job.toml", (*([f"script={target}"] if target else []), *(sets or ())))

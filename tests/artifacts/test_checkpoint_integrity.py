@@ -12,8 +12,9 @@ import msgspec
 import pytest
 import torch
 
-from paceline.artifacts import checkpoint_folder, checkpoint_integrity, folder_lock
-from paceline.artifacts.checkpoint_folder import MANIFEST
+from paceline.artifacts import folder_lock
+from paceline.artifacts.checkpoints import checkpoint_folder, integrity
+from paceline.artifacts.checkpoints.checkpoint_folder import MANIFEST
 from paceline.artifacts.run import Run, make_folder, make_or_reopen
 from paceline.errors import FrameError, JobError, SaveError
 from paceline.exchange.client import join_handshake
@@ -109,7 +110,7 @@ def test_both_sides_reject_foreign_file_names(run: Path, name: str) -> None:
     with pytest.raises(FrameError):
         UploadWriter(run, print).receive((0, 0), m.WriteFile(f"cuts/2/{name}", 0, 1), memoryview(b"x"), print)
     manifest = msgspec.structs.replace(checkpoint.manifest, parts=parts)
-    (checkpoint.folder / MANIFEST).write_bytes(checkpoint_integrity.encode_manifest(manifest))
+    (checkpoint.folder / MANIFEST).write_bytes(integrity.encode_manifest(manifest))
     with pytest.raises(SaveError, match="not the name of a checkpoint file"):
         checkpoint_folder.load(checkpoint.folder)
 
@@ -127,7 +128,7 @@ def test_a_download_is_verified(run: Path, tmp_path: Path, monkeypatch) -> None:
 
 
 def test_state_may_exceed_the_header_limit(tmp_path: Path) -> None:
-    state = {"text": "x" * (checkpoint_integrity.MAX_HEADER_BYTES + 1)}
+    state = {"text": "x" * (integrity.MAX_HEADER_BYTES + 1)}
     state_dicts.EncodedState(state, "state").write(tmp_path / "state")
     assert len(state_dicts.read(tmp_path / "state")["text"]) == len(state["text"])
     (tmp_path / "state").unlink()

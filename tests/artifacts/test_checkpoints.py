@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from paceline.artifacts import checkpoint_folder, checkpoint_integrity
+from paceline.artifacts.checkpoints import checkpoint_folder, integrity
 from paceline.errors import SaveError
 from paceline.exchange.client.run_files import RunFolder
 from paceline.model.describe import describe
@@ -45,7 +45,7 @@ def test_streamed_files_are_valid_safetensors(tmp_path: Path) -> None:
     for name, tensor in tensors.items():
         assert found[name].shape == tensor.shape
         assert bytes(as_bytes(found[name])) == bytes(as_bytes(tensor)), name
-    assert (nbytes, crc) == checkpoint_integrity.checksum(tmp_path / "a")
+    assert (nbytes, crc) == integrity.checksum(tmp_path / "a")
 
 
 def test_state_dicts_come_back_as_they_were(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import paceline
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.export import export
 from paceline.atomic_files import ARCHIVE
 from paceline.comm.transport import Link

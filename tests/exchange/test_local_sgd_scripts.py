@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import JobError, OptimizerError, Suspended
 from paceline.runtime.launch.threads import launch_threads
 from tests.exchange.test_local_sgd import BATCH, OUTERS, WORKERS, alone, train

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 import paceline
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from tests.machines import script
 from tests.support.deployment import wait_for
 from tests.support.warm_python import WarmPython

@@ -20,7 +20,7 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import AddressError, TimedOut
 from paceline.federated.simulation import simulate
 from paceline.runtime.api.serve import Serving

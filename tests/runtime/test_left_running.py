@@ -11,7 +11,7 @@ import pytest
 
 import paceline
 from paceline import cli
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import JobError
 from paceline.runtime.api.serve import server_launcher
 from tests.scripts.left_running import SLOW_FROM

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 
 import paceline
-from paceline.artifacts.checkpoint_folder import MIRROR_MARK
+from paceline.artifacts.checkpoints.checkpoint_folder import MIRROR_MARK
 from paceline.comm import transport
 from paceline.errors import FrameError, JobError
 from paceline.protocol import messages as m

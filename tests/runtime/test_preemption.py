@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import JobError, Suspended
 from paceline.runtime.cluster import requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import paceline
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.comm import transport
 from paceline.errors import AuthError, ServerLost, WorkerLost
 from paceline.exchange.client.connection import Client

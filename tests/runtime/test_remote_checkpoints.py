@@ -15,8 +15,8 @@ from torch import nn
 
 import paceline
 from benchmarks.faults.workload import WorkerSideAdam
-from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.checkpoint_integrity import encode_manifest
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.integrity import encode_manifest
 from paceline.artifacts.export import export
 from paceline.exchange.client.run_files import RemoteRunFolder
 from paceline.protocol import messages as m

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 import paceline
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.export import export
 from paceline.artifacts.run import Run
 from paceline.comm.emulation import namespaces

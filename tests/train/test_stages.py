@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import DataError, JobError, ModelError, OptimizerError, Suspended, TrainError
 from paceline.runtime.launch.failure_report import add_recovery_hint
 from paceline.runtime.launch.threads import launch_threads

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.atomic_files import ARCHIVE
 from paceline.comm import transport
 from paceline.config.backends import AMONG_WORKERS

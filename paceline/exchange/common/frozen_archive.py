@@ -11,7 +11,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from paceline.artifacts.checkpoint_folder import verify_download
+from paceline.artifacts.checkpoints.checkpoint_folder import verify_download
 from paceline.atomic_files import ARCHIVE, atomic_write
 from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client

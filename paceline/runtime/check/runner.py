@@ -13,7 +13,7 @@ import msgspec
 import torch
 
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.config import combinations
 from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, Suspended
 from paceline.job import Job

@@ -17,7 +17,8 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder, folder_lock
+from paceline.artifacts import folder_lock
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import last
 from paceline.artifacts.run import make_or_reopen

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.run import Run
 from paceline.comm import transport
 from paceline.errors import Interrupted, JobError, PacelineError, Suspended

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import UNRECORDED
 from paceline.artifacts.events.reader import replay

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
 from paceline.errors import JobError, PacelineError, Suspended

@@ -13,7 +13,8 @@ import tomllib
 from pathlib import Path
 
 from paceline import job as jobs
-from paceline.artifacts import checkpoint_folder, checkpoint_integrity, folder_lock
+from paceline.artifacts import folder_lock
+from paceline.artifacts.checkpoints import checkpoint_folder, integrity
 from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.comm import transport
 from paceline.comm.endpoints import Endpoint
@@ -136,7 +137,7 @@ class Mirror:
                 link(earlier[0].folder / part.file, into / part.file)
             else:
                 _fetch(sock, f"cuts/{offer.cut}/{part.file}", offer.files, into / part.file)
-        checkpoint_integrity.verify(into, manifest)
+        integrity.verify(into, manifest)
         for path in into.iterdir():
             sync(path)
 

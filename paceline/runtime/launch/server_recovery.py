@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.events.reader import last, replay

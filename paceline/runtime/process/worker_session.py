@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
-from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm.transport import Link
 from paceline.errors import PacelineError, SaveError, by_name

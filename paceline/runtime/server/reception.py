@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from paceline import job as jobs
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Slot
 from paceline.artifacts.events.reader import replay

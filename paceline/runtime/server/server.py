@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from paceline import __version__
-from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes

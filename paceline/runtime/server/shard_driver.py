@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.atomic_files import ARCHIVE
 from paceline.codecs import parse
 from paceline.comm import transport

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.artifacts import checkpoint_folder as checkpoints
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints import checkpoint_folder as checkpoints
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.comm.transport import EventLoop
 from paceline.errors import FrameError
 from paceline.protocol import messages as m

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from paceline.artifacts.checkpoint_folder import MANIFEST
+from paceline.artifacts.checkpoints.checkpoint_folder import MANIFEST
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import FrameError, SaveError
 from paceline.exchange.client.run_files import CHUNK_BYTES

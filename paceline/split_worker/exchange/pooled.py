@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import torch
 
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import SaveError
 from paceline.exchange.client.run_files import RunFolder

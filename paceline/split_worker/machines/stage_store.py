@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.artifacts import checkpoint_integrity as integrity
+from paceline.artifacts.checkpoints import integrity
 from paceline.atomic_files import atomic_write, sync
 from paceline.errors import SaveError
 from paceline.exchange.client.run_files import StageFolder

@@ -6,7 +6,7 @@ import contextlib
 import tempfile
 from pathlib import Path
 
-from paceline.artifacts import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.parallel.mesh import RankMesh
 
 

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
-from paceline.artifacts import checkpoint_folder
-from paceline.artifacts.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import DataError, ModelError, SaveError
 from paceline.exchange.client.connection import Client

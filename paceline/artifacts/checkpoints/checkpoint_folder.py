@@ -20,7 +20,7 @@ from typing import BinaryIO, Protocol
 
 import msgspec
 
-from paceline.artifacts import checkpoint_integrity as integrity
+from paceline.artifacts.checkpoints import integrity
 from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.errors import FrameError, JobError, SaveError
 from paceline.log import notice
