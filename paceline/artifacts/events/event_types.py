@@ -74,6 +74,13 @@ class End(Traffic):
     peak_bytes: int = 0
 
 
+class Status(_Tagged):
+    """A change of `protocol.status.Status`. Server 0 logs the run's, and the launcher logs its own part in an end."""
+
+    state: str = ""
+    detail: str = ""
+
+
 class DeviceMemory(Struct, array_like=True):
     name: str
     used_bytes: int
@@ -484,7 +491,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend | Memory | Progress | Slot),
+    | (TrainingStage | Backend | Memory | Progress | Slot | Status),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

@@ -24,6 +24,7 @@ from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.membership.log_locations import LogLocations
+from paceline.protocol.status import Status, run_status
 from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.stage_copies import StageCopies
 
@@ -106,6 +107,9 @@ class CoordinatorDriver:
     def is_gathering(self) -> bool:
         """Whether the run is still waiting for its initial workers."""
         return self._coordinator.run.phase == "gathering"
+
+    def status(self, machines: Status | None) -> Status:
+        return run_status(self._coordinator.run, machines)
 
     def abort(self, error: str, what: str, fix: str) -> None:
         """End the run with the error of this name."""

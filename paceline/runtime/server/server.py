@@ -40,6 +40,7 @@ from paceline.runtime.server.peer_state import Peer
 from paceline.runtime.server.reception import Reception
 from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
 from paceline.runtime.server.stage_copies import StageCopies
+from paceline.runtime.server.status_feed import StatusFeed
 from paceline.runtime.server.uploaded_files import UploadWriter
 
 logger = logging.getLogger(__name__)
@@ -133,6 +134,7 @@ class Server:
                 self._hub = MachineHub(
                     job, self._loop, log, self._coordinator, copies, self._accept, self._connections.notices
                 )
+            StatusFeed(self._coordinator, log).start(self._loop)
         self._loop.listen(listener, token, self._accept)
 
     def run(self, primary: str = "", token: bytes = b"") -> None:
