@@ -22,6 +22,7 @@ from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
+from paceline.protocol.worker.captures import CaptureSlot
 from paceline.train import rng_state
 from paceline.train.resume import object_registry, rank_states
 from paceline.train.resume.frozen_layers import FrozenLayers
@@ -108,7 +109,7 @@ class WorkerState:
     def __init__(
         self, rank: int, client: Client, log: EventLog, folder: RunFolder, saves: bool, checkpoint: Checkpoint | None
     ) -> None:
-        self._due: m.CheckpointDue | None = None
+        self._captures: CaptureSlot[Capture] = CaptureSlot()
         self._saves = saves
         self.is_optional = False
         """Whether the checkpoints are automatic, so that a script that does not allow them trains without."""
@@ -133,7 +134,6 @@ class WorkerState:
         self._settings: dict[str, Stateful] = {}
         self.names: dict[str, str] = {}
         """The `spec_names` of the whole model."""
-        self._capture: Capture | None = None
         self._checkpoint = checkpoint
         self._exchange: Exchange
         self._variables: ScriptVariables
@@ -143,8 +143,8 @@ class WorkerState:
         self._to_restore: dict[str, Any] = {}
         if checkpoint is not None:
             self._load(checkpoint)
-        client.route(m.CheckpointDue, self._on_due, self._forget)
-        client.route(m.SaveCheckpoint, self._on_save, self._forget)
+        client.route(m.CheckpointDue, self._on_due, self._captures.reset)
+        client.route(m.SaveCheckpoint, self._on_save, self._captures.reset)
 
     def _load(self, checkpoint: Checkpoint) -> None:
         """Read this worker's state. A new worker or fsdp rank takes another's, but keeps its own random state."""
@@ -197,6 +197,10 @@ class WorkerState:
     @property
     def variables(self) -> ScriptVariables:
         return self._variables
+
+    @property
+    def _due(self) -> m.CheckpointDue | None:
+        return self._captures.due
 
     @property
     def is_due(self) -> bool:
@@ -265,7 +269,8 @@ class WorkerState:
 
     def begin_stage(self) -> None:
         """Forget the checkpoint and the position at which this worker entered an earlier training stage."""
-        self._checkpoint = self.position = self._capture = None
+        self._checkpoint = self.position = None
+        self._captures.drop_capture()
         self._folder.archived, self.data = {}, DictState({})
 
     def begin_pass(self) -> None:
@@ -451,20 +456,14 @@ class WorkerState:
     # Under the event loop's lock --------------------------------------------------------------------------------------
 
     def _offer(self, capture: Capture, edits: float) -> None:
-        """Drop a capture if `SaveCheckpoint` has taken an earlier one while the main thread was making it."""
-        if self._due is not None and self._due.cut == capture.stages.cut:
-            self._capture = capture
-            self._client.send(m.StateCaptured(self._due.cut, edits, time.monotonic() - self._capture_began_s))
+        if self._captures.offer(capture.stages.cut, capture):
+            self._client.send(m.StateCaptured(capture.stages.cut, edits, time.monotonic() - self._capture_began_s))
 
     def _on_due(self, _: int, message: m.CheckpointDue, __: memoryview) -> None:
-        self._due = message if message.cut >= 0 else None
-
-    def _forget(self) -> None:
-        self._due = self._capture = None
+        self._captures.on_due(message)
 
     def _on_save(self, _: int, __: m.SaveCheckpoint, ___: memoryview) -> None:
-        capture, self._capture, self._due = self._capture, None, None
-        if capture is not None:
+        if (capture := self._captures.take()) is not None:
             writer = threading.Thread(target=self._write, args=capture, name="paceline-checkpoint")
             writer.start()
             self._writer = writer  # only now, because a thread cannot be joined before it starts
