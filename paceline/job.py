@@ -17,7 +17,7 @@ from typing import Any, Literal
 from paceline.comm.emulation import NetworkSpec
 from paceline.config import parallel as parallelism
 from paceline.config import presets, server_placement, validation, values
-from paceline.config.backends import Via, parse
+from paceline.config.backends import Machines, Via, parse
 from paceline.config.local_sgd import Every
 from paceline.config.parallel import Parallel
 from paceline.config.server_placement import Servers, to_plain
@@ -273,6 +273,11 @@ class Job:
     def exchange(self) -> Via:
         """The parsed `via` setting."""
         return parse(self.via)
+
+    @property
+    def backend(self) -> Via:
+        """The declaration of the run's backend: that of `machines` if they form the only worker, or else `via`."""
+        return Machines() if self.is_pooled else self.exchange
 
     @property
     def chooses_backend(self) -> bool:

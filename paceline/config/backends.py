@@ -1,4 +1,4 @@
-"""Declare the aggregation backends that `via` selects. `paceline.exchange` implements each under its kind."""
+"""Declare the aggregation backends. `paceline.exchange` implements those that `via` selects under their kinds."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from paceline.config import server_placement
 from paceline.errors import JobError, nearest
 from paceline.policies import ASP
 
-Complete = Literal["staged", "summed", "applied", "mixed"]
+Complete = Literal["staged", "summed", "applied", "mixed", "reported"]
 
-AMONG_WORKERS: tuple[Complete, ...] = ("summed", "mixed")
+AMONG_WORKERS: tuple[Complete, ...] = ("summed", "mixed", "reported")
 """Backends in which no server holds weights."""
 
 WHOLE_TENSORS = 1 << 40
@@ -25,11 +25,17 @@ class Via:
     """The declaration of a backend. Subclass it, and add the class to `KINDS`.
 
     `complete` tells the coordinator when a contribution counts: once it is "staged" on all servers, "summed" by an
-    all-reduce, "applied" to a shared model, or "mixed" into the neighbours' models.
+    all-reduce, "applied" to a shared model, "mixed" into the neighbours' models, or "reported" by the only worker.
     """
 
     kind: ClassVar[str]
     complete: ClassVar[Complete]
+    acts_as_one_process: ClassVar[bool] = False
+    """Whether the script sees whole batches and no other worker, so that it has nothing to count or to gather."""
+    uses_tunnel: ClassVar[bool] = False
+    """Whether a joined worker reaches the coordinator through links that reconnect and detect a loss for it."""
+    saves_stages: ClassVar[bool] = False
+    """Whether each machine saves its part of a checkpoint on its own disk, and fetches it from there."""
 
     def settle(self, job: Any) -> dict[str, Any]:
         """Return the settings that this backend overrides. Raises JobError for those it cannot work with.
@@ -100,6 +106,21 @@ class Gossip(Via):
             raise JobError(
                 f'{what} with when = "asp": asynchronous gossip needs undirected edges', 'write edges as "0-1"'
             )
+
+
+@dataclass(frozen=True)
+class Machines(Via):
+    """The machines of the run's only worker step the optimizer, and their leader reports each step.
+
+    The key `machines` selects it, so it is no value of `via`. `split_worker/exchange/machines.py` implements it. With
+    local steps, or with an optimizer that only a server can step, the updates still go through the job's `via`.
+    """
+
+    kind: ClassVar[str] = "machines"
+    complete: ClassVar[Complete] = "reported"
+    acts_as_one_process: ClassVar[bool] = True
+    uses_tunnel: ClassVar[bool] = True
+    saves_stages: ClassVar[bool] = True
 
 
 KINDS: dict[str, type[Via]] = {cls.kind: cls for cls in (Servers, Shared, AllReduce, Gossip)}

@@ -50,7 +50,6 @@ class LinkMesh(RankMesh):
         memory_bytes: The memory that the user has granted this rank, or None to measure it.
         on_ample_memory: Is called if the stages leave much memory unused.
         waits: The number of control operations in which this rank needed another rank's value.
-        has_tunnel: Whether the link to the coordinator lies in a stream, so that the lease cannot expire.
         waited_s: The time that this rank has waited for messages.
         machines: The number under which the links and the user know each rank. It is the rank until `keep`.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
@@ -69,7 +68,6 @@ class LinkMesh(RankMesh):
         self.links, self.spans_hosts, self.waits = links, True, 0
         self.memory_bytes: int | None = None
         self.on_ample_memory: Callable[[], object] = lambda: None
-        self.has_tunnel = False
         self.machines, self.waited_s = list(range(self.size)), 0.0
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
         self.find_grad: Callable[[], Callable[..., Sequence[torch.Tensor | None]] | None] = lambda: None

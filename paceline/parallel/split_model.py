@@ -186,7 +186,9 @@ class SplitModel:
             options = self._memory, job.codec == "int8", job.precision != "fp16", is_adaptive
             self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
             shared = self.shared = self.pipeline.shared
-            shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.is_pooled and job.precision != "fp16"
+            shared.gradients.may_wait = (
+                isinstance(mesh, LinkMesh) and job.backend.acts_as_one_process and job.precision != "fp16"
+            )
             self.pipeline.enable_balancing(self._update_regions)
         if self.pipeline is not None and self._memory is not None and is_adaptive:
             self.adaptive = AdaptiveModel(self.pipeline, self.optimizers, job, self._memory)

@@ -8,7 +8,7 @@ from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
 
 
-def test_an_injected_message_never_precedes_the_greeting() -> None:
+def test_a_link_knows_that_it_is_tunnelled_and_gets_the_frames_in_order() -> None:
     loop, received, has_all = transport.EventLoop(), [], threading.Event()
 
     def on_message(_link: object, message: str, _payload: object) -> None:
@@ -17,10 +17,10 @@ def test_an_injected_message_never_precedes_the_greeting() -> None:
             has_all.set()
 
     tunnel = Tunnel(loop, lambda _: None)
-    loop.attach(tunnel.socket, msgspec.msgpack.Decoder(str), on_message, lambda *_: None)
-    tunnel.inject("early")
+    link = loop.attach(tunnel.socket, msgspec.msgpack.Decoder(str), on_message, lambda *_: None)
+    assert link.is_tunnelled
     tunnel.deliver(msgspec.msgpack.encode(("hello", b"")))
-    tunnel.inject("late")
+    tunnel.deliver(msgspec.msgpack.encode(("late", b"")))
     thread = threading.Thread(target=loop.run, daemon=True)
     thread.start()
     has_all.wait(30)

@@ -54,6 +54,10 @@ class LoopServices(Protocol):
     def call_after(self, delay_s: float, call: Callable[..., object]) -> None: ...
 
 
+class TunnelSocket(socket.socket):
+    """The end of a `Tunnel`. Whoever carries its frames detects a lost peer, so its silence means nothing."""
+
+
 class Throttle:
     """A token bucket that limits sending to `bits_per_s`."""
 
@@ -77,7 +81,8 @@ class Link:
     An exception in a handler closes the link. After a failed send, the link delivers the frames that the peer has
     already sent, and then closes with the send error.
 
-    `peer` is free for the owner's use. `last_received` is a `time.monotonic` value.
+    `peer` is free for the owner's use. `last_received` is a `time.monotonic` value. A link that `is_tunnelled` needs
+    no heartbeats.
     """
 
     def __init__(
@@ -98,6 +103,7 @@ class Link:
         self.bytes_out = 0
         self.pending_bytes = 0
         self.last_received = time.monotonic()
+        self.is_tunnelled = isinstance(sock, TunnelSocket)
         self.closed = False
         self._loop = loop
         self._sock = sock

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Any
 
 import msgspec
 
 from paceline.comm.transport.event_loop import EventLoop
-from paceline.comm.transport.link import Link
+from paceline.comm.transport.link import Link, TunnelSocket
 
 _RAW = msgspec.msgpack.Decoder(msgspec.Raw)
 _FRAME = msgspec.msgpack.Decoder(tuple[msgspec.Raw, memoryview])
@@ -24,7 +23,8 @@ class Tunnel:
     """
 
     def __init__(self, loop: EventLoop, forward: Callable[[bytes], object]) -> None:
-        self.socket, inner = socket.socketpair()
+        outer, inner = socket.socketpair()
+        self.socket = TunnelSocket(fileno=outer.detach())
 
         def on_frame(_: Link, message: msgspec.Raw, payload: memoryview | None) -> None:
             forward(msgspec.msgpack.encode((message, payload or b"")))
@@ -33,22 +33,16 @@ class Tunnel:
             forward(b"")
 
         self._link = loop.attach(inner, _RAW, on_frame, on_closed, on_drained=self._close_if_ended)
-        self._has_begun = self._has_ended = False
+        self._has_ended = False
 
     def deliver(self, frame: bytes) -> None:
         """Pass on what the other end has forwarded."""
         if frame:
             message, payload = _FRAME.decode(frame)
-            self._has_begun = True
             self._link.send(message, [payload])
         else:
             self._has_ended = True
             self._close_if_ended(self._link)
-
-    def inject(self, message: Any) -> None:
-        """Pass on a message as if the other end had sent it. One that would precede its greeting is dropped."""
-        if self._has_begun and not self._has_ended:
-            self._link.send(message)
 
     def _close_if_ended(self, link: Link) -> None:
         if self._has_ended and not link.pending_bytes:

@@ -285,6 +285,11 @@ class ServerLinks:
         return self.error is None and self._thread.is_alive() and 0 < len(self._links) <= self._greeted
 
     @property
+    def is_tunnelled(self) -> bool:
+        """Whether the machines' links carry the link to the coordinator. They then decide when either end is lost."""
+        return bool(self._links) and self._links[0].is_tunnelled
+
+    @property
     def can_write(self) -> bool:
         """Whether the link to server 0 is open, even if the run has ended."""
         if self.reconnector is not None and self.protocol.timed_out:
@@ -384,7 +389,7 @@ class ServerLinks:
         """Send a heartbeat and check the coordinator's. After a suspend, the coordinator gets one more period."""
         now_s = time.monotonic()
         awake, self._heartbeat_s = now_s - self._heartbeat_s < self.lease_s / 2, now_s
-        if not self._links or self._greeted < len(self._links):
+        if not self._links or self._greeted < len(self._links) or self.is_tunnelled:
             return
         self._links[0].send(m.Heartbeat())
         silent_s = now_s - self._coordinator_liveness.seen_s(max(link.last_received for link in self._by_server[0]))

@@ -126,7 +126,7 @@ class DistributedTrainer(TrainerFiles):
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self))
         self._deferred = DeferredMetrics(self, self._lockstep)
-        self._has_library_loss = self.worker.job.is_pooled and has_library_loss(self)
+        self._has_library_loss = self.worker.job.backend.acts_as_one_process and has_library_loss(self)
         if self.worker.job.parallel.pipeline > 1 and not self._lockstep.is_prepared:
             fused_head.call_head(self.model)
         if getattr(self.args, "sync_ref_model", False) and any(self.worker.job.saves):
@@ -236,7 +236,9 @@ class DistributedTrainer(TrainerFiles):
         inherited, name = super().floating_point_ops, getattr(self.model, "main_input_name", "input_ids")
         main = inputs.get(name) if isinstance(inputs, Mapping) else None
         is_trainers = getattr(inherited, "__func__", None) is transformers.Trainer.floating_point_ops
-        if not (is_trainers and self.worker.job.is_pooled and isinstance(main, Tensor) and main.numel()):
+        if not (
+            is_trainers and self.worker.job.backend.acts_as_one_process and isinstance(main, Tensor) and main.numel()
+        ):
             return inherited(inputs)
         # Trainer counts the model's parameters in each call, and every machine would do that for all passes.
         if self._ops_per_element is None:

@@ -46,7 +46,9 @@ class DeferredMetrics:
 
     def __init__(self, trainer: Any, lockstep: Lockstep) -> None:
         self._trainer, self._lockstep = trainer, lockstep
-        self._counts = _counts_of(trainer) if lockstep.world > 1 or lockstep.worker.job.is_pooled else None
+        self._counts = (
+            _counts_of(trainer) if lockstep.world > 1 or lockstep.worker.job.backend.acts_as_one_process else None
+        )
         self._held: dict[str, list[dict[str, list[float]]]] = {"train": [], "eval": []}
         """The value and the weight of each metric, for each batch. A filler has none."""
 

@@ -107,7 +107,7 @@ class PacelineStrategy(Strategy):
 
     def setup(self, trainer: Any) -> None:
         layer_sync = trainer._accelerator_connector._layer_sync
-        if layer_sync is not None and trainer.state.fn == "fit" and not self.worker.job.is_pooled:
+        if layer_sync is not None and trainer.state.fn == "fit" and not self.worker.job.backend.acts_as_one_process:
             norms = batch_norm.all_layers(self.model)
             if not all(isinstance(each, torch.nn.SyncBatchNorm) for each in norms):  # as after an earlier fit
                 layer_sync.apply(self.model)

@@ -12,8 +12,8 @@ from paceline.policies import core
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo, broadcast, send_each
-from paceline.protocol.backends.allreduce_group import GroupState, model_lost_error
-from paceline.protocol.backends.base import Completed, CoordinatorBackend, RoundEvent
+from paceline.protocol.backends.allreduce_group import GroupState
+from paceline.protocol.backends.base import Completed, CoordinatorBackend, RoundEvent, model_lost_error
 
 
 @dataclass(slots=True)

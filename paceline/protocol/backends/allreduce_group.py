@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from paceline.errors import OptimizerError, WorkerLost
+from paceline.errors import OptimizerError
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
+from paceline.protocol.backends.base import model_lost_error
 
 
 @dataclass(slots=True)
@@ -137,14 +138,6 @@ class GroupState:
         self.optimizer_index, self.first = None, -1
         self.filling.clear()
         self.announced.clear()
-
-
-def model_lost_error() -> WorkerLost:
-    return WorkerLost(
-        "the last worker that held the model was lost, and no server keeps a copy",
-        'resume the run or start it again; via = "servers" survives this with a torch.optim optimizer, with '
-        "local steps, or with optimizer.rebuild_on_servers = True",
-    )
 
 
 def optimizer_order_error(stepped: Mapping[int, int]) -> OptimizerError:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from paceline.errors import WorkerLost
 from paceline.policies import core
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
@@ -22,6 +23,14 @@ class Completed:
 
 
 RoundEvent = Completed | core.Paused | core.Resumed
+
+
+def model_lost_error() -> WorkerLost:
+    return WorkerLost(
+        "the last worker that held the model was lost, and no server keeps a copy",
+        'resume the run or start it again; via = "servers" survives this with a torch.optim optimizer, with '
+        "local steps, or with optimizer.rebuild_on_servers = True",
+    )
 
 
 class CoordinatorBackend:

@@ -55,12 +55,12 @@ class Coordinator:
             return "ok"
         return "full" if run.connected >= set(range(run.admission.launched, run.admission.slots)) else "taken"
 
-    def connect(self, member: Member, incarnation: int, now_s: float) -> list[Action]:
+    def connect(self, member: Member, incarnation: int, now_s: float, has_lease: bool = True) -> list[Action]:
         """Handle a process's `Hello`. A newer incarnation replaces an older one."""
         out: list[Action] = []
         if member[0] == "worker":
             self.departures.timed_out.pop(member[1], None)
-        for action in leases.step(self.run.membership, leases.Arrive(member, incarnation, now_s)):
+        for action in leases.step(self.run.membership, leases.Arrive(member, incarnation, now_s, has_lease)):
             match action:
                 case leases.Departed():
                     out += self.departures.on_replaced(action, incarnation, now_s)

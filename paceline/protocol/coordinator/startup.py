@@ -20,6 +20,7 @@ from paceline.protocol.autotune.tuner import Autotuner
 from paceline.protocol.backends.allreduce import AllReduceBackend
 from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
+from paceline.protocol.backends.machines import MachinesBackend
 from paceline.protocol.backends.servers import ServerBackend, SharedMemoryBackend
 from paceline.protocol.coordinator.backend_choice import BackendChoice
 from paceline.protocol.coordinator.state import UNPREPARED, RunState
@@ -108,7 +109,7 @@ class Startup:
             return []
         first = run.registered[min(run.registered)]
         self._reference = {min(run.registered): first}
-        complete: Complete = "summed" if first.address and run.complete == "staged" else run.complete
+        complete = _completion(run.complete, first)
         layout = None if complete in AMONG_WORKERS else lay_out(first.spec, run.servers, run.piece_bytes)
         requests = self._request_archive(first, has_shards=layout is not None)
         if run.initial.writer is not None:
@@ -293,9 +294,18 @@ class Startup:
         return out + run.training.end_turn()
 
 
+def _completion(declared: Complete, first: m.Register) -> Complete:
+    """Return the backend that the workers have settled on. It depends on their optimizers and devices too."""
+    if first.reports_steps:
+        return "reported"
+    return "summed" if first.address and declared == "staged" else declared
+
+
 def _create_backend(
     complete: Complete, layout: Layout | None, optimizer_count: int, remember: bool
 ) -> CoordinatorBackend:
+    if complete == "reported":
+        return MachinesBackend()
     if layout is None:
         return GossipBackend() if complete == "mixed" else AllReduceBackend()
     shards_per_optimizer = [
@@ -318,7 +328,7 @@ def check_same_model_and_data(registered: Mapping[int, m.Register], rank: int, m
             f"worker {rank}'s model differs from worker {first}'s: {mismatch}",
             "build the same model and optimizer on every worker",
         )
-    if (registered[first].address == m.RELAYED) != (message.address == m.RELAYED):
+    if len({each.reports_steps or each.address == m.RELAYED for each in (registered[first], message)}) > 1:
         what = f"only one of workers {first} and {rank} lets the servers run its optimizer"
         raise ModelError(what, "give rebuild_on_servers the same value on every worker")
     if bool(registered[first].address) != bool(message.address):

@@ -30,11 +30,15 @@ def is_rejoin(incarnation: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Arrive:
-    """A process has connected. A restarted process has a higher incarnation."""
+    """A process has connected. A restarted process has a higher incarnation.
+
+    A worker of joined machines has no lease. The machines' own links tell when it is lost, and it then departs.
+    """
 
     member: Member
     incarnation: int
     now_s: float
+    has_lease: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,7 @@ class Membership:
     seen_s: dict[Member, float] = field(default_factory=dict)
     incarnations: dict[Member, int] = field(default_factory=dict)
     ticked_s: float | None = None
+    without_lease: set[Member] = field(default_factory=set)
 
 
 def step(state: Membership, event: Event) -> list[Action]:
@@ -108,7 +113,7 @@ def step(state: Membership, event: Event) -> list[Action]:
     suspended or busy, and has not yet read the members' heartbeats.
     """
     match event:
-        case Arrive(member, incarnation, now_s):
+        case Arrive(member, incarnation, now_s, has_lease):
             known = state.incarnations.get(member, -1)
             if incarnation <= known:
                 return [Refused(member, incarnation, f"{name(member)} is already known as incarnation {known}")]
@@ -117,6 +122,7 @@ def step(state: Membership, event: Event) -> list[Action]:
                 actions.append(Departed(member, known, f"replaced by incarnation {incarnation}"))
             state.incarnations[member] = incarnation
             state.seen_s[member] = now_s
+            state.without_lease = state.without_lease - {member} if has_lease else state.without_lease | {member}
             return [*actions, Admitted(member, incarnation)]
         case Seen(member, now_s):
             if member in state.seen_s:
@@ -131,7 +137,7 @@ def step(state: Membership, event: Event) -> list[Action]:
                 state.seen_s = dict.fromkeys(state.seen_s, now_s)
             limit_s = {lone: max(state.lease_s, patience_s)}
             silent = [m for m, seen_s in state.seen_s.items() if now_s - seen_s > limit_s.get(m, state.lease_s)]
-            return [_expire(state, member, now_s) for member in sorted(silent)]
+            return [_expire(state, member, now_s) for member in sorted(silent) if member not in state.without_lease]
     return []
 
 

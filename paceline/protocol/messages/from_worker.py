@@ -68,6 +68,8 @@ class Register(Message, frozen=True, tag="Register"):
     setup: Setup | None = None
     devices: Devices | None = None
     """None if the whole model is on the CPU."""
+    reports_steps: bool = False
+    """Whether this is the run's only worker, whose machines step the optimizers themselves."""
 
 
 class ArchiveWritten(Message, frozen=True, tag="ArchiveWritten"):

@@ -71,7 +71,7 @@ def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> J
     try:
         group.gather()
         group.mesh.memory_bytes = options.memory_bytes
-        slot = _lead(group, invited, job.is_pooled) if group.mesh.is_leader else _follow(group, run.token)
+        slot = _lead(group, invited, job.backend.uses_tunnel) if group.mesh.is_leader else _follow(group, run.token)
     except BaseException as error:
         is_known = isinstance(error, PacelineError)
         group.failure.report(error if is_known else RestartRequired(f"a machine has left: {error!r}"))  # type: ignore[arg-type]
@@ -85,8 +85,8 @@ def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> J
     return JoinedRank(slot, group)
 
 
-def _lead(group: MachineGroup, invited: str, is_only_worker: bool) -> Slot:
-    slot = acquire_slot(invited, link=group.open_tunnel() if is_only_worker else None, leads_machines=True)
+def _lead(group: MachineGroup, invited: str, uses_tunnel: bool) -> Slot:
+    slot = acquire_slot(invited, link=group.open_tunnel() if uses_tunnel else None, leads_machines=True)
     assert slot.link is not None
     lease_s = slot.spec.to_job().lease_s
     with slot.released_on_error(), holding_slot(slot.link, m.Heartbeat(), lease_s / 4):

@@ -113,7 +113,7 @@ class Session:
         self._client.session = spec.session
         self._client.restarts_with_run = is_guest and job.restarts_servers
         self._client.accepts_other_hosts = job.place(0)[0] in transport.WILDCARD_HOSTS
-        if is_guest and job.reconnect_s and job.when_lost != "stop" and not job.is_pooled:  # Machines do it for all.
+        if is_guest and job.reconnect_s and job.when_lost != "stop" and not job.backend.uses_tunnel:
             self._client.reconnector = Reconnector(job, interrupts)
         if spec.host:
             self._client.interface = TrafficCounter()

@@ -126,8 +126,8 @@ class CoordinatorDriver:
     def interrupt(self) -> None:
         self._execute(self._coordinator.interrupt())
 
-    def arrive(self, member: Member, incarnation: int, now_s: float) -> None:
-        self._execute(self._coordinator.connect(member, incarnation, now_s))
+    def arrive(self, member: Member, incarnation: int, now_s: float, has_lease: bool = True) -> None:
+        self._execute(self._coordinator.connect(member, incarnation, now_s, has_lease))
 
     def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> None:
         self._execute(self._coordinator.receive(member, incarnation, message, now_s))

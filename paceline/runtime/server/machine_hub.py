@@ -221,7 +221,7 @@ class MachineHub:
             taken = {roster.local_rank for roster in neighbours if roster is not None}
             machine.roster = m.Roster(key, rank, hosts, addresses, min(set(range(len(taken) + 1)) - taken))
         self._send_rosters(group)
-        if self._job.is_pooled and group[0].hello.rank < 0:
+        if self._job.backend.uses_tunnel and group[0].hello.rank < 0:
             self._notice(f"all {len(group)} machines have joined")
             group[0].tunnel = Tunnel(self._loop, functools.partial(group[0].post, m.TUNNEL))
             self._accept(group[0].tunnel.socket)
@@ -287,8 +287,6 @@ class MachineHub:
             if machine.roster is not None:
                 machine.stream.acknowledge()
                 machine.flush()
-            if machine.tunnel is not None:  # The hub decides when this worker is lost, so its lease must not expire.
-                machine.tunnel.inject(m.Heartbeat())
             if machine.link is None and now_s - machine.since_s > job.reconnect_s and not machine.has_left:
                 self._dissolve(machine.group, f"machine {machine.rank} did not return within {job.reconnect_s:g} s")
             elif machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:

@@ -319,7 +319,7 @@ class Server:
             self._writers.discard(old)
         self._links[member] = link
         if self._coordinator is not None:
-            self._coordinator.arrive(member, hello.incarnation, time.monotonic())
+            self._coordinator.arrive(member, hello.incarnation, time.monotonic(), has_lease=not link.is_tunnelled)
         link.send(self._hello())
 
     def _add_lane(self, link: Link, hello: m.Hello, member: Member) -> None:
@@ -433,7 +433,8 @@ class Server:
     def _heartbeat(self) -> None:
         """Send heartbeats, even during long computations: from server 0 to everyone, and from other servers to it."""
         for link in self._links.values() if self._primary is None else [self._primary]:
-            link.send(m.Heartbeat())
+            if not link.is_tunnelled:
+                link.send(m.Heartbeat())
             link.push_on()
 
     def _tick(self) -> None:

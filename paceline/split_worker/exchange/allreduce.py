@@ -150,7 +150,7 @@ class SplitAllReduce(ShardedOperations):
     def snapshot(self) -> tuple[ModelWriter, float]:
         assert self._local.group is not None
         self._find_edits()
-        return self._snapshot(self._local.group.rank, self._local.group.size), self._edits.digest()
+        return self._files.snapshot(self._local.group.rank, self._local.group.size), self._edits.digest()
 
     # All ranks --------------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,10 @@ from pathlib import Path
 from torch import Tensor
 
 from paceline.errors import SaveError
+from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
+from paceline.exchange.common.frozen_archive import FrozenArchive
+from paceline.job import Job
 from paceline.model import scratch
 from paceline.model.layout import Chunk, Slice, lay_out
 from paceline.model.serialization import tensor_writer
@@ -55,6 +58,32 @@ class FrozenWeights:
         tensors = self._whole.empty(self._names)
         self._whole.read_into(tensors)
         return tensors
+
+
+class ShardedFiles:
+    """The checkpoints of a worker whose ranks step their own shards. All ranks construct it."""
+
+    def __init__(self, job: Job, client: Client, whole: WholeModel, commands: Commands) -> None:
+        self._client, self._whole = client, whole
+        self._frozen = FrozenWeights(whole, commands, is_archived=any(job.saves))
+        self.archive = FrozenArchive(client, self._frozen)
+
+    def restore(self, saved: SavedModel) -> None:
+        saved.download = self.archive.download
+        self._whole.refresh()
+        restore(self._whole, saved, self._still_archived())
+        restore_snapshots(self._whole, saved)
+
+    def _still_archived(self) -> set[str]:
+        archived = self._client.folder.archived
+        return {name for name, digest in self._frozen.digests(archived).items() if digest == archived[name]}
+
+    def snapshot(self, member: int = 0, members: int = 1) -> ModelWriter:
+        """Copy one member's share of the tensors. Dealing them out by size keeps the shares even."""
+        self._whole.refresh()
+        specs, archived = self._whole.specs, self._still_archived()
+        names = sorted(specs, key=lambda name: -specs[name].numel)[member::members]
+        return snapshot(self._whole, [name for name in names if name not in archived])
 
 
 def snapshot(whole: WholeModel, names: Collection[str]) -> ModelWriter:

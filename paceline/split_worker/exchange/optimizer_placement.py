@@ -48,7 +48,7 @@ def local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
 
 def _needs_servers(job: Job, split: SplitModel) -> bool:
     """Return whether a job with `via = "servers"` keeps the model there, whatever its optimizers are."""
-    if job.is_pooled:  # A codec compresses its activations, and a policy has no other worker to consider.
+    if job.backend.complete == "reported":  # A codec compresses activations, and a policy has no other worker.
         return False
     is_only_backup = job.on_failure == "restart" and not any(job.saves)
     return bool(job.max_workers > 1 or is_only_backup or need_for_servers(job, split.model))

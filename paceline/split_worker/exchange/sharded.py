@@ -12,7 +12,6 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.comm import transport
 from paceline.exchange.allreduce.operations import TensorOperations, Update
 from paceline.exchange.client.connection import Client
-from paceline.exchange.common.frozen_archive import FrozenArchive
 from paceline.exchange.interfaces import Contribution
 from paceline.job import Job
 from paceline.model.replica.cpu import Replica
@@ -30,29 +29,15 @@ class ShardedOperations(TensorOperations):
         super().__init__()
         self.spec, self.optimizers = whole.spec, whole.shards.optimizers
         self._client, self._whole = client, whole
-        self._frozen = checkpoints.FrozenWeights(whole, commands, is_archived=any(job.saves))
-        self.archive = FrozenArchive(client, self._frozen)
+        self._files = checkpoints.ShardedFiles(job, client, whole, commands)
+        self.archive = self._files.archive
 
     @property
     def replica(self) -> Replica:
         return self._whole.shards.replica
 
     def restore(self, saved: SavedModel) -> None:
-        saved.download = self.archive.download
-        self._whole.refresh()
-        checkpoints.restore(self._whole, saved, self._still_archived())
-        checkpoints.restore_snapshots(self._whole, saved)
-
-    def _still_archived(self) -> set[str]:
-        archived = self._client.folder.archived
-        return {name for name, digest in self._frozen.digests(archived).items() if digest == archived[name]}
-
-    def _snapshot(self, member: int, members: int) -> ModelWriter:
-        """Copy one member's share of the tensors. Dealing them out by size keeps the shares even."""
-        self._whole.refresh()
-        specs, archived = self._whole.specs, self._still_archived()
-        names = sorted(specs, key=lambda name: -specs[name].numel)[member::members]
-        return checkpoints.snapshot(self._whole, [name for name in names if name not in archived])
+        self._files.restore(saved)
 
 
 class SingleWorkerOperations(ShardedOperations):
@@ -77,4 +62,4 @@ class SingleWorkerOperations(ShardedOperations):
         return self._step_all(optimizer_index, *update.limits)[0] if update.weight else None
 
     def snapshot(self) -> tuple[ModelWriter, float]:
-        return self._snapshot(0, 1), 0.0
+        return self._files.snapshot(), 0.0

@@ -32,9 +32,9 @@ from paceline.split_worker.exchange.allreduce import SplitAllReduce
 from paceline.split_worker.exchange.checkpoints import WeightsFile
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.local_sgd import ShardStepper
+from paceline.split_worker.exchange.machines import MachinesExchange
 from paceline.split_worker.exchange.mirror import Mirror
 from paceline.split_worker.exchange.optimizer_placement import local_optimizers, shard_problem, steps_on_servers
-from paceline.split_worker.exchange.pooled import PooledExchange
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.state_view import StateView
@@ -97,8 +97,8 @@ class SplitExchange(Exchange):
             self._mirror = Mirror(whole, commands)
             self._stepper = ShardStepper(self._mirror)
             self._inner = create_exchange(*context, self._stepper)
-        elif job.is_pooled:
-            self._inner = PooledExchange(*context, whole, commands)
+        elif job.backend.complete == "reported":
+            self._inner = MachinesExchange(*context, whole, commands)
         elif job.max_workers == 1:
             self._inner = AllReduceExchange(
                 self._client, self._meter, SingleWorkerOperations(*context, whole, commands)
@@ -360,9 +360,9 @@ class SplitExchange(Exchange):
         return self._lead("checkpoint", self._inner.snapshot) or (None, 0.0)
 
     def save_stages(self, number: int) -> m.CheckpointSaved | None:
-        if not isinstance(self._inner, PooledExchange):
+        if not self._job.backend.saves_stages:
             return None
-        return self._lead("checkpoint", lambda: self._inner.save_stages(number), m.CheckpointSaved)
+        return self._lead("checkpoint", lambda: self._inner.save_stages(number), m.CheckpointSaved | None)
 
     def stateful(self) -> dict[str, Any]:
         return {name: self._led_state(name) for name in self._read_status()[2]}

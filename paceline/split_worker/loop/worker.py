@@ -118,7 +118,7 @@ class SplitWorker(Worker):
         if not per_rank and any(each != values[0] and repr(each) != repr(values[0]) for each in values):  # NaN != NaN
             what = f"the fsdp ranks of worker {self.rank} gave different values to {place}"
             raise ScriptError(what, "pass per_rank=True to get a value for each worker.data_rank")
-        if self.job.is_pooled:  # There is no other worker, so the coordinator's answer is known.
+        if self.job.backend.acts_as_one_process:
             return {self.rank: values if per_rank else values[0]}
         sent = values if per_rank else value
         gather = functools.partial(all_gather, self._context.client, name, sent, timeout_s, is_of_step)

@@ -96,7 +96,6 @@ class MachineGroup(GroupLifetime):
         self._heard: PacelineError | None = None
         """An error that came from another process, and need not be passed on."""
         links.on_message, links.on_server, links.on_lost = self._on_message, self._on_server, self.failure.report
-        links.on_tick = self._on_tick
         links.loop.call_every(SIGNAL_POLL_S, self._leave_if_offline)
         self.failure.subscribe(self._spread)
         links.start()
@@ -151,7 +150,6 @@ class MachineGroup(GroupLifetime):
             self._tunnel = Tunnel(self.links.loop, functools.partial(self.links.post, m.SERVER, m.TUNNEL))
 
         self.links.loop.call(create)
-        self.mesh.has_tunnel = True
         self.links.loop.call_soon(lambda: None)  # The loop must start watching the new socket.
         assert self._tunnel is not None
         return self._tunnel.socket
@@ -259,10 +257,6 @@ class MachineGroup(GroupLifetime):
             self._fail(message.error, message.what, message.fix)
         self.has_finished |= isinstance(message, m.Shutdown)
         self._is_idle |= isinstance(message, m.StandBy)
-
-    def _on_tick(self) -> None:
-        if self._tunnel is not None:  # The links decide when server 0 is lost, so the worker's client must not.
-            self._tunnel.inject(m.Heartbeat())
 
     def _leave_if_offline(self) -> None:
         """After a signal, stop waiting for server 0, without which no checkpoint can be saved."""

@@ -47,7 +47,6 @@ class MachineLinks:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
         on_server: Receives server 0's `Roster`, `StandBy`, `Abort` and `Shutdown`.
         on_lost: Receives the error if server 0 stays unreachable.
-        on_tick: Is called at every heartbeat.
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
     """
 
@@ -55,7 +54,6 @@ class MachineLinks:
         self.on_message: Callable[[int, str, bytes], object] = lambda *_: None
         self.on_server: Callable[[m.Message], object] = lambda _: None
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
-        self.on_tick: Callable[[], object] = lambda: None
         self.is_offline = False
         self.loop = transport.EventLoop()
         self.roster: m.Roster | None = None
@@ -169,7 +167,6 @@ class MachineLinks:
                 link.close(TimeoutError(f"it was silent for {now_s - link.last_received:.1f} s"))
         for peer in self.streams:
             self.acknowledge(peer)
-        self.on_tick()
 
     # The connection to server 0 ---------------------------------------------------------------------------------------
 

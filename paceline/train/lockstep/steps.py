@@ -239,7 +239,7 @@ class Lockstep(Peers):
         previous, self._ungathered_weight = self._ungathered_weight, None
         is_real = self.batch.examples > 0
         # Nothing is averaged with the one worker of several machines, and another of them may still compute the count.
-        needs_count = not self.worker.job.is_pooled
+        needs_count = not self.worker.job.backend.acts_as_one_process
         count = self._stated if self._stated is not None or not needs_count else count_targets(loss)
         self._stated = None
         if count is None and window_tokens is not None:

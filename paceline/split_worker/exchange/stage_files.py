@@ -1,20 +1,16 @@
-"""The exchange of a run's only worker when it consists of joined machines: each saves and loads its own stage."""
+"""The checkpoints of `machines`: each machine saves and loads its own stage."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import torch
 
 from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.events.time_breakdown import Meter
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
-from paceline.exchange.allreduce.operations import Update
-from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
 from paceline.job import Job
@@ -27,80 +23,21 @@ from paceline.protocol import messages as m
 from paceline.protocol.manifest import STAGE_PREFIX, stage_file
 from paceline.split_worker.exchange import checkpoints
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.whole_model import WholeModel
 
-MAX_UNANSWERED = 256
-"""A leader that has lost its server pauses after this many steps."""
 
-
-class PooledExchange(AllReduceExchange):
-    """Adds stage files to the protocol of a single worker, and spares a joined leader the wait for each release.
-
-    The coordinator has no other worker to consider, so its answer to a step is known. The leader waits only where it
-    may carry news at a fixed step: a checkpoint, or the stop that the script has asked for.
-    """
-
-    def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
-        self._stages = PooledOperations(job, client, meter, whole, commands)
-        super().__init__(client, meter, self._stages)
-        self._job, self._unanswered, self._updates = job, 0, 0
-        self._has_captured = self._is_stopped = False
-        assert isinstance(commands.mesh, LinkMesh)
-        # A leader that can time out must wait, because the coordinator would assign its unanswered batches again.
-        self._runs_ahead = client.protocol.is_remote = commands.mesh.has_tunnel
-
-    def _wait_for_release(self, optimizer_index: int, update: Update, step: int) -> Any:
-        client, (every_updates, _, is_replicated) = self._client, self._job.saves
-        self._unanswered, self._updates = self._unanswered + 1, self._updates + (update.weight > 0)
-        is_saved = self._has_captured or is_replicated or (every_updates and self._updates % every_updates == 0)
-        must_wait = is_saved or client.protocol.has_asked_to_stop or not update.weight or not self._runs_ahead
-        self._has_captured = False
-        while not self._is_stopped:
-            waits = must_wait or self._unanswered > MAX_UNANSWERED
-            if (
-                answer := super()._wait_for_release(optimizer_index, update, step) if waits else client.poll(m.Release)
-            ) is None:
-                break
-            if self._unanswered == 1 or not isinstance(answer, m.Release):
-                self._unanswered = 0
-                return answer
-            self._on_admitted(answer)
-        version = self._progress.versions[optimizer_index] + (update.weight > 0)
-        return m.Release(step, version, stop=self._is_stopped, optimizer_index=optimizer_index)
-
-    def _on_admitted(self, release: m.Release) -> None:
-        """Any wait passes the late answers to earlier steps here, too."""
-        if release.step < 0:
-            self._unanswered = 0
-            super()._on_admitted(release)
-        else:
-            self._unanswered, self._is_stopped = self._unanswered - 1, self._is_stopped or release.stop
-
-    def save_stages(self, number: int) -> m.CheckpointSaved:
-        self._has_captured = True
-        return self._stages.save(number)
-
-    def resume_from(self, model: Sequence[Path]) -> None:
-        if any(path.name.startswith(STAGE_PREFIX) for path in model):
-            self._stages.resumed = checkpoint_folder.load(model[0].parent)
-            model = [path for path in model if path.name == ARCHIVE]
-        super().resume_from(model)
-
-
-class PooledOperations(SingleWorkerOperations):
+class StageFiles(checkpoints.ShardedFiles):
     """A checkpoint that has no stage files is restored through the leader, like that of any split worker."""
 
-    def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
-        super().__init__(job, client, meter, whole, commands)
+    def __init__(self, job: Job, client: Client, whole: WholeModel, commands: Commands) -> None:
+        super().__init__(job, client, whole, commands)
         assert isinstance(commands.mesh, LinkMesh)
         assert whole.shards.split.pipeline is not None
         self._mesh, self._pipeline = commands.mesh, whole.shards.split.pipeline
         self._adaptive = whole.shards.split.adaptive
-        self.resumed: checkpoint_folder.Checkpoint | None = None
+        self._resumed: checkpoint_folder.Checkpoint | None = None
         """The resumed checkpoint, if it has stage files."""
         self._own_files: SavedModel | None = None
-        self._step_all = commands.register_one_way("step", whole.shards.step)
         self._save_all = commands.register("save stages", self._on_save)
         self._open_all = commands.register("open stages", self._on_open)
         self._load_all = commands.register("load stages", self._on_load)
@@ -116,11 +53,18 @@ class PooledOperations(SingleWorkerOperations):
             return m.CheckpointSaved(number, problem=error.what)
         return m.CheckpointSaved(number, msgspec.convert(parts, tuple[m.CheckpointFile, ...]))
 
+    def open(self, model: Sequence[Path]) -> SavedModel:
+        """Take the model files of the resumed checkpoint. Return what the leader reads of them, for `restore`."""
+        if any(path.name.startswith(STAGE_PREFIX) for path in model):
+            self._resumed = checkpoint_folder.load(model[0].parent)
+            model = [path for path in model if path.name == ARCHIVE]
+        return SavedModel(model)
+
     def restore(self, saved: SavedModel) -> None:
-        if self.resumed is None:
+        if self._resumed is None:
             super().restore(saved)
             return
-        stored = self._open_all(self.resumed.manifest.number, self.resumed.stages)
+        stored = self._open_all(self._resumed.manifest.number, self._resumed.stages)
         self._load_all(stored)
         saved.download = self.archive.download
         loaded = {name for names, *_ in stored for name in names}
