@@ -23,17 +23,25 @@ def atomic_write(path: Path, synced: bool = True, writer: str = "") -> Iterator[
     are created. Processes that may write `path` at once must each name another `writer`. Raises SaveError."""
     temporary = path.with_name(f"{path.name}.{writer or 'part'}")
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        yield temporary
-        if synced:
-            sync(temporary)
-        temporary.replace(path)
-    except OSError as error:
-        fix = "free disk space, or set `runs` to a writable folder"
-        raise SaveError(f"cannot write {path}: {error.strerror or error}", fix) from error
+        with write_errors(path):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            yield temporary
+            if synced:
+                sync(temporary)
+            temporary.replace(path)
     finally:
         with contextlib.suppress(OSError):
             temporary.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def write_errors(path: Path) -> Iterator[None]:
+    """Turn an OSError of the block into a SaveError that names `path`."""
+    try:
+        yield
+    except OSError as error:
+        fix = "free disk space, or set `runs` to a writable folder"
+        raise SaveError(f"cannot write {path}: {error.strerror or error}", fix) from error
 
 
 def link(source: Path, path: Path) -> None:

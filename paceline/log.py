@@ -41,6 +41,10 @@ class TransferProgress:
         self._what, self._total_bytes, self._done_bytes = what, total_bytes, 0
         self._began_s = self._shown_s = time.monotonic()
 
+    def reach(self, position: int, is_shown: bool = True) -> None:
+        """Count the bytes up to `position`."""
+        self.advance(position - self._done_bytes, is_shown)
+
     def advance(self, nbytes: int, is_shown: bool = True) -> None:
         """Count more bytes."""
         self._done_bytes, now_s = self._done_bytes + nbytes, time.monotonic()

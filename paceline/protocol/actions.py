@@ -32,7 +32,7 @@ class LogEvent:
 
 @dataclass(frozen=True, slots=True)
 class CommitCheckpoint:
-    """Write the manifest of a checkpoint whose files are complete, then call `Coordinator.checkpoint_committed`."""
+    """Write the manifest of a checkpoint whose files are complete, and report `ManifestWritten`."""
 
     manifest: Manifest
     needs_fsync: bool
@@ -40,10 +40,40 @@ class CommitCheckpoint:
 
 @dataclass(frozen=True, slots=True)
 class DiscardCheckpoint:
-    """Delete the files of a checkpoint that failed, and show the `warning`, if any."""
+    """Delete the files of a checkpoint that has failed or is superseded, and show the `warning`, if any."""
 
     number: int
     warning: str
+
+
+@dataclass(frozen=True, slots=True)
+class CompleteCheckpoint:
+    """Verify and commit a pending checkpoint whose stage files have arrived, and report `CheckpointCompleted`."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetAsideCheckpoint:
+    """Move a pending checkpoint out of a resume's way, because it needs a disk that is gone."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class RequestStage:
+    """Send `request` to the machine of this rank. If it asks for a file, report `StageReceived` in the end."""
+
+    rank: int
+    request: m.CopyStage
+
+
+@dataclass(frozen=True, slots=True)
+class OfferCheckpoint:
+    """Answer a mirror's request with checkpoint `number`, or with none if that is -1."""
+
+    mirror: int
+    number: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +93,10 @@ class EndRun:
     fix: str = ""
 
 
-Action = SendTo | LogEvent | CommitCheckpoint | DiscardCheckpoint | SetTimer | EndRun
+FolderAction = CommitCheckpoint | CompleteCheckpoint | DiscardCheckpoint | SetAsideCheckpoint
+"""The driver performs these one at a time, in their order."""
+
+Action = SendTo | LogEvent | FolderAction | RequestStage | OfferCheckpoint | SetTimer | EndRun
 
 
 def send_each(messages: Mapping[int, m.Message]) -> list[Action]:

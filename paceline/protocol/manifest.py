@@ -72,6 +72,12 @@ class Manifest(Struct, frozen=True):
     training_stage: int = 0
     """The number of earlier training stages. The file omits 0, so that older releases can read it."""
 
+    @property
+    def stages(self) -> dict[int, m.CheckpointFile]:
+        """The files that the machines of a pooled worker have saved, by rank."""
+        parts = [part for part in self.parts if part.file.startswith(STAGE_PREFIX)]
+        return {int(part.file.removeprefix(STAGE_PREFIX).partition(".")[0]): part for part in parts}
+
     def check_resumable(self) -> None:
         """Raise JobError if a script would have to skip earlier training stages to reach this checkpoint."""
         if self.training_stage:

@@ -15,6 +15,8 @@ import torch
 from paceline.artifacts import folder_lock
 from paceline.artifacts.checkpoints import checkpoint_folder, integrity
 from paceline.artifacts.checkpoints.checkpoint_folder import MANIFEST
+from paceline.artifacts.checkpoints.owner import FolderOwner
+from paceline.artifacts.checkpoints.transfer import Downloader
 from paceline.artifacts.run import Run, make_folder, make_or_reopen
 from paceline.errors import FrameError, JobError, SaveError
 from paceline.exchange.client import join_handshake
@@ -25,7 +27,6 @@ from paceline.model.serialization import state_dicts
 from paceline.protocol import messages as m
 from paceline.protocol.coordinator import message_validation
 from paceline.runtime.launch.threads import launch_threads
-from paceline.runtime.server.uploaded_files import UploadWriter
 from tests.artifacts.test_checkpoints import write_cut
 
 
@@ -108,7 +109,7 @@ def test_both_sides_reject_foreign_file_names(run: Path, name: str) -> None:
     with pytest.raises(FrameError):
         message_validation.check(m.CheckpointSaved(1, parts), (0,))
     with pytest.raises(FrameError):
-        UploadWriter(run, print).receive((0, 0), m.WriteFile(f"cuts/2/{name}", 0, 1), memoryview(b"x"), print)
+        FolderOwner(run, 2, print).receive((0, 0), m.WriteFile(f"cuts/2/{name}", 0, 1), memoryview(b"x"), print)
     manifest = msgspec.structs.replace(checkpoint.manifest, parts=parts)
     (checkpoint.folder / MANIFEST).write_bytes(integrity.encode_manifest(manifest))
     with pytest.raises(SaveError, match="not the name of a checkpoint file"):
@@ -119,10 +120,9 @@ def test_a_download_is_verified(run: Path, tmp_path: Path, monkeypatch) -> None:
     checkpoint = checkpoint_folder.resumable(run)
     (checkpoint.folder / "worker-0.safetensors").write_bytes(b"abc")
 
-    def ask(_sock, read, *_):
-        return m.FileData(*checkpoint_folder.read_chunk(checkpoint, read.file, read.start))
-
-    monkeypatch.setattr(join_handshake.transport, "ask", ask)
+    requests: list[m.ReadFile] = []
+    downloader = Downloader(requests.append, lambda: checkpoint.read_chunk(requests.pop(0)))
+    monkeypatch.setattr(Downloader, "over", lambda *_: downloader)
     with pytest.raises(SaveError, match="has 3 bytes"):
         join_handshake.download_checkpoint(None, m.Welcome(0, 0, {"via": "servers"}, (), "", "", 0, 1), tmp_path)
 
@@ -180,5 +180,5 @@ def test_a_manifest_is_readable_while_its_checkpoint_completes(run, monkeypatch,
     if reader == "load":
         assert checkpoint_folder.load(checkpoint.folder) == checkpoint
     else:
-        assert checkpoint_folder.read_chunk(checkpoint, MANIFEST, 0) == (data, len(data))
+        assert checkpoint.read_chunk(m.ReadFile(MANIFEST, 0, 1 << 20)) == m.FileData(data, len(data))
     assert not pending.exists()

@@ -182,5 +182,5 @@ def test_a_mirror_takes_no_folder_with_other_contents(tmp_path):
         with pytest.raises(JobError, match="saves no checkpoints"):
             Mirror(str(tmp_path / "copy"), Invitation.read(unsaved.invitation)).start()
         with transport.connect(invited.address, invited.token, HANGS_S) as sock, pytest.raises(FrameError):
-            transport.ask(sock, m.ReadOffered("credentials", 0), m.DECODER, (m.FileData,), HANGS_S)
+            transport.ask(sock, m.ReadFile("credentials", 0, 100), m.DECODER, (m.FileData,), HANGS_S)
     assert [path.name for path in (tmp_path / "documents").iterdir()] == ["thesis.txt"]

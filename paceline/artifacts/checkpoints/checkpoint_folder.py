@@ -20,12 +20,12 @@ from typing import BinaryIO, Protocol
 
 import msgspec
 
-from paceline.artifacts.checkpoints import integrity
+from paceline.artifacts.checkpoints import integrity, transfer
 from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.errors import FrameError, JobError, SaveError
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.protocol.manifest import STAGE_PREFIX, Manifest
+from paceline.protocol.manifest import Manifest
 
 MANIFEST, PENDING = "manifest.json", "pending.json"
 UNSYNCED = "unsynced"
@@ -39,8 +39,6 @@ DAMAGED = "damaged"
 
 WORKER_PREFIX = "worker-"
 """Files with this prefix hold worker state. All others hold the model."""
-
-CHUNK_BYTES = 1 << 22
 
 
 class Writer(Protocol):
@@ -71,8 +69,7 @@ class Checkpoint:
     @property
     def stages(self) -> dict[int, m.CheckpointFile]:
         """The files that the machines of a pooled worker have saved, by rank."""
-        parts = [part for part in self.manifest.parts if part.file.startswith(STAGE_PREFIX)]
-        return {int(Path(part.file).stem.removeprefix(STAGE_PREFIX)): part for part in parts}
+        return self.manifest.stages
 
     @property
     def missing_stages(self) -> dict[int, m.CheckpointFile]:
@@ -89,6 +86,21 @@ class Checkpoint:
             with contextlib.suppress(FileNotFoundError):
                 return (self.folder / PENDING).open("rb")
         return (self.folder / file).open("rb")
+
+    def part(self, file: str) -> m.CheckpointFile:
+        """Return the size and checksum of one of its files. Raises FrameError for any other name."""
+        for part in self.manifest.parts:
+            if part.file == file:
+                return part
+        raise FrameError(f"the checkpoint has no file {file!r}")
+
+    def read_chunk(self, request: m.ReadFile) -> m.FileData:
+        """Answer a request for one of its files, or for its manifest. Raises FrameError."""
+        try:
+            with self.open(MANIFEST if request.file == MANIFEST else self.part(request.file).file) as file:
+                return transfer.read_chunk(file, request)
+        except OSError as error:
+            raise FrameError(f"cannot read {self.path_of(request.file)}: {error.strerror}") from error
 
     def state_file_for(self, rank: int) -> str:
         """Return the name of a worker's state file. A rank that was not saved borrows another rank's file."""
@@ -218,25 +230,6 @@ def load(folder: Path) -> Checkpoint:
         if path == _manifest_path(folder):
             raise
     return load(folder)  # `complete` has renamed the manifest meanwhile.
-
-
-def verify_download(path: Path) -> None:
-    """Raise SaveError unless a file matches the manifest beside it."""
-    for part in load(path.parent).manifest.parts:
-        if part.file == path.name:
-            integrity.verify_file(path.parent, part)
-
-
-def read_chunk(checkpoint: Checkpoint, file: str, start: int) -> tuple[bytes, int]:
-    """Return a file's bytes from offset `start`, and its total size. Raises FrameError for an unknown file."""
-    if file != MANIFEST and not any(part.file == file for part in checkpoint.manifest.parts):
-        raise FrameError(f"the checkpoint has no file {file!r}")
-    try:
-        with checkpoint.open(file) as opened:
-            opened.seek(start)
-            return opened.read(CHUNK_BYTES), os.fstat(opened.fileno()).st_size
-    except OSError as error:
-        raise FrameError(f"cannot read {checkpoint.path_of(file)} from byte {start}: {error.strerror}") from error
 
 
 def committed(run: Path) -> list[int]:

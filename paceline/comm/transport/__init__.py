@@ -11,7 +11,7 @@ from paceline.comm.transport.frames import FrameReader, encode_head
 from paceline.comm.transport.interfaces import own_address
 from paceline.comm.transport.link import Link
 from paceline.comm.transport.process_liveness import LivenessProbe, host, is_foreign_loopback
-from paceline.comm.transport.request import ask
+from paceline.comm.transport.request import ask, await_reply, send_request
 from paceline.comm.transport.shared_memory import Segment, aligned_offsets
 from paceline.comm.transport.tls import Identity, identity_of, listener
 
@@ -27,6 +27,7 @@ __all__ = [
     "aligned_offsets",
     "as_reached",
     "ask",
+    "await_reply",
     "bind",
     "connect",
     "connect_to_server",
@@ -40,5 +41,6 @@ __all__ = [
     "network_address",
     "own_address",
     "own_host",
+    "send_request",
     "with_host",
 ]

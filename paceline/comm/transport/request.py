@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -22,13 +24,32 @@ def ask(
     timeout_s: float,
 ) -> Any:
     """Send a message and return the first reply with a type in `answers`. Raises TimedOut or FrameError."""
-    deadline_s = time.monotonic() + timeout_s
-    try:
+    send_request(sock, message, timeout_s)
+    return await_reply(sock, decoder, answers, timeout_s)
+
+
+def send_request(sock: socket.socket, message: Any, timeout_s: float) -> None:
+    """Do the first half of `ask`, so that several requests can be under way."""
+    with _socket_errors(timeout_s):
         sock.settimeout(timeout_s)
         sock.sendall(encode_head(_encode(message), 0))
+
+
+def await_reply(
+    sock: socket.socket, decoder: msgspec.msgpack.Decoder[Any], answers: tuple[type, ...], timeout_s: float
+) -> Any:
+    """Do the second half of `ask`."""
+    deadline_s = time.monotonic() + timeout_s
+    with _socket_errors(timeout_s):
         while not isinstance(answer := _receive(sock, decoder, deadline_s), answers):
             pass
-        return answer
+    return answer
+
+
+@contextlib.contextmanager
+def _socket_errors(timeout_s: float) -> Iterator[None]:
+    try:
+        yield
     except TimeoutError:
         raise TimedOut(f"no answer within {timeout_s:g} s", "is the run's server overloaded, or suspended?") from None
     except OSError as error:

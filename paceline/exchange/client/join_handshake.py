@@ -13,6 +13,7 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.transfer import Downloader
 from paceline.atomic_files import ARCHIVE
 from paceline.comm import transport
 from paceline.config.backends import AMONG_WORKERS
@@ -93,7 +94,8 @@ def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> 
     """
     folder = into / "cut"
     folder.mkdir()
-    _download(sock, checkpoint_folder.MANIFEST, folder)
+    downloader = Downloader.over(sock, REPLY_TIMEOUT_S)
+    (folder / checkpoint_folder.MANIFEST).write_bytes(downloader.read(checkpoint_folder.MANIFEST))
     checkpoint = checkpoint_folder.load(folder)
     # Workers wrote the `replica-` files. That includes `via = "servers"` with an optimizer that steps on the workers.
     job = jobs.job(**welcome.job)
@@ -105,15 +107,5 @@ def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> 
     state = [checkpoint.state_file_for(welcome.index)] if checkpoint.workers else []
     for file in (*state, *model):
         if file != ARCHIVE:  # It is downloaded later, and only if this worker's frozen weights differ.
-            _download(sock, file, folder)
-            checkpoint_folder.verify_download(folder / file)
+            downloader.fetch(checkpoint.part(file), folder)
     return folder
-
-
-def _download(sock: socket.socket, file: str, folder: Path) -> None:
-    with (folder / file).open("wb") as copy:
-        while True:
-            found = transport.ask(sock, m.ReadFile(file, copy.tell()), m.DECODER, (m.FileData,), REPLY_TIMEOUT_S)
-            copy.write(found.data)
-            if copy.tell() >= found.size or not found.data:
-                return

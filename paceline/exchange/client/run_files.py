@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import queue
 import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
+from paceline.artifacts.checkpoints import integrity
+from paceline.artifacts.checkpoints.transfer import MAX_CHUNK_BYTES, Uploader
 from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client
 from paceline.protocol import messages as m
 
-CHUNK_BYTES = 4 << 20
-
-IN_FLIGHT_BYTES = 4 * CHUNK_BYTES
-"""The limit on uploaded bytes that the server has not acknowledged."""
-
 CLOSE_TIMEOUT_S = 10.0
+
+LINK_CHECK_S = 0.02
+"""How often an upload in the background looks whether its link is still up."""
 
 
 class StageFolder:
@@ -87,8 +88,10 @@ class RemoteRunFolder(RunFolder):
         self._appended: list[str] = []
         self._sent: dict[str, int] = {}
         self._acknowledged: dict[str, int] = {}
-        self._problems: dict[str, str] = {}
-        """The first problem of each file's upload. A checkpoint and the final weights may be sent at the same time."""
+        self._replies: dict[str, queue.SimpleQueue[m.FileWritten]] = {}
+        """For each upload in progress. A checkpoint and the final weights may be sent at the same time."""
+        self._unfinished: dict[m.CheckpointFile, int] = {}
+        """How much server 0 has of each file whose upload is in progress, or was interrupted."""
         self._thread = 0
         self._reading = threading.Lock()
 
@@ -125,7 +128,7 @@ class RemoteRunFolder(RunFolder):
                     return
                 with (self.path / name).open("rb") as file:
                     file.seek(start)
-                    data = file.read(CHUNK_BYTES)
+                    data = file.read(MAX_CHUNK_BYTES)
             if data:
                 self._sent[name] = start + len(data)
                 client.send_to_server(0, m.WriteFile(name, start), [memoryview(data)])
@@ -150,49 +153,44 @@ class RemoteRunFolder(RunFolder):
 
     def _upload(self, name: str, path: Path) -> None:
         """Send a file, and wait until the server has written it."""
-        client, size, start = self._client, path.stat().st_size, 0
+        client, part = self._client, m.CheckpointFile(name, *integrity.checksum(path))
         assert client is not None
-        self._acknowledged[name], self._problems[name] = 0, ""
         incarnation = client.protocol.incarnation
+        replies = self._replies[name] = queue.SimpleQueue()
 
         def send(write: m.WriteFile, data: bytes) -> None:
             if self._is_linked(incarnation):
                 client.send_to_server(0, write, [memoryview(data)])
 
-        with path.open("rb") as file:
-            while data := file.read(CHUNK_BYTES):
-                client.call(send, m.WriteFile(name, start, size), data)
-                start += len(data)
-                self._wait(self._has(name, size if start == size else start - IN_FLIGHT_BYTES), incarnation)
-                if self._problems[name]:
-                    break
-        if problem := self._problems.pop(name):
-            raise SaveError(problem, "free disk space on server 0, or set `runs` to a writable folder")
+        uploader = Uploader(lambda *chunk: client.call(send, *chunk), lambda: self._next_reply(replies, incarnation))
+        try:
+            with path.open("rb") as file:
+                for position in uploader.positions(file, part, self._unfinished.get(part, 0)):
+                    self._unfinished[part] = position
+        finally:
+            del self._replies[name]
+        del self._unfinished[part]
 
     def _is_linked(self, incarnation: int) -> bool:
-        """Return whether an upload's link is still up. Continuing on a new one could leave a hole in the file."""
+        """Return whether an upload's link is still up. Its replies do not arrive on a new one."""
         return self._client is not None and self._client.can_write and self._client.protocol.incarnation == incarnation
 
-    def _wait(self, ready: Callable[[], bool], incarnation: int) -> None:
-        """Wait for an acknowledgement. Only the script's thread may run the event loop, so other threads poll."""
+    def _next_reply(self, replies: queue.SimpleQueue[m.FileWritten], incarnation: int) -> m.FileWritten:
+        """Wait for an acknowledgement. Only the script's thread may run the event loop meanwhile."""
         assert self._client is not None
         if threading.get_ident() == self._thread:
-            self._client.wait(ready)
-        while not ready():
-            if not self._is_linked(incarnation):
-                raise SaveError("the connection to server 0 closed during an upload", "see the server's log")
-            time.sleep(0.005)
-
-    def _has(self, name: str, size: int) -> Callable[[], bool]:
-        return lambda: bool(self._problems[name]) or self._acknowledged[name] >= size
+            self._client.wait(replies.qsize)
+        while self._is_linked(incarnation) or replies.qsize():
+            with contextlib.suppress(queue.Empty):
+                return replies.get(timeout=LINK_CHECK_S)
+        raise SaveError("the connection to server 0 closed during an upload", "see the server's log")
 
     def _on_written(self, _server: int, written: m.FileWritten, _payload: memoryview) -> None:
-        self._acknowledged[written.name] = written.size
-        if written.problem and self._problems.get(written.name) == "":
-            self._problems[written.name] = written.problem
+        if (replies := self._replies.get(written.name)) is not None:
+            replies.put(written)
+        elif written.name in self._appended:
+            self._acknowledged[written.name] = written.size
 
     def _rewind(self) -> None:
-        """Resend the unacknowledged records after a rejoin, and fail an upload whose replies will never arrive."""
-        for name in list(self._problems):
-            self._problems[name] = "the connection to server 0 closed during an upload"
+        """Resend the unacknowledged records after a rejoin."""
         self._sent = {name: self._acknowledged.get(name, 0) for name in self._appended}

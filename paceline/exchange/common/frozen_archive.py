@@ -11,8 +11,9 @@ import msgspec
 import torch
 from torch import Tensor
 
-from paceline.artifacts.checkpoints.checkpoint_folder import verify_download
-from paceline.atomic_files import ARCHIVE, atomic_write
+from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints.transfer import Downloader
+from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client
 from paceline.model.layout import Layout
@@ -59,16 +60,9 @@ class FrozenArchive:
 
     def download(self, path: Path) -> None:
         """Copy the archive of the resumed checkpoint from server 0 to `path`."""
-
-        def read(start: int) -> m.FileData:
-            self._client.send(m.ReadFile(ARCHIVE, start))
-            found: m.FileData = self._client.wait_for(m.FileData)
-            return found
-
-        with atomic_write(path, synced=False) as aside, aside.open("wb") as copy:
-            while data := self._client.retry(lambda: read(copy.tell())).data:
-                copy.write(data)
-        verify_download(path)
+        client, part = self._client, checkpoint_folder.load(path.parent).part(ARCHIVE)
+        downloader = Downloader(client.send, lambda: client.wait_for(m.FileData))
+        client.retry(lambda: downloader.fetch(part, path.parent))
 
     def _write(self, _: m.WriteArchive) -> None:
         tensors, problem = self._replica.named_tensors(), ""

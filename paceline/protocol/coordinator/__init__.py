@@ -5,6 +5,7 @@
 - `startup`: registration and initial weights. Every worker enters here, including late joiners and rejoining workers.
 - `training`: the messages of admitted workers. `updates` carries out the decisions of the policy and the batch
   dispatcher, and `checkpoints` tracks the checkpoints between updates.
+- `completion`: when a written checkpoint counts as saved.
 - `departures`: whether the run continues, waits or ends when a process finishes, fails or times out.
 - `shutdown`: the final save.
 """

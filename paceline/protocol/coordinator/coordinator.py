@@ -7,7 +7,9 @@ from collections.abc import Collection
 from paceline.errors import PacelineError, RunOver
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo
+from paceline.protocol.completion.events import CheckpointEvent, Holdings
 from paceline.protocol.coordinator import message_validation
+from paceline.protocol.coordinator.completion import Completion
 from paceline.protocol.coordinator.departures import Departures
 from paceline.protocol.coordinator.preemption import Preemption
 from paceline.protocol.coordinator.shutdown import Shutdown
@@ -26,6 +28,7 @@ class Coordinator:
         self.startup = Startup(run)
         self.shutdown = Shutdown(run)
         self.preemption = Preemption(run, self.shutdown)
+        self.completion = Completion(run.checkpoints, self.preemption, self.checkpoint_committed)
         self.departures = Departures(run, self.startup, self.shutdown)
         self.stages = TrainingStages(run, self.startup)
 
@@ -80,9 +83,10 @@ class Coordinator:
 
     def tick(self, now_s: float) -> list[Action]:
         """Check leases and timeouts. The driver must call this several times per lease."""
+        out = self.completion.advance(now_s)
         if self.run.phase == "ended":
-            return []
-        out = self.departures.expire_leases(now_s) + self.departures.expire_absent(now_s)
+            return out
+        out += self.departures.expire_leases(now_s) + self.departures.expire_absent(now_s)
         out += self.run.complete_gather()  # a worker may have left before training began
         if self.run.training is not None and self.run.phase == "running":
             out += self.run.training.forget_layers(now_s - self.run.lease_s)
@@ -94,8 +98,16 @@ class Coordinator:
             or self.preemption.check_timeout(now_s)
         )
 
+    def checkpoint_event(self, event: CheckpointEvent, now_s: float) -> list[Action]:
+        """Handle news from the run folder, the machines' disks or a mirror, even after the run has ended."""
+        return self.completion.handle(event, now_s)
+
+    def order_machines(self, holdings: Holdings) -> list[int] | None:
+        """Return which machine takes each rank of the resumed checkpoint, or None if one of its stages is nowhere."""
+        return self.completion.pending.order(self.run.resumed, holdings)
+
     def checkpoint_committed(self, number: int, problem: str) -> list[Action]:
-        """Handle the result of a `CommitCheckpoint` action."""
+        """Handle a checkpoint that `completion` counts as saved, or that has failed with a `problem`."""
         if self.run.phase == "ended" or self.run.training is None:
             return []
         try:

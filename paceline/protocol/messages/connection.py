@@ -112,10 +112,12 @@ class Heartbeat(Message, frozen=True, tag="Beat"):
 
 
 class ReadFile(Message, frozen=True, tag="Read"):
-    """Request a file of the resumed checkpoint, from byte `start`."""
+    """Request a part of a file of the resumed checkpoint, or of a mirror's offer. The reply repeats `attempt`."""
 
     file: str
     start: int
+    nbytes: int
+    attempt: int = 0
 
 
 class FileData(Message, frozen=True, tag="Found"):
@@ -123,14 +125,20 @@ class FileData(Message, frozen=True, tag="Found"):
 
     data: bytes
     size: int
+    attempt: int = 0
 
 
 class WriteFile(Message, frozen=True, tag="Write"):
-    """Write the payload to a file in the run folder. A file with a `size` appears atomically; other files grow."""
+    """Write the payload to a file in the run folder. The reply repeats `attempt`.
+
+    A file with a `size` appears once it is whole and has the checksum `crc32`. Other files grow.
+    """
 
     name: str
     start: int
     size: int = 0
+    crc32: int = 0
+    attempt: int = 0
 
 
 class FileWritten(Message, frozen=True, tag="Written"):
@@ -139,3 +147,4 @@ class FileWritten(Message, frozen=True, tag="Written"):
     name: str
     size: int
     problem: str = ""
+    attempt: int = 0

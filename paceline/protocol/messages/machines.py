@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from paceline.protocol.messages.base import Message
+from paceline.protocol.messages.shard_control import CheckpointFile
 
 SERVER = -1
 """Stands for server 0 where a machine's rank is expected."""
@@ -69,3 +70,12 @@ class CopyStage(Message, frozen=True, tag="CopyStage"):
     cut: int
     is_urgent: bool
     keep: tuple[int, ...]
+    part: CheckpointFile | None = None
+    """The file's size and checksum in the manifest."""
+
+
+class StageFailed(Message, frozen=True, tag="StageFailed"):
+    """A machine cannot upload its file of checkpoint `cut`."""
+
+    cut: int
+    problem: str

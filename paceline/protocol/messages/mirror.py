@@ -16,6 +16,7 @@ class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
     """The reply to `NextCheckpoint`. `cut` is -1 if there is no newer one yet.
 
     `files` has the sizes of the checkpoint's files, the event logs and the settings, by their path in the run folder.
+    The mirror may request them with `ReadFile`.
     """
 
     run: str
@@ -23,10 +24,3 @@ class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
     saves: bool
     cut: int = -1
     files: dict[str, int] = {}  # noqa: RUF012
-
-
-class ReadOffered(Message, frozen=True, tag="ReadOffered"):
-    """Request a file of the latest offer, from byte `start`. The reply is `FileData`."""
-
-    file: str
-    start: int

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import re
-import shutil
 import socket
 import threading
 import time
@@ -15,10 +14,11 @@ from pathlib import Path
 from paceline import job as jobs
 from paceline.artifacts import folder_lock
 from paceline.artifacts.checkpoints import checkpoint_folder, integrity
+from paceline.artifacts.checkpoints.transfer import Downloader, Pace, partial_path
 from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.comm import transport
 from paceline.comm.endpoints import Endpoint
-from paceline.errors import FrameError, JobError, SaveError
+from paceline.errors import JobError, SaveError
 from paceline.exchange.client.reconnection import MAX_DELAY_S, UNREACHABLE
 from paceline.log import notice
 from paceline.protocol import messages as m
@@ -29,6 +29,9 @@ logger = logging.getLogger(__name__)
 REPLY_TIMEOUT_S = 30.0
 INCOMING = "incoming"
 """The folder in `cuts/` that receives a checkpoint. It gets its number once it is verified."""
+
+PACE = Pace(256 << 10, 1 << 20)
+"""A mirror keeps little in flight, so it leaves a slow link's queue to the training traffic."""
 
 EVENT_LOG = re.compile(r"events/[a-z]+(-\d+)?\.jsonl")
 
@@ -109,26 +112,30 @@ class Mirror:
         for name in "events", "log", "cuts":
             (folder / name).mkdir(exist_ok=True)
         incoming = folder / "cuts" / INCOMING
-        shutil.rmtree(incoming, ignore_errors=True)
-        incoming.mkdir()
-        self._fetch_checkpoint(sock, offer, incoming)
+        incoming.mkdir(exist_ok=True)
+        downloader = Downloader.over(sock, REPLY_TIMEOUT_S, PACE)
+        self._fetch_checkpoint(downloader, f"cuts/{offer.cut}/", incoming)
         for name in filter(EVENT_LOG.fullmatch, offer.files):
-            _fetch_log(sock, name, offer.files[name], folder / name, is_continued=self._logs_session == offer.session)
+            _fetch_log(
+                downloader, name, offer.files[name], folder / name, is_continued=self._logs_session == offer.session
+            )
         self._logs_session = offer.session
         with atomic_write(folder / "environment.json") as temporary:
-            _fetch(sock, "environment.json", offer.files, temporary)
+            temporary.write_bytes(downloader.read("environment.json"))
         with atomic_write(folder / "job.toml") as temporary:
-            _fetch(sock, "job.toml", offer.files, temporary)
-            job = _served_here(jobs.job(**tomllib.loads(temporary.read_text("utf-8"))), transport.own_host(sock))
+            job = _served_here(
+                jobs.job(**tomllib.loads(downloader.read("job.toml").decode())), transport.own_host(sock)
+            )
             temporary.write_text(jobs.to_toml(job), "utf-8")
         checkpoint_folder.adopt(folder, incoming, offer.cut, job.keep)
         if is_first:
             logger.info("mirroring checkpoints; if the server is lost, run `paceline serve --resume %s` here", folder)
 
-    def _fetch_checkpoint(self, sock: socket.socket, offer: m.CheckpointOffer, into: Path) -> None:
+    def _fetch_checkpoint(self, downloader: Downloader, prefix: str, into: Path) -> None:
         """Link the files that an earlier checkpoint has too, such as the frozen weights, and download the others."""
-        _fetch(sock, f"cuts/{offer.cut}/{checkpoint_folder.MANIFEST}", offer.files, into / checkpoint_folder.MANIFEST)
+        (into / checkpoint_folder.MANIFEST).write_bytes(downloader.read(prefix + checkpoint_folder.MANIFEST))
         manifest = checkpoint_folder.load(into).manifest
+        _remove_other_files(into, manifest.parts)
         numbers = checkpoint_folder.committed(self._folder)[:1]
         earlier = [checkpoint_folder.load(checkpoint_folder.folder_of(self._folder, number)) for number in numbers]
         for part in manifest.parts:
@@ -136,7 +143,7 @@ class Mirror:
             if is_unchanged and earlier and part in earlier[0].manifest.parts:
                 link(earlier[0].folder / part.file, into / part.file)
             else:
-                _fetch(sock, f"cuts/{offer.cut}/{part.file}", offer.files, into / part.file)
+                downloader.fetch(part, into, prefix)
         integrity.verify(into, manifest)
         for path in into.iterdir():
             sync(path)
@@ -151,23 +158,21 @@ def _served_here(job: jobs.Job, own_host: str) -> jobs.Job:
     return jobs.job(job, advertise="")
 
 
-def _fetch(sock: socket.socket, name: str, sizes: dict[str, int], path: Path, start: int = 0) -> None:
-    """Write a file's offered bytes from `start` on."""
-    if name not in sizes:
-        raise FrameError(f"the server did not offer {name}")
-    with path.open("ab") as file:
-        file.truncate(start)
-        while start < sizes[name]:
-            data = transport.ask(sock, m.ReadOffered(name, start), m.DECODER, (m.FileData,), REPLY_TIMEOUT_S).data
-            if not data:
-                return
-            start += file.write(data[: sizes[name] - start])
+def _remove_other_files(folder: Path, parts: tuple[m.CheckpointFile, ...]) -> None:
+    """Keep only what an interrupted copy has left of these files."""
+    wanted = {folder / checkpoint_folder.MANIFEST}
+    for part in parts:
+        wanted |= {folder / part.file, partial_path(folder / part.file, part.nbytes, part.crc32)}
+    for path in set(folder.iterdir()) - wanted:
+        path.unlink()
 
 
-def _fetch_log(sock: socket.socket, name: str, size: int, path: Path, is_continued: bool) -> None:
+def _fetch_log(downloader: Downloader, name: str, size: int, path: Path, is_continued: bool) -> None:
     """Append the new lines of an event log, without an unfinished last one."""
     start = path.stat().st_size if is_continued and path.exists() else 0
-    _fetch(sock, name, {name: size}, path, start if start <= size else 0)
+    with path.open("ab") as log:
+        log.truncate(start := start if start <= size else 0)
+        log.writelines(downloader.chunks(name, start, size))
     with path.open("rb") as file:
         file.seek(tail := max(0, path.stat().st_size - (1 << 20)))
         os.truncate(path, tail + file.read().rfind(b"\n") + 1)

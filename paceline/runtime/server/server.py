@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from paceline import __version__
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints import uploads
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
+from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes
@@ -39,9 +40,7 @@ from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.peer_state import Peer
 from paceline.runtime.server.reception import Reception
 from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
-from paceline.runtime.server.stage_copies import StageCopies
 from paceline.runtime.server.status_feed import StatusFeed
-from paceline.runtime.server.uploaded_files import UploadWriter
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +101,7 @@ class Server:
         self._shard: ShardDriver | None = None
         self._shard_totals: dict[str, Any] = {"updates": 0, "apply_s": 0.0, "cpu_s": 0.0}
         self._coordinator: CoordinatorDriver | None = None
-        self._uploads = UploadWriter(folder, self._soon)
+        self._owner = FolderOwner(folder, job.keep, self._soon)
         self._relay = Relay(self._links)
         self._connections = ConnectionRelay(self._loop, log, self._links, own, self._stop_if_deserted)
         self._writers: set[Link] = set()
@@ -110,10 +109,8 @@ class Server:
         self._hub: MachineHub | None = None
         self._mirrors: MirrorFeed | None = None
         if index == 0:
-            copies = StageCopies(folder, checkpoint, self._loop, self._uploads)
             if checkpoint is not None and checkpoint.manifest.archived:
                 link_file(checkpoint.folder / ARCHIVE, folder / ARCHIVE)
-            self._mirrors = MirrorFeed(folder, self._session, any(job.saves), self._loop)
             self._coordinator = CoordinatorDriver(
                 job,
                 self._logs,
@@ -126,9 +123,10 @@ class Server:
                 admission,
                 folder,
                 checkpoint,
-                copies,
-                self._mirrors,
+                self._owner,
+                self._session,
             )
+            copies, self._mirrors = self._coordinator.copies, self._coordinator.mirrors
             self._reception = Reception(job, self._session, folder, addresses, own, self._coordinator, self._links, log)
             if job.machines > 1:
                 self._hub = MachineHub(
@@ -155,9 +153,8 @@ class Server:
         try:
             self._loop.run()
         finally:
-            self._uploads.close()
+            self._owner.close()
             if self._coordinator is not None:
-                self._coordinator.finish_commits()
                 with contextlib.suppress(OSError):  # Checkpoints have their own links to the archive.
                     (self._folder / ARCHIVE).unlink()
             self._log_end()
@@ -227,7 +224,7 @@ class Server:
 
     def _allocate(self, message: m.Message, nbytes: int) -> memoryview:
         if isinstance(message, m.WriteFile):
-            return self._uploads.allocate(nbytes)
+            return uploads.allocate(nbytes)
         if isinstance(message, m.Relay):
             return self._relay.allocate(nbytes)
         if isinstance(message, m.Segment) and self._hub is not None:
@@ -250,7 +247,7 @@ class Server:
                 link.send(self._reception.answer_rejoin(message))
             case m.RelayRequest() if self.index == 0:
                 self._connections.receive(link, message)
-            case m.NextCheckpoint() | m.ReadOffered() if self._mirrors is not None:
+            case m.NextCheckpoint() | m.ReadFile() if self._mirrors is not None and peer is None:
                 self._mirrors.receive(link, message)
             case m.FindLeader(key) if self._reception is not None:
                 link.send(self._reception.find_leader(key))
@@ -275,11 +272,11 @@ class Server:
         match message:
             case m.WriteFile():
                 self._writers.add(link)
-                self._uploads.receive(
+                self._owner.receive(
                     (peer.member[1], peer.incarnation // INCARNATIONS_PER_PROCESS), message, payload, link.send
                 )
-            case m.ReadFile(file, start) if self._checkpoint is not None:
-                link.send(m.FileData(*checkpoint_folder.read_chunk(self._checkpoint, file, start)))
+            case m.ReadFile() if self._checkpoint is not None:
+                link.send(self._checkpoint.read_chunk(message))
             case m.Relay():
                 self._relay.receive(peer, message, payload)
             case m.OfferSegment(path, nbytes):

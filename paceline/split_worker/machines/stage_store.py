@@ -6,12 +6,14 @@ import contextlib
 import logging
 import queue
 import threading
+from concurrent.futures import CancelledError
 from pathlib import Path
 
 import msgspec
 
 from paceline.artifacts.checkpoints import integrity
-from paceline.atomic_files import atomic_write, sync
+from paceline.artifacts.checkpoints.transfer import Downloader, Pace, Uploader
+from paceline.atomic_files import sync
 from paceline.errors import SaveError
 from paceline.exchange.client.run_files import StageFolder
 from paceline.log import TransferProgress
@@ -22,11 +24,14 @@ from paceline.split_worker.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
 
-CHUNK_BYTES = 128 << 10
-BACKGROUND_BYTES = 256 << 10
+URGENT = Pace(256 << 10, WINDOW_BYTES)
+BACKGROUND = Pace(128 << 10, 256 << 10)
 """A background copy keeps this little in flight, so that activations never queue behind much of it."""
 
-_FROM_SERVER = msgspec.msgpack.Decoder(m.CopyStage | m.FileData)
+CANCEL_CHECK_S = 0.1
+"""How often an upload that waits for a reply looks whether it is still wanted."""
+
+_FROM_SERVER = msgspec.msgpack.Decoder(m.CopyStage | m.FileData | m.FileWritten)
 
 
 def stored_stages(folder: Path) -> tuple[m.StoredStage, ...]:
@@ -46,40 +51,37 @@ class StageStore(StageFolder):
         self._group, self._file = group, stage_file(group.mesh.rank)
         self._request = m.CopyStage(-1, False, ())
         self._requests: queue.SimpleQueue[m.CopyStage] = queue.SimpleQueue()
+        self._replies: queue.SimpleQueue[m.FileWritten] = queue.SimpleQueue()
         group.route_files(self._on_message)
         group.cleanup.callback(lambda: self._delete(keep=()) if group.has_finished else None)
         threading.Thread(target=self._serve, name="paceline-stages", daemon=True).start()
 
     def fetch(self, number: int, part: m.CheckpointFile) -> tuple[Path, bool]:
-        path = self.path(number, part.file)
-        with contextlib.suppress(SaveError):
-            integrity.verify_file(path.parent, part)
-            return path, True
-        progress = TransferProgress(f"downloading {part.file} of checkpoint {number}", part.nbytes)
-        with atomic_write(path, synced=False) as aside, aside.open("wb") as copy:
-            while copy.tell() < part.nbytes:
-                self._post(m.ReadFile(part.file, copy.tell()))
-                if not (data := self._group.mesh.take(m.SERVER, m.FILES)):
-                    break
-                progress.advance(copy.write(data))
-        integrity.verify_file(path.parent, part)
-        return path, False
+        def receive() -> m.FileData:
+            return msgspec.msgpack.decode(self._group.mesh.take(m.SERVER, m.FILES), type=m.FileData)
 
-    def _post(self, request: m.ReadFile | m.WriteFile, data: bytes = b"") -> None:
+        path = self.path(number, part.file)
+        progress = TransferProgress(f"downloading {part.file} of checkpoint {number}", part.nbytes)
+        return path, Downloader(self._post, receive).fetch(part, path.parent, on_position=progress.reach)
+
+    def _post(self, request: m.ReadFile | m.WriteFile | m.StageFailed, data: bytes = b"") -> None:
         self._group.links.post(m.SERVER, m.FILES, msgspec.msgpack.encode((request, data)))
 
     def _on_message(self, body: bytes) -> None:
-        if isinstance(message := _FROM_SERVER.decode(body), m.FileData):
-            self._group.mesh.deliver(m.SERVER, m.FILES, message.data)
-            return
-        is_new, self._request = message.cut != self._request.cut, message
-        self._delete(message.keep)
-        if is_new and message.cut >= 0:
-            self._requests.put(message)
+        match message := _FROM_SERVER.decode(body):
+            case m.FileData():
+                self._group.mesh.deliver(m.SERVER, m.FILES, body)
+            case m.FileWritten():
+                self._replies.put(message)
+            case m.CopyStage():
+                is_new, self._request = message.cut != self._request.cut, message
+                self._delete(message.keep)
+                if is_new:
+                    self._requests.put(message)
 
     def _delete(self, keep: tuple[int, ...]) -> None:
         """Delete this rank's files, except those to keep and newer ones, of which server 0 may not know yet."""
-        for path in list(self.folder.glob(f"[0-9]*/{self._file}")):
+        for path in list(self.folder.glob(f"[0-9]*/{self._file}*")):  # This includes unfinished downloads.
             with contextlib.suppress(OSError, ValueError):
                 number = int(path.parent.name)
                 if self._group.has_finished or (number not in keep and number < max(keep, default=0)):
@@ -90,22 +92,37 @@ class StageStore(StageFolder):
     def _serve(self) -> None:
         for request in iter(self._requests.get, None):
             try:
-                self._upload(request.cut)
-            except OSError as error:
-                logger.warning("checkpoint %d cannot be copied to the server: %s", request.cut, error)
-                self._post(m.WriteFile(f"cuts/{request.cut}/{self._file}", 0, 1), b"\0")  # It then fails its checksum.
+                if request.part is not None and self._is_wanted(request.cut):
+                    self._upload(request.cut, request.part)
+            except (OSError, SaveError) as error:
+                if self._is_wanted(request.cut):
+                    problem = error.what if isinstance(error, SaveError) else str(error)
+                    logger.warning("checkpoint %d cannot be copied to the server: %s", request.cut, problem)
+                    self._post(m.StageFailed(request.cut, problem))
+            except CancelledError:
+                pass
 
-    def _upload(self, number: int) -> None:
-        """Send a file, unless server 0 asks for another one meanwhile."""
-        path = self.path(number, self._file)
-        size = path.stat().st_size
-        progress = TransferProgress(f"copying checkpoint {number} to the server", size)
+    def _is_wanted(self, number: int) -> bool:
+        return self._request.cut == number and self._group.failure.error is None
+
+    def _upload(self, number: int, part: m.CheckpointFile) -> None:
+        """Send a file. Raises CancelledError if server 0 asks for another one meanwhile."""
+
+        def receive() -> m.FileWritten:
+            while self._is_wanted(number):
+                with contextlib.suppress(queue.Empty):
+                    return self._replies.get(timeout=CANCEL_CHECK_S)
+            raise CancelledError
+
+        path, uploader = self.path(number, self._file), Uploader(self._post, receive, self._pace)
+        progress = TransferProgress(f"copying checkpoint {number} to the server", part.nbytes)
         with contextlib.suppress(OSError):
             sync(path)
         with path.open("rb") as file:
-            while (
-                self._request.cut == number and self._group.failure.error is None and (data := file.read(CHUNK_BYTES))
-            ):
-                self._group.links.wait_for_room(m.SERVER, WINDOW_BYTES if self._request.is_urgent else BACKGROUND_BYTES)
-                self._post(m.WriteFile(f"cuts/{number}/{self._file}", file.tell() - len(data), size), data)
-                progress.advance(len(data), is_shown=self._request.is_urgent)
+            for position in uploader.positions(file, msgspec.structs.replace(part, file=f"cuts/{number}/{self._file}")):
+                uploader.pace = self._pace
+                progress.reach(position, is_shown=self._request.is_urgent)
+
+    @property
+    def _pace(self) -> Pace:
+        return URGENT if self._request.is_urgent else BACKGROUND

@@ -1,0 +1,98 @@
+"""What the run folder, the machines and the mirrors report about checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from paceline.protocol import messages as m
+
+Stages = Mapping[int, m.CheckpointFile]
+"""Stage files, by the rank of the machine that saved them."""
+
+Holdings = Sequence[Collection[m.StoredStage]]
+"""The stage files on each of some machines' disks."""
+
+
+@dataclass(frozen=True, slots=True)
+class FolderOpened:
+    """The run starts with this `newest` complete checkpoint, or -1, and with `pending` ones that lack these files."""
+
+    newest: int
+    pending: Mapping[int, Stages] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class ManifestWritten:
+    """The result of `CommitCheckpoint`. The checkpoint is pending if stage files are `missing` from the run folder."""
+
+    number: int
+    problem: str = ""
+    missing: Stages = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class StageReceived:
+    """The file that `RequestStage` asked for is in the run folder, or cannot be copied."""
+
+    number: int
+    rank: int
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointCompleted:
+    """The result of `CompleteCheckpoint`."""
+
+    number: int
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class MachinesFormed:
+    """So many joined machines have formed the run's worker."""
+
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class DisksLost:
+    """The run will restart with only the disks of the `survivors`, given by rank, and of these `arrivals`."""
+
+    arrivals: Holdings
+    survivors: Collection[int] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class MachinesDismissed:
+    """The machines were told that the run has ended. If it `has_finished`, they delete their stage files."""
+
+    has_finished: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorAsked:
+    """A mirror wants a checkpoint after number `has`. `mirror` identifies its connection."""
+
+    mirror: int
+    has: int = -1
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorRead:
+    """A mirror has read a part of what it was offered."""
+
+    mirror: int
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorLeft:
+    """A mirror's connection has closed."""
+
+    mirror: int
+
+
+CheckpointEvent = (
+    FolderOpened | ManifestWritten | StageReceived | CheckpointCompleted | MachinesFormed | DisksLost
+    | MachinesDismissed | MirrorAsked | MirrorRead | MirrorLeft
+)  # fmt: skip

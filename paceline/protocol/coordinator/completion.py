@@ -1,0 +1,121 @@
+"""Decide when a checkpoint counts as saved.
+
+That is normally as soon as its manifest is written, even if it is only pending. If processes will exit after it, the
+machines must first send their stage files, and the mirrors, which run inside workers, must receive the whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from paceline.protocol.actions import Action, DiscardCheckpoint, SetAsideCheckpoint
+from paceline.protocol.completion import events
+from paceline.protocol.completion.mirrors import Mirrors
+from paceline.protocol.completion.pending import KEPT_PENDING, PendingCheckpoints
+from paceline.protocol.coordinator.checkpoints import CheckpointTracker
+from paceline.protocol.coordinator.preemption import Preemption
+
+
+class Completion:
+    """Passes the checkpoints' outcomes to `report` in order, each with its problem or "". It omits a checkpoint that
+    later ones have superseded while it waited, because their reports answer the same processes."""
+
+    def __init__(
+        self, tracker: CheckpointTracker, preemption: Preemption, report: Callable[[int, str], list[Action]]
+    ) -> None:
+        self.pending = PendingCheckpoints()
+        self._mirrors = Mirrors()
+        self._tracker, self._preemption, self._report = tracker, preemption, report
+        self._unreported: dict[int, str] = {}
+        self._written_s: dict[int, float] = {}
+        self._has_finished = False
+
+    def handle(self, event: events.CheckpointEvent, now_s: float) -> list[Action]:
+        pending, out = self.pending, list[Action]()
+        match event:
+            case events.FolderOpened():
+                pending.on_complete(event.newest, now_s)
+                for number, missing in event.pending.items():
+                    pending.add(number, missing)
+            case events.ManifestWritten():
+                self._on_written(event, now_s)
+            case events.StageReceived(number, rank, "") if pending.lacks(number, rank):
+                pending.on_received(number, rank)
+            case events.StageReceived(number, rank, problem) if pending.lacks(number, rank):
+                out = self._on_copy_failed(number, problem, now_s)
+            case events.CheckpointCompleted(number, ""):
+                pending.on_complete(number, now_s)
+                self._count_copy(number, now_s)
+            case events.CheckpointCompleted(number, problem) if number in pending:
+                out = self._on_copy_failed(number, problem, now_s)
+            case events.MachinesFormed(count):
+                pending.set_machines(count)
+            case events.DisksLost(arrivals, survivors):
+                out = [SetAsideCheckpoint(self._drop(each, now_s)) for each in pending.unreachable(arrivals, survivors)]
+            case events.MachinesDismissed():
+                pending.set_machines(0)
+                self._has_finished = event.has_finished
+            case events.MirrorAsked(mirror, has):
+                if self._mirrors.on_asked(mirror, has, now_s):
+                    self._count_copy(has, now_s)
+            case events.MirrorRead(mirror):
+                self._mirrors.on_read(mirror, now_s)
+            case events.MirrorLeft(mirror):
+                self._mirrors.on_left(mirror)
+        return out + self.advance(now_s)
+
+    def advance(self, now_s: float) -> list[Action]:
+        """Do what the last event, or the passing of time, has made possible."""
+        pending, reports = self.pending, list[Action]()
+        while (oldest := min(self._unreported, default=None)) is not None and not self._is_held(oldest, now_s):
+            self._tracker.now_s = now_s  # The commit's time is part of its cost.
+            reports += self._report(oldest, self._unreported.pop(oldest))
+        urgent = oldest if oldest is not None and oldest in pending else None
+        pending.choose(urgent, now_s)
+        out: list[Action] = [DiscardCheckpoint(self._drop(number, now_s), "") for number in self._useless()]
+        out += pending.requests(is_urgent=urgent is not None)
+        return out + self._mirrors.offers(pending.newest_complete, now_s) + reports
+
+    def _is_held(self, number: int, now_s: float) -> bool:
+        """Return whether a checkpoint has yet to travel before it counts as saved."""
+        is_exit = number == self._tracker.last or self._preemption.awaits(number)
+        is_mirrors_last = bool(self._mirrors) and self._preemption.is_requested(number)
+        if self._unreported[number] or not (is_exit or is_mirrors_last):
+            return False
+        return number in self.pending or self._mirrors.lack(number, now_s)
+
+    def _useless(self) -> list[int]:
+        """List the pending checkpoints to delete. Until machines have joined, any may be the only one they hold."""
+        if self._has_finished:
+            return self.pending.unused(kept=0)
+        superseded = self.pending.unused(KEPT_PENDING) if self.pending.machines else []
+        return [number for number in superseded if number != self._tracker.last]
+
+    def _drop(self, number: int, now_s: float) -> int:
+        self.pending.forget(number, now_s)
+        self._unreported.pop(number, None)
+        return number
+
+    def _on_written(self, written: events.ManifestWritten, now_s: float) -> None:
+        self._unreported[written.number] = written.problem
+        if written.problem:
+            return
+        if self._tracker.automatic is not None:
+            self._written_s[written.number] = now_s
+        if written.missing:
+            self.pending.add(written.number, written.missing)
+        else:
+            self.pending.on_complete(written.number, now_s)
+
+    def _on_copy_failed(self, number: int, problem: str, now_s: float) -> list[Action]:
+        self.pending.forget(number, now_s)
+        self._count_copy(number, now_s)
+        if number not in self._unreported:
+            return [DiscardCheckpoint(number, f"checkpoint {number} was not copied from the machines: {problem}")]
+        self._unreported[number] = problem  # Its report shows the problem.
+        return [DiscardCheckpoint(number, "")]
+
+    def _count_copy(self, number: int, now_s: float) -> None:
+        """Count the time for which a checkpoint has occupied a link after its commit."""
+        if number in self._written_s:
+            self._tracker.on_copied(now_s - self._written_s[number])
