@@ -96,13 +96,15 @@ class FolderOwner:
     def _commit(self, commit: CommitCheckpoint) -> ManifestWritten:
         manifest, number = commit.manifest, commit.manifest.number
         try:
-            is_complete = checkpoint_folder.commit(self._run, manifest, self._keep, commit.needs_fsync)
+            missing = checkpoint_folder.Checkpoint(
+                checkpoint_folder.folder_of(self._run, number), manifest
+            ).missing_stages
+            if not checkpoint_folder.commit(self._run, manifest, self._keep, commit.needs_fsync):
+                return ManifestWritten(number, missing=missing)
         except (SaveError, OSError) as error:
             return ManifestWritten(number, _problem(error))
-        if is_complete:
-            self._uploads.on_complete(number)
-        checkpoint = checkpoint_folder.Checkpoint(checkpoint_folder.folder_of(self._run, number), manifest)
-        return ManifestWritten(number, missing=checkpoint.missing_stages)
+        self._uploads.on_complete(number)
+        return ManifestWritten(number)
 
     def _complete(self, number: int) -> CheckpointCompleted:
         try:

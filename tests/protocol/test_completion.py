@@ -1,0 +1,126 @@
+"""A checkpoint after which processes exit counts as saved only once their machines and mirrors are done with it."""
+
+import pytest
+
+from paceline.protocol import messages as m
+from paceline.protocol.actions import (
+    CompleteCheckpoint,
+    DiscardCheckpoint,
+    EndRun,
+    OfferCheckpoint,
+    RequestStage,
+    SetAsideCheckpoint,
+)
+from paceline.protocol.completion import events
+from paceline.protocol.completion.mirrors import IDLE_REPLY_S, STALLED_S
+from tests.protocol.test_checkpoint_timing import Served
+from tests.protocol.test_several_optimizers import sent
+
+STAGE = m.CheckpointFile("stage-1.safetensors", 10, 7)
+
+
+class Pooled(Served):
+    """The second of two machines keeps its stage files on its own disk."""
+
+    def __init__(self):
+        super().__init__()
+        self.event(events.MachinesFormed(2))
+        self.step(1.0)
+
+    def event(self, event, after_s=0.0):
+        self.now_s += after_s
+        return self.coordinator.checkpoint_event(event, self.now_s)
+
+    def tick(self, after_s):
+        self.now_s += after_s
+        return self.coordinator.tick(self.now_s)
+
+    def write(self, cause):
+        number = self.state.checkpoints.number
+        for message in cause, m.StateCaptured(number), m.CheckpointSaved(number):
+            self.say(0, message)
+        self.say(None, m.CheckpointSaved(number))
+        return self.event(events.ManifestWritten(number, missing={1: STAGE}))
+
+    def copy(self, number, after_s=0.0):
+        assert CompleteCheckpoint(number) in self.event(events.StageReceived(number, 1), after_s)
+        return self.event(events.CheckpointCompleted(number))
+
+
+def asked(out):
+    return [
+        (each.request.cut, each.request.is_urgent)
+        for each in out
+        if isinstance(each, RequestStage) and each.request.part
+    ]
+
+
+def endings(out):
+    return [each.error for each in out if isinstance(each, EndRun)]
+
+
+def test_a_slow_link_skips_checkpoints_and_rests_between_copies():
+    run = Pooled()
+    outs = [run.write(m.RequestCheckpoint()) for _ in range(4)]
+    assert all(sent(out, m.CheckpointDone) and asked(out) == [(0, False)] for out in outs)
+    assert DiscardCheckpoint(1, "") in outs[3]
+    assert not asked(run.copy(0, after_s=10) + run.tick(19))
+    assert asked(run.tick(1)) == [(3, False)]
+
+
+@pytest.mark.parametrize("mirror", ["copies", "cannot read", "leaves", "stalls"])
+def test_the_final_checkpoint_overtakes_a_copy_and_waits_for_a_mirror(mirror):
+    run = Pooled()
+    run.write(m.RequestCheckpoint())
+    assert run.event(events.MirrorAsked(5)) == [OfferCheckpoint(5, -1)]
+    run.event(events.MirrorAsked(5))
+    out = run.write(m.Suspend())
+    assert asked(out) == [(1, True)]
+    out += run.copy(1) + run.event(events.MirrorRead(5), STALLED_S - 1) + run.tick(STALLED_S - 1)
+    assert OfferCheckpoint(5, 1) in out
+    assert not endings(out)
+    last = {"copies": events.MirrorAsked(5, 1), "cannot read": events.MirrorAsked(5), "leaves": events.MirrorLeft(5)}
+    assert endings(run.event(last[mirror]) if mirror in last else run.tick(1)) == ["Suspended"]
+
+
+def test_a_waiting_mirror_hears_from_the_server():
+    run = Pooled()
+    run.event(events.MirrorAsked(5))
+    assert not run.event(events.MirrorAsked(5)) + run.tick(IDLE_REPLY_S - 1)
+    assert run.tick(1) == [OfferCheckpoint(5, -1)]
+
+
+def test_a_second_sigterm_during_a_copy_still_releases_the_worker():
+    run = Pooled()
+    out = run.write(m.Suspend(alone=True)) + run.write(m.Suspend(alone=True))
+    assert not sent(out, m.Abort)
+    while not sent(out, m.Abort):
+        out = run.copy(asked(out)[-1][0])
+    assert [abort.error for abort in sent(out, m.Abort)] == ["Suspended"]
+
+
+def test_a_failed_copy_is_discarded_and_a_final_one_is_taken_again():
+    run = Pooled()
+    run.write(m.RequestCheckpoint())
+    warning = "checkpoint 0 was not copied from the machines: no space"
+    assert DiscardCheckpoint(0, warning) in run.event(events.StageReceived(0, 1, "no space"))
+    run.write(m.Suspend())
+    out = run.event(events.StageReceived(1, 1, "no space"))
+    assert sent(out, m.CheckpointDue) == [m.CheckpointDue(2, last=True)]
+
+
+def test_only_checkpoints_that_need_a_lost_disk_are_set_aside():
+    run = Pooled()
+    run.event(events.FolderOpened(0, {1: {1: STAGE}, 2: {1: STAGE}}))
+    out = run.event(events.DisksLost([()], survivors=[1]))
+    out += run.event(events.DisksLost([[(1, STAGE.file, STAGE.crc32), (2, STAGE.file, 0)]], survivors=[0]))
+    assert [each for each in out if isinstance(each, SetAsideCheckpoint)] == [SetAsideCheckpoint(2)]
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_finished_run_discards_pending_checkpoints_unless_they_have_arrived(has_finished):
+    run = Pooled()
+    run.write(m.RequestCheckpoint())
+    run.write(m.RequestCheckpoint())
+    run.event(events.StageReceived(0, 1))
+    assert run.event(events.MachinesDismissed(has_finished)) == [DiscardCheckpoint(1, "")] * has_finished
