@@ -56,8 +56,9 @@ def join(words: Sequence[str], flags: Mapping[str, object]) -> int:
         started = detach.start(["join", *_as_words(flags), "--", *rest], Path("runs"), "join", variables)
     except detach.StartFailed as failed:
         return failed.exit_code
+    detach.record(started)
     _say(f"The worker is process {started.pid}, and its output is in {started.log}")
-    _say(f"It ends with the run. To leave sooner, use `kill {started.pid}`")
+    _say(f"It ends with the run. To leave sooner, use `paceline stop {started.log}`")
     return 0
 
 

@@ -30,6 +30,7 @@ def show(folder: str, /, *, json_: Json = False) -> int:
         return 0
     console = plain_console()
     summary_tables.show(summary, console)
+    summary_tables.show_weights(Path(folder), console)
     picture = Path(folder) / "run.png"
     plots.draw_run(Path(folder), picture)
     console.print(f"picture: {picture}", highlight=False, soft_wrap=True)

@@ -116,7 +116,8 @@ def stop(
 ) -> int:
     """End a run as Ctrl-C does: it saves a checkpoint and its weights, and its workers exit.
 
-    FOLDER is runs/NAME, by default the only run that is training.
+    FOLDER is runs/NAME, by default the only run that is training. On a machine with only a `paceline join --detach`,
+    or given its log file, that process leaves the run as after SIGTERM.
     """
     from paceline.runtime.launch import stop_request
 
@@ -222,4 +223,5 @@ def _show(run: Run, as_json: bool) -> None:
         return
     console = plain_console()
     summary_tables.show(summary, console)
+    summary_tables.show_weights(run.folder, console)
     console.print(f"run folder: {run.folder}", highlight=False, soft_wrap=True)

@@ -1,13 +1,12 @@
-"""What a run is doing, as its state machines know it. Displays show this, and do not infer it from other events."""
+"""What a run is doing, as its state machines know it. Displays show this, and do not infer it from other events.
+
+`coordinator/run_status.py` derives it for a run, and `membership/machines.py` for its machines.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
-
-if TYPE_CHECKING:
-    from paceline.protocol.coordinator.state import RunState
+from typing import Literal
 
 State = Literal["starting", "training", "paused", "saving", "stopping", "restarting", "spare", "done"]
 
@@ -25,60 +24,3 @@ class Status:
 
     def __str__(self) -> str:
         return f"{self.state}: {self.detail}" if self.detail else self.state
-
-
-def run_status(run: RunState, machines: Status | None = None) -> Status:
-    """Return the status that follows from the coordinator's state.
-
-    `machines` is what the run's machines wait for, if anything. The coordinator knows only whole workers. Periodic
-    checkpoints are written while the run trains, so "saving" means the last checkpoint or the final weights.
-    """
-    if run.phase == "ended":
-        return Status("stopping")
-    is_held_up = machines is not None and machines.state == "paused"
-    holdup = f"; {machines.detail}" if machines is not None and is_held_up else ""
-    if run.phase == "saving":
-        return Status("saving", f"the final weights{holdup}")
-    if run.checkpoints.last is not None:
-        return Status("saving", f"checkpoint {run.checkpoints.last}, after which the run ends{holdup}")
-    if run.interrupted:
-        return Status("stopping", f"the workers finish their steps{holdup}")
-    if run.phase != "running":
-        return machines or Status("starting", _start_detail(run))
-    if machines is not None and is_held_up and len(run.registered) <= 1:
-        return machines
-    return _training_status(run, "" if machines is None else machines.detail)
-
-
-def _start_detail(run: RunState) -> str:
-    if run.phase != "gathering":
-        return "loading the weights"
-    if absent := run.expected - run.connected:
-        return f"waiting for {_workers(absent)} to join" if any(map(run.admission.is_external, absent)) else ""
-    return f"waiting for {_workers(run.expected)} to call prepare()" if run.expected else ""
-
-
-def _training_status(run: RunState, machines_detail: str) -> Status:
-    assert run.training is not None
-    training = run.training.updates.workers.keys()
-    if run.missing.reasons:
-        # The others reach the end of the epoch, which stays open for the lost workers' own data.
-        is_paused = training <= run.training.epochs.dispatcher.stalled.keys()
-        detail = f"waiting for a replacement for {_workers(run.missing.reasons)}"
-        return Status("paused" if is_paused else "training", detail)
-    if training or run.ending:
-        return Status("training", machines_detail)
-    if absent := run.training.backend.absent:
-        return Status("paused", f"waiting for {_workers(absent)} to reconnect with the weights")
-    if run.loading:
-        return Status("paused", f"waiting for {_workers(run.loading)} to call prepare()")
-    return Status("paused", machines_detail or "waiting for a worker to join")
-
-
-def _workers(ranks: Iterable[int]) -> str:
-    """
-    >>> _workers([1]), _workers({2, 0}), _workers(range(9))
-    ('worker 1', 'workers 0, 2', '9 workers')
-    """
-    names = [str(rank) for rank in sorted(ranks)]
-    return f"{len(names)} workers" if len(names) > 4 else f"worker{'s' * (len(names) > 1)} {', '.join(names)}"

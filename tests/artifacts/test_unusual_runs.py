@@ -13,7 +13,7 @@ from rich.console import Console
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Start, Step
 from paceline.artifacts.events.reader import LogFollower
-from paceline.artifacts.live.progress import Progress, _rate
+from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report import comparison_plot, plots, summary_tables
 from paceline.artifacts.report.comparison import Comparison, Row, compare
 from paceline.artifacts.report.comparison_verdict import conclusion
@@ -229,7 +229,7 @@ def test_the_rate_is_right_for_fast_and_for_slow_steps(tmp_path: Path, step_s: f
     out = io.StringIO()
     with Progress(tmp_path, Console(file=out, force_terminal=True, width=100)) as progress:
         progress.update()
-        assert _rate(progress._totals.processes["worker-0"]) == pytest.approx(4.0 / step_s, rel=0.02)
+        assert progress._rate(progress._totals.processes["worker-0"]) == pytest.approx(4.0 / step_s, rel=0.02)
 
 
 def test_without_a_terminal_there_is_a_line_now_and_then(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -242,7 +242,7 @@ def test_without_a_terminal_there_is_a_line_now_and_then(tmp_path: Path, monkeyp
             clock[0] += 0.1
             progress.update()
     lines = [line for line in out.getvalue().splitlines() if "updates," in line]
-    assert [line.split(":")[0] for line in lines] == ["5 s", "10 s"]
+    assert [line.split(":")[0] for line in lines] == ["starting; 5 s", "starting; 10 s"]
     assert "3 updates" in lines[0]
     assert "0 finished" in lines[0]
     assert "1 lost" in lines[0]

@@ -172,7 +172,7 @@ def test_the_terminal_follows_a_run_to_its_end(tmp_path, monkeypatch):
     monkeypatch.setattr(terminal, "REFRESH_S", 0)
     monkeypatch.setenv("TERM", "xterm")
     terminal.follow(monitor, Console(file=out, force_terminal=True, width=200, height=50))
-    assert out.getvalue().index(": starting") < out.getvalue().index(": running") < out.getvalue().index("Updates 21")
+    assert out.getvalue().index("starting") < out.getvalue().index("training") < out.getvalue().index("Updates 21")
 
 
 def test_the_command(tmp_path, capsys):

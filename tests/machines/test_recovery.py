@@ -10,7 +10,8 @@ from safetensors.torch import load_file
 
 import paceline
 from paceline.artifacts.export import export
-from paceline.errors import Interrupted, Suspended, WorkerLost
+from paceline.artifacts.watch.monitor import Monitor
+from paceline.errors import Interrupted, NoPlace, Suspended, WorkerLost
 from paceline.protocol import messages as m
 from tests.machines import script
 from tests.machines.pool import TARGET, Pool, assert_weights, launch
@@ -30,17 +31,16 @@ def restarts(pool):
     return [event["how"] for event in stream(pool.folder / "events" / "launcher.jsonl", "again")]
 
 
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_killed_machine_resumes_from_its_own_disk(tmp_path, uninterrupted, rank):
+def test_a_killed_machine_resumes_from_its_own_disk(tmp_path, uninterrupted):
     with Pool(tmp_path, holds=[7]) as pool:
         pool.serve(RANDOM, save_every=2)
-        machines = {disk: pool.join(disk, is_far=disk == "far" or rank == 0) for disk in ("near", "far")}
-        pid = pool.wait_at(7)[rank]
+        machines = {disk: pool.join(disk) for disk in "ab"}
+        pid = pool.wait_at(7)[0]
         wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
         disk = next(disk for disk, process in machines.items() if process.pid == pid)
         machines[disk].kill()
         pool.release(7)
-        machines[disk] = pool.join(disk, is_far=disk == "far" or rank == 0)
+        machines[disk] = pool.join(disk)
         assert_weights(pool.serving.wait().weights(), uninterrupted)
         assert [process.wait(60) for process in machines.values()] == [0, 0]
         assert restarts(pool) == ["from checkpoint 2 at update 6, repeating 1 update"]
@@ -59,6 +59,27 @@ def test_dropped_links_only_pause_training(tmp_path, uninterrupted):
         assert run.metrics["updates"] == script.STEPS
         assert not restarts(pool)
         assert "reconnected to server 0" in pool.output("a")
+
+
+def test_a_spare_machine_leaves_the_place_to_one_that_returns_with_its_disk(tmp_path, uninterrupted):
+    with Pool(tmp_path, holds=[7]) as pool:
+        pool.serve(RANDOM, save_every=2)
+        near, far = pool.join("near", is_far=False), pool.join("far")
+        pool.wait_at(7)
+        spare = pool.join("spare")
+        wait_for(lambda: "spare: " in pool.output("spare") and pool.saved_steps(is_complete=False) == 6)
+        far.kill()
+        wait_for(lambda: "paused: waiting up to 120 s for machine 1" in pool.output("near"))
+        wait_for(lambda: Monitor(pool.folder).complete().state == "paused")
+        pool.release(7)
+        far = pool.join("far")
+        run = pool.serving.wait()
+        assert [process.wait(60) for process in (near, far, spare)] == [0, 0, NoPlace.exit_code]
+        assert_weights(run.weights(), uninterrupted)
+        assert restarts(pool) == ["from checkpoint 2 at update 6, repeating 1 update"]
+        assert all("done: " in pool.output(disk).splitlines()[-1] for disk in ("near", "far"))
+        assert run.metrics["machine_bytes"] > 0
+        assert 7 in [event["step"] for event in stream(pool.folder / "events" / "worker-0.jsonl", "pipeline")]
 
 
 def test_a_replacement_starts_from_the_newest_complete_copy(tmp_path, uninterrupted):

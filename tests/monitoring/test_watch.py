@@ -157,7 +157,7 @@ def test_machines_without_the_run_folder_report_their_memory_and_stages(tmp_path
         serving.wait()
         assert [machine.wait(120) for machine in machines] == [0, 0]
     assert (run.progress.number, run.progress.total, run.progress.ratio) == (1, 2, pytest.approx(5 / 12))
-    assert run.settings.endswith("1 worker of 2 machines")
+    assert run.settings == "2 machines"
     assert [each.process for each in run.memory][:2] == ["worker 0, rank 0", "worker 0, rank 1"]
     assert min(each.resident_bytes for each in run.memory) > 50e6
     first, second = run.pipelines[0].stages

@@ -261,6 +261,8 @@ class Arrangement(_Tagged):
     measured_s: float = 0.0
     choosing_s: float = 0.0
     idle: list[str] = []
+    candidates: list[str] = []
+    """The printed lines that compare the machines and the ways."""
     is_joined: bool = False
 
 
@@ -270,6 +272,18 @@ class Arrangement(_Tagged):
 class Load(Traffic):
     seconds: float = 0.0
     busy: float = 0.0
+
+
+class Code(_Tagged):
+    """The hashes of the script and its local imports when training began or resumed, by file name."""
+
+    files: dict[str, str] = {}
+
+
+class MachineTraffic(_Tagged):
+    """The bytes that all `machines` have sent to each other since server 0 started."""
+
+    nbytes: int = 0
 
 
 class Contribution(Struct, array_like=True):
@@ -491,7 +505,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend | Memory | Progress | Slot | Status),
+    | (TrainingStage | Backend | Memory | Progress | Slot | Status | MachineTraffic | Code),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

@@ -129,6 +129,7 @@ class RunTotals:
     def __init__(self, start_s: float = 0.0) -> None:
         self.processes = defaultdict[str, ProcessTotals](ProcessTotals)
         self.job, self.network = ev.Job(0.0), ""
+        self.machine_bytes = 0
         self.plan: ev.Plan | None = None
         self.updates, self.applied = 0, Throughput(start_s)
         self.applied_weight = Throughput(start_s)
@@ -171,6 +172,8 @@ class RunTotals:
                 self.missing_data.add(event.worker)
             case ev.TrainingStage():
                 self.earlier_updates, self.versions = self.earlier_updates + sum(self.versions.values()), {}
+            case ev.MachineTraffic():
+                self.machine_bytes = event.nbytes
             case ev.Plan():
                 self.plan = event
             case ev.Job():

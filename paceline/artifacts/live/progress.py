@@ -19,11 +19,13 @@ from rich.text import Text
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import LOST, UNRECORDED
 from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.logged_status import RELEVANT, logged_status
 from paceline.artifacts.events.reader import LogFollower, numbered
 from paceline.artifacts.events.time_left import estimate_run
 from paceline.artifacts.events.totals import ProcessTotals, RunTotals
 from paceline.artifacts.report.summary_tables import table
 from paceline.log import PREFIX, notice
+from paceline.protocol.status import Status
 
 STYLES = ("cyan", "magenta", "green", "yellow", "blue", "bright_red", "bright_cyan", "bright_magenta")
 CONTROL = re.compile(
@@ -47,6 +49,8 @@ class Progress:
         self._folder, self._console, self._is_read = folder, console, is_read
         self._followers: dict[str, LogFollower] = {}
         self._totals = RunTotals()
+        self._status = Status("starting")
+        self._status_events: dict[str, ev.TypedEvent | None] = dict.fromkeys(RELEVANT)
         self._count = "{} updates"
         self._began_s = time.monotonic()
         self._printed_s = self._began_s
@@ -67,6 +71,7 @@ class Progress:
         if not self._console.quiet:
             self._poll()
         if self._live is not None:
+            self._status = Status("done")
             self._live.update(self._table(), refresh=True)  # a notebook keeps it
             self._live.stop()
 
@@ -94,7 +99,9 @@ class Progress:
 
     def restart(self, text: str) -> None:
         """Reset the display after a rollback, and show `text`."""
-        self._followers = {name: LogFollower(path, path.stat().st_size) for name, path in paths(self._folder).items()}
+        rewound = {name: path for name, path in paths(self._folder).items() if name != "launcher"}
+        self._followers |= {name: LogFollower(path, path.stat().st_size) for name, path in rewound.items()}
+        self._status_events["server-0"] = None
         self._totals.processes.clear()
         self._print(PREFIX + text, "yellow")
 
@@ -124,15 +131,21 @@ class Progress:
             news: list[tuple[str, str]] = []
             for event in _new_events(follower):
                 self._totals.add(name, event)
+                if isinstance(event, RELEVANT.get(name, ())):
+                    self._status_events[name] = event
                 if isinstance(event, ev.Resume):  # An earlier command has shown what came before.
                     news.clear()
                 elif name == "server-0":
                     news += self._announcements(event)
                 elif isinstance(event, ev.Arrangement) and event.is_joined and event.choosing_s:
-                    news.append((f"chosen: {event.way}; machine 0 prints the candidates", "green"))
+                    news += [(line, "") for line in event.candidates]
+                    news.append((f"chosen: {event.way}", "green"))
                     news += [(line, "yellow") for line in event.idle]
             for text, style in news:
                 self._print(text, style)
+        before, self._status = self._status, logged_status(*self._status_events.values())
+        if self._status != before and "paused" in (before.state, self._status.state):  # It outlasts the live table.
+            self._print(f"{PREFIX}{self._status}", "yellow" if self._status.state == "paused" else "green")
 
     def _announcements(self, event: ev.TypedEvent) -> Iterator[tuple[str, str]]:
         """Yield the text and the style of what the display says about an event of the coordinator."""
@@ -146,11 +159,13 @@ class Progress:
 
     def _headline(self, separator: str) -> str:
         updates = self._count.format(self._totals.earlier_updates + sum(self._totals.versions.values()))
-        return f"{time.monotonic() - self._began_s:.0f} s{separator} {updates}"
+        return f"{CONTROL.sub('', str(self._status))}; {time.monotonic() - self._began_s:.0f} s{separator} {updates}"
 
     def _progress(self) -> str:
         workers = numbered(self._totals.processes, "worker").values()
-        found = estimate_run([each.clock for each in workers if not each.has_left], [each.clock for each in workers])
+        is_advancing = self._status.state in ("starting", "training")
+        training = [each.clock for each in workers if is_advancing and not each.has_left]
+        found = estimate_run(training, [each.clock for each in workers])
         return "" if found is None else f"; {found}"
 
     def _table(self) -> Table:
@@ -162,8 +177,8 @@ class Progress:
             epoch, steps = (step.epoch + 1, step.step + 1) if (step := worker.last_step) else (0, 0)
             loss = "-" if worker.loss is None else f"{worker.loss:.4f}"
             since_s = time.time() - worker.since_s
-            doing = _activity(worker) + (f" {since_s:.0f} s" if since_s >= 2 else "")
-            shown.add_row(str(rank), str(epoch), str(steps), loss, f"{_rate(worker):.0f}", doing)
+            doing = self._activity(worker) + (f" {since_s:.0f} s" if since_s >= 2 else "")
+            shown.add_row(str(rank), str(epoch), str(steps), loss, f"{self._rate(worker):.0f}", doing)
         return shown
 
     def _line(self) -> str:
@@ -171,9 +186,19 @@ class Progress:
         present = [worker for worker in workers.values() if not worker.has_left]
         losses = [worker.loss for worker in present or workers.values() if worker.loss is not None]
         loss = f", loss {sum(losses) / len(losses):.4f}" if losses else ""
-        rate = sum(map(_rate, workers.values()))
-        doing = ", ".join(f"{rank} {_activity(worker)}" for rank, worker in workers.items())
+        rate = sum(map(self._rate, workers.values()))
+        doing = ", ".join(f"{rank} {self._activity(worker)}" for rank, worker in workers.items())
         return f"{self._headline(':')}, {rate:.0f} examples/s{loss}{self._progress()}; workers: {doing or 'none yet'}"
+
+    def _activity(self, worker: ProcessTotals) -> str:
+        if self._status.state == "paused" and not worker.has_left:
+            return "paused"
+        return "waiting for data" if worker.doing == "data" else worker.doing
+
+    def _rate(self, worker: ProcessTotals) -> float:
+        if worker.last_step is None or worker.has_left or self._status.state == "paused":
+            return 0.0
+        return worker.throughput.recent(worker.throughput.seconds + time.time() - worker.last_step.t)
 
 
 def _new_events(follower: LogFollower) -> Iterator[ev.TypedEvent]:
@@ -182,16 +207,6 @@ def _new_events(follower: LogFollower) -> Iterator[ev.TypedEvent]:
         size = follower.path.stat().st_size
         while follower.offset < size and (events := follower.events()) is not None:
             yield from events
-
-
-def _activity(worker: ProcessTotals) -> str:
-    return "waiting for data" if worker.doing == "data" else worker.doing
-
-
-def _rate(worker: ProcessTotals) -> float:
-    if worker.last_step is None or worker.has_left:
-        return 0.0
-    return worker.throughput.recent(worker.throughput.seconds + time.time() - worker.last_step.t)
 
 
 def _prefixed(name: str, text: str) -> Text:

@@ -20,7 +20,7 @@ from paceline.atomic_files import atomic_write
 
 SUMMARISED = (
     *(ev.Job, ev.Hosts, ev.End, ev.Error, ev.Step, ev.Log, ev.Pipeline),
-    *(ev.Update, ev.Discard, ev.Leave, ev.Epoch, ev.Plan, ev.MissingData),
+    *(ev.Update, ev.Discard, ev.Leave, ev.Epoch, ev.Plan, ev.MissingData, ev.MachineTraffic),
 )
 
 
@@ -101,6 +101,9 @@ class Summary(Struct):
     weight: float | None = None
     """Like `examples`, in the unit that batches were weighted by, such as tokens. Older runs have None."""
     weight_per_s: float | None = None
+    machines: int = 1
+    machine_bytes: int = 0
+    """The bytes that the machines have sent to each other since the run last started."""
 
 
 def summarise(folder: Path) -> Summary:
@@ -135,6 +138,8 @@ def summarise(folder: Path) -> Summary:
         epochs=[EpochRow(e.epoch, e.examples, e.used, e.skipped) for e in totals.epochs],
         missing_data=sorted(totals.missing_data),
         has_local_steps=str((totals.plan or totals.job).every) != "1" or bool(totals.plan and totals.plan.stays_local),
+        machines=totals.job.machines,
+        machine_bytes=totals.machine_bytes,
         stolen=end.stolen,
         network=totals.network,
         calibration=calibrate(files),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from rich.cells import cell_len
 from rich.console import Console
@@ -110,6 +111,8 @@ def _select_columns(whole: Table, which: Sequence[int]) -> Table:
 
 
 def show(summary: Summary, console: Console) -> None:
+    """Print the summary. Machines that form the only worker use no policy, and compute nothing on the server."""
+    is_one_model = summary.machines > 1 and len(summary.workers) <= 1
     discards = ("discarded",) if any(row.discarded for row in summary.workers) else ()
     workers = table(
         "Worker time breakdown", "worker", "steps", "examples", "ex/s", *ACTIVITIES, *discards, "loss", "in", "out"
@@ -125,9 +128,12 @@ def show(summary: Summary, console: Console) -> None:
         cells = [str(server.updates), in_seconds(server.apply_s), in_seconds(server.idle_s)]
         cells += _traffic(server.bytes_in, server.bytes_out, server.status)
         servers.add_row(str(server.server), *(cells if server.status != "did not finish" else ["-"] * len(cells)))
-    show_table(servers, console)
+    if not is_one_model or any(server.updates for server in summary.servers):
+        show_table(servers, console)
     for timeline in most_idle(summary.pipelines):
         show_table(_pipeline(timeline, max(20, min(100, console.width - 12))), console)
+    if summary.machine_bytes:
+        print_text(console, f"traffic between the machines: {in_bytes(summary.machine_bytes)}")
     if summary.network:
         print_text(console, f"emulated network: {summary.network}")
     for name, status in [
@@ -149,7 +155,7 @@ def show(summary: Summary, console: Console) -> None:
         show_table(staleness, console)
     if summary.calibration is not None:
         show_table(predicted(summary.calibration), console)
-    if summary.stolen > STEAL_THRESHOLD:
+    if summary.stolen > STEAL_THRESHOLD and not is_one_model:
         print_text(console, describe_steal(summary.stolen), style="yellow")
     explained = {NO_WEIGHT: "without examples (filler or skipped batches)"}
     discarded = ", ".join(f"{count} {explained.get(reason, reason)}" for reason, count in summary.discarded.items())
@@ -157,12 +163,20 @@ def show(summary: Summary, console: Console) -> None:
     epochs = sum(1 for epoch in summary.epochs if epoch.examples)
     whole = sum(1 for epoch in summary.epochs if epoch.used == epoch.examples > 0)
     used = f"; complete epochs: {whole} of {epochs}" if epochs else ""
+    method = f"{summary.machines} machines" if is_one_model else summary.policy
+    unused = f"; discarded gradients: {discarded or 'none'}" if discarded or not is_one_model else ""
     totals = (
-        f"{summary.policy}: {summary.updates} updates, {number(summary.examples)} examples in "
-        f"{in_seconds(summary.seconds)} ({number(summary.examples_per_s)}/s); discarded gradients: "
-        f"{discarded or 'none'}{used}" + (f", {skipped} examples skipped" if skipped else "")
+        f"{method}: {summary.updates} updates, {number(summary.examples)} examples in "
+        f"{in_seconds(summary.seconds)} ({number(summary.examples_per_s)}/s){unused}{used}"
+        + (f", {skipped} examples skipped" if skipped else "")
     )
     console.print(Text(totals))
+
+
+def show_weights(folder: Path, console: Console) -> None:
+    """Name the file with the run's final weights, if it has one."""
+    if (weights := folder / "model.safetensors").exists():
+        print_text(console, f"weights: {weights}")
 
 
 def _pipeline(timeline: Timeline, width: int) -> Table:

@@ -9,7 +9,7 @@ from statistics import fmean, median
 
 from paceline.artifacts.events.event_types import ClientUpdate, Job, Step
 from paceline.artifacts.watch.formatting import duration, size
-from paceline.artifacts.watch.snapshot import Finding, ServerState
+from paceline.artifacts.watch.snapshot import Finding, PipelineState, ServerState
 
 MIN_STEPS = 4
 LOST_SHARE = 0.3
@@ -35,12 +35,23 @@ class Profile:
         self.nbytes = max(0, moved) / len(self.steps)
 
 
-def diagnose(steps: Mapping[int, Sequence[Step]], servers: Sequence[ServerState], job: Job) -> list[Finding] | None:
+def diagnose(
+    steps: Mapping[int, Sequence[Step]],
+    servers: Sequence[ServerState],
+    job: Job,
+    pipelines: Sequence[PipelineState] = (),
+) -> list[Finding] | None:
     """Return the bottlenecks, or None if a worker has made too few steps to tell."""
     workers = [Profile(rank, each) for rank, each in steps.items() if len(each) >= MIN_STEPS]
     if not workers:
         return None
-    found = (_straggler(workers, job), _data(workers), _exchange(workers, servers, job), _staleness(workers))
+    found = (
+        _straggler(workers, job),
+        _data(workers),
+        _exchange(workers, servers, job),
+        _staleness(workers),
+        _bubble(pipelines, job),
+    )
     return [finding for finding in found if finding] or ([] if len(workers) == len(steps) else None)
 
 
@@ -82,6 +93,10 @@ def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Job) 
         evidence = f"{waits}. The slowest worker changes from step to step, and adds {duration(jitter_s)} on average."
         return Finding("straggler", "Workers take turns as the straggler", evidence, _wait_less(len(workers) - 1, job))
     busy, server = max(((s.busy, s.server) for s in servers if s.busy is not None), default=(0.0, None))
+    if job.machines > 1 and len(workers) == 1:  # Its machines step their own weights, and exchange no update.
+        evidence = f"The step after the backward pass takes {duration(least.exchange_s)}, {share:.0%} of the time."
+        advice = "Try a larger batch_size, gradient accumulation or a fused optimizer."
+        return Finding("network", "The optimizer's step or the machines' link limits throughput", evidence, advice)
     has_servers = job.via == "servers"
     rarely = f"every={max(8, 2 * job.every)}" if isinstance(job.every, int) else "a larger `every`"
     if busy > share / 2:
@@ -117,6 +132,24 @@ def _staleness(workers: list[Profile]) -> Finding | None:
         f"Equally fast asynchronous workers would have a staleness of {len(workers) - 1}."
     )
     return Finding("staleness", "Gradients are stale", evidence, 'Try when="ssp:3", which bounds staleness.')
+
+
+def _bubble(pipelines: Sequence[PipelineState], job: Job) -> Finding | None:
+    """A pipeline's waits lie inside its passes, where the step's own times count them as computing."""
+    worst = max(pipelines, key=lambda each: each.bubble, default=None)
+    if worst is None or worst.bubble < LOST_SHARE:
+        return None
+    evidence = f"The stages of worker {worst.worker} were idle for {worst.bubble:.0%} of step {worst.step:,}."
+    busy = [1 - stage.idle for stage in worst.stages]
+    if max(busy) > SLOWER * min(busy):
+        evidence += (
+            f" Stage {busy.index(max(busy))} computed for {max(busy):.0%} of it, and another for {min(busy):.0%}."
+        )
+        advice = "Try `cuts` that give that stage fewer blocks."
+    else:
+        codec = ', or codec="int8" on a slow link' if job.machines > 1 and job.codec == "none" else ""
+        advice = f"Try more micro_batches with a larger batch_size{codec}."
+    return Finding("bubble", "The pipeline has a large bubble", evidence, advice)
 
 
 def diagnose_clients(updates: Sequence[ClientUpdate]) -> list[Finding] | None:

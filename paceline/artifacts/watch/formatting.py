@@ -35,6 +35,7 @@ def headline(run: Snapshot) -> dict[str, str]:
         "training_seconds": duration,
         "sent_bytes": size,
         "received_bytes": size,
+        "machine_bytes": size,
     }
     return {label: formats.get(key, number)(run.figures[key]) for key, label in FIGURES.items() if key in run.figures}
 

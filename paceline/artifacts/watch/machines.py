@@ -13,7 +13,10 @@ from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, DeviceState, Me
 
 
 def memory_history(workers: Mapping[int, SampledLog], servers: Mapping[int, SampledLog]) -> dict[str, list[ev.Memory]]:
-    """Return the samples of each process by its name. A server that is a thread of a worker is left out."""
+    """Return the samples of each process by its name.
+
+    A server that is a thread of a worker is left out, and so is a process that has not reported since a restart.
+    """
     found: dict[str, list[ev.Memory]] = {}
     for index, log in workers.items():
         by_rank = defaultdict[int, list[ev.Memory]](list)
@@ -22,11 +25,12 @@ def memory_history(workers: Mapping[int, SampledLog], servers: Mapping[int, Samp
         steps = [event for event in log.tail if isinstance(event, ev.Step)][-2:]
         for rank, samples in sorted(by_rank.items()):
             has_left = rank and steps and samples[-1].t < steps[0].t - 2 * ev.MEMORY_PERIOD_S
-            if not has_left:
+            if not has_left and log.is_current(samples[-1]):
                 found[f"worker {index}" + (f", rank {rank}" if any(by_rank) else "")] = samples
     known = {(samples[-1].host, samples[-1].pid) for samples in found.values()}
     for index, log in servers.items():
-        if (samples := log.history(ev.Memory)) and (samples[-1].host, samples[-1].pid) not in known:
+        samples = log.history(ev.Memory)
+        if samples and log.is_current(samples[-1]) and (samples[-1].host, samples[-1].pid) not in known:
             found[f"server {index}"] = samples
     return found
 
@@ -50,7 +54,7 @@ def memory_charts(history: Mapping[str, list[ev.Memory]], axes: Axes, until_s: f
 
 def pipeline_state(worker: int, log: SampledLog) -> PipelineState | None:
     """Return the worker's last sampled step, with the ranks in the order of their stages."""
-    if (event := log.last(ev.Pipeline)) is None or (timeline := to_timeline(worker, event)) is None:
+    if (event := log.current(ev.Pipeline)) is None or (timeline := to_timeline(worker, event)) is None:
         return None
     stages: dict[int, StageState] = {}
     for span in sorted(timeline.spans, key=lambda span: (span.micro_batch < 0, span.stage, span.start_s)):

@@ -58,6 +58,8 @@ class Monitor:
             else:
                 run = training.describe(logs, time.time())
             run.scanning = any(log.is_scanning for log in logs.values())
+        if not run.state:
+            run.state, run.detail = _state_of(run)
         run.name = self._folder.resolve().name.encode(errors="replace").decode()
         for chart in run.charts:
             chart.series = {name: points for name, points in chart.series.items() if points}
@@ -73,3 +75,10 @@ class Monitor:
         if run.status == "silent":
             run.error = "The run has stopped writing events without recording its end. It may have been killed."
         return run
+
+
+def _state_of(run: Snapshot) -> tuple[str, str]:
+    """Describe a run that logs no state: it has ended or is silent, is a federation, or is of an older release."""
+    if run.is_over and run.status != "paused":
+        return "done", run.status
+    return "training" if run.status == "running" else run.status, ""

@@ -190,7 +190,8 @@ function timeline(marks, axis) {
 function summary({ run, headline, progress: phrases }) {
   return [
     html("header", "",
-      html("h1", "", run.name), html("span", `status ${run.status}`, run.status), html("span", "dim", run.settings),
+      html("h1", "", run.name), html("span", `status ${run.state === "done" ? run.status : run.state}`, run.state),
+      run.detail && html("b", "detail", run.detail), html("span", "dim", run.settings),
       fill(html("a", ""), { href: "metrics" }, ["Prometheus metrics"])),
     run.error && html("p", "card failure", run.error),
     run.progress && progress(run.progress, phrases),

@@ -19,6 +19,7 @@ RARE = pattern(
     *(ev.Job, ev.Start, ev.End, ev.Resume, ev.Again, ev.Error, ev.Join, ev.Leave, ev.Cut, ev.CutFailed, ev.Notice),
     *(ev.Pipeline, ev.Round, ev.Evaluation, ev.Finish, ev.Dropout, ev.Rejected, ev.Revoked, ev.Backend),
     *(ev.Progress, ev.Arrangement, ev.Initial, ev.Check, ev.Statistics, ev.RefusedMetric),
+    *(ev.Status, ev.MachineTraffic),
 )
 SERIAL = re.compile(rb'\n\{"t":[^,]*, ?"kind": ?"(?:log|memory)".*')
 NUMBER = re.compile(rb'":(?<!"memory","rank":) ?[-\d][-+.\de]*')
@@ -100,6 +101,14 @@ class SampledLog:
         """Return the newest known event of these types."""
         found = next((event for event in reversed(self.tail) if isinstance(event, kinds)), None)
         return found or max((e for kind in kinds for e in self.rare(kind)[-1:]), key=lambda e: e.t, default=None)
+
+    def current(self, kind: type[E]) -> E | None:
+        """Return the newest event of this type, if it `is_current`."""
+        return found if (found := self.last(kind)) and self.is_current(found) else None
+
+    def is_current(self, event: ev.TypedEvent) -> bool:
+        """Return whether the log's newest process wrote an event. An earlier one may have run on another host."""
+        return (began := self.last(ev.Start, ev.Resume)) is None or began.t <= event.t
 
     def refresh(self, blocks: int, scan_bytes: int) -> None:
         """Keep at most `blocks` samples, and search about `scan_bytes` more bytes for rare events."""

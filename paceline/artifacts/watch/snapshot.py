@@ -13,7 +13,7 @@ MAX_METRICS = 1000
 
 
 class Finding(Struct):
-    """A bottleneck. `kind` is straggler, network, server, data or staleness."""
+    """A bottleneck. `kind` is straggler, network, server, data, staleness or bubble."""
 
     kind: str
     title: str
@@ -115,9 +115,15 @@ class Mark(Struct):
 
 
 class Snapshot(Struct):
-    """A run. `figures` has the keys of `FIGURES` that apply, and `verdict` explains an empty list of `findings`."""
+    """A run. `figures` has the keys of `FIGURES` that apply, and `verdict` explains an empty list of `findings`.
+
+    `state` and `detail` are those of `protocol.status.Status`, or "silent". The coarser `status` is "running" from the
+    first step until the run has an outcome.
+    """
 
     name: str = ""
+    state: str = ""
+    detail: str = ""
     status: str = "starting"
     settings: str = ""
     error: str = ""
@@ -152,6 +158,7 @@ FIGURES = {
     "staleness": "Staleness",
     "sent_bytes": "Sent",
     "received_bytes": "Received",
+    "machine_bytes": "Between machines",
     "checkpoints": "Checkpoints",
     "failures": "Failures",
     "epsilon": "Client-level ε",

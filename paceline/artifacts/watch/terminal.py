@@ -35,7 +35,9 @@ def render(run: Snapshot) -> Group:
 
 
 def _sections(run: Snapshot) -> Iterator[RenderableType]:
-    yield _plain(f"{run.name}: {run.status} ({run.settings})", "bold")
+    state = f"{run.state}: {run.detail}" if run.detail else run.state
+    yield _plain(state, "bold yellow" if run.state in ("paused", "restarting", "silent") else "bold")
+    yield _plain(f"{run.name} ({run.settings})")
     if run.progress is not None:
         filled = int(PROGRESS_WIDTH * (run.progress.ratio or 0))
         bar = "" if run.progress.ratio is None else "█" * filled + "░" * (PROGRESS_WIDTH - filled) + " "

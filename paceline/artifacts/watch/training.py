@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from statistics import fmean
 
 import msgspec
 
 from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.logged_status import RELEVANT, logged_status
 from paceline.artifacts.events.reader import numbered
 from paceline.artifacts.events.time_left import LoopClock, estimate_run
 from paceline.artifacts.events.totals import DEPARTED, Throughput
@@ -22,6 +24,8 @@ from paceline.protocol.actions import LEFT_ON_REQUEST
 
 WINDOW_S = 60.0
 WINDOW_STEPS = 20
+HELD_UP = ("starting", "paused", "restarting")
+"""The states in which the recent steps say nothing about the present."""
 
 
 def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
@@ -43,6 +47,9 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
         run.status, run.error = "finished" if end.status == "ok" else end.status, end.error or ""
     elif now_s - newest_s > max(WINDOW_S, 3 * (job.lease_s or 0)):
         run.status = "silent"
+    elif coordinator.last(ev.Status) or launcher.last(ev.Status):
+        status = logged_status(*(logs[name].last(*kinds) for name, kinds in RELEVANT.items()))
+        run.state, run.detail = status.state, status.detail
 
     run.workers = [
         _worker(rank, log, recent[rank] or steps[rank][-1:], logged[rank], _status(rank, log, coordinator, run))
@@ -56,21 +63,24 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     }
     from_s = min((each[0].t for each in active.values() if each), default=0.0)
     run.servers = [_server(index, log, from_s, until_s, seconds) for index, log in servers.items() if log.tail]
-    if (findings := diagnose(active, run.servers, job)) is not None:
-        run.findings, run.verdict = findings, "" if findings else "No bottleneck was found in the recent steps."
-
-    run.timeline = sorted(_timeline(logs, axes), key=lambda mark: mark.at)
-    for mark in run.timeline:
-        mark.step = axes.step(mark.at)
-    clocks = {rank: _loop_clock(log, steps[rank]) for rank, log in workers.items()}
-    training = [w.worker for w in run.workers if run.status == "running" and w.status not in DEPARTED]
-    run.progress = estimate_run([clocks[rank] for rank in training], clocks.values())
-    memory = machines.memory_history(workers, servers)
-    run.memory = [machines.memory_state(name, samples[-1]) for name, samples in memory.items()]
     for worker in run.workers:
         if pipeline := machines.pipeline_state(worker.worker, workers[worker.worker]):
             worker.bubble = pipeline.bubble
             run.pipelines.append(pipeline)
+    if run.state in HELD_UP:
+        run.verdict = "There is no diagnosis while the run is not training."
+    elif (findings := diagnose(active, run.servers, job, [p for p in run.pipelines if p.worker in active])) is not None:
+        run.findings, run.verdict = findings, "" if findings else "No bottleneck was found in the recent steps."
+
+    run.timeline = sorted([*_timeline(logs, axes), *_pauses(coordinator, job, axes)], key=lambda mark: mark.at)
+    for mark in run.timeline:
+        mark.step = axes.step(mark.at)
+    clocks = {rank: _loop_clock(log, steps[rank]) for rank, log in workers.items()}
+    is_training = run.state == "training" if run.state else run.status == "running"
+    training = [w.worker for w in run.workers if is_training and w.status not in DEPARTED]
+    run.progress = estimate_run([clocks[rank] for rank in training], clocks.values())
+    memory = machines.memory_history(workers, servers)
+    run.memory = [machines.memory_state(name, samples[-1]) for name, samples in memory.items()]
     run.figures = {
         "training_seconds": seconds,
         "updates": updates,
@@ -81,6 +91,10 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
         "checkpoints": coordinator.counts[ev.Cut] - coordinator.counts[ev.CutFailed],
         "failures": sum(mark.kind == "failure" for mark in run.timeline),
     }
+    if run.state in HELD_UP:
+        run.figures["examples_per_second"] = 0.0
+    if traffic := coordinator.last(ev.MachineTraffic):
+        run.figures["machine_bytes"] = traffic.nbytes
     stayed = [rank for rank in active if _departure(rank, coordinator) in ("", "finished")] or list(active)
     run.charts, rates = list(metrics.logged_charts(logged, stayed, axes)), metrics.learning_rate_chart(steps, axes)
     if rates.last is not None:
@@ -105,8 +119,10 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
 def _settings(job: ev.Job, workers: Mapping[int, SampledLog]) -> str:
     policy = "auto" if job.autotune else job.when.get("kind", "unknown policy")
     text = f"{policy} via {job.via}, {len(workers)} worker{'s' * (len(workers) != 1)}"
-    ways = dict.fromkeys(chosen.way for log in workers.values() if (chosen := log.last(ev.Arrangement)))
-    return text + (f" of {job.machines} machines" if job.machines > 1 else "") + "".join(f"; {way}" for way in ways)
+    ways = dict.fromkeys(chosen.way for log in workers.values() if (chosen := log.current(ev.Arrangement)))
+    if job.machines > 1:  # One worker has no policy or backend to speak of.
+        text = (f"{text} of " if len(workers) > 1 else "") + f"{job.machines} machines"
+    return text + "".join(f"; {way}" for way in ways)
 
 
 def _loop_clock(log: SampledLog, steps: list[ev.Step]) -> LoopClock:
@@ -150,6 +166,8 @@ def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) 
         return "finished" if reason == "finished" else "lost"
     if run.is_over or run.status == "silent":
         return "stopped" if run.is_over else "silent"
+    if run.state in ("paused", "restarting"):
+        return run.state
     doing = now.doing if isinstance(now := log.last(ev.Start, ev.Now), ev.Now) else "starting"
     return "loading data" if doing == "data" else doing
 
@@ -211,6 +229,13 @@ def _worker_charts(workers: list[WorkerState], steps: Mapping[int, list[ev.Step]
         Chart("Staleness, updates", staleness),
         Chart("Traffic, MB/s", traffic),
     ]
+
+
+def _pauses(coordinator: SampledLog, job: ev.Job, axes: Axes) -> Iterator[Mark]:
+    """A lost worker has its own mark as a failure, and a lost machine has only this one."""
+    for before, e in pairwise(coordinator.rare(ev.Status)):
+        if e.state == "paused" != before.state:
+            yield Mark(axes.seconds(e.t), "failure" if job.machines > 1 else "info", f"The run paused, {e.detail}")
 
 
 def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:

@@ -27,7 +27,7 @@ HEADERS = {
 }
 
 PROMETHEUS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-BOTTLENECKS = ("straggler", "network", "server", "data", "staleness")
+BOTTLENECKS = ("straggler", "network", "server", "data", "staleness", "bubble")
 ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 NOT_FINITE = {"nan": "NaN", "inf": "+Inf", "-inf": "-Inf"}
 
@@ -120,6 +120,7 @@ def prometheus_metrics(run: Snapshot) -> str:
 
 
 def _samples(run: Snapshot) -> Iterator[tuple[str, str, dict[str, object], float | None]]:
+    yield "state", "What the run is doing, in the label", {"state": run.state}, 1
     yield "status", "The run's status, in the label", {"status": run.status}, 1
     for key, value in run.figures.items():
         yield key, FIGURES[key], {}, value

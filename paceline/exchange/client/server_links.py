@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
+from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.comm.emulation.namespaces import TrafficCounter
 from paceline.comm.transport import Link
@@ -37,6 +38,7 @@ from paceline.exchange.client.routes import Router, Target
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.membership.log_locations import LogLocations
+from paceline.protocol.status import Status
 from paceline.protocol.worker.requests import LeaseExpired, WorkerProtocol
 
 logger = logging.getLogger(__name__)
@@ -338,6 +340,8 @@ class ServerLinks:
                     self.protocol.is_remote = self.is_remote(0)
             case m.Mismatch(text) | m.Notice(text):
                 notice(text)
+            case m.RunStatus(state, detail):
+                joined_status.show(Status(state, detail))
             case m.Shutdown():
                 self._closing.add(link)
             case m.Abort(error, what, fix):

@@ -326,22 +326,24 @@ class Chooser:
         profile, machines = self._profile, self._mesh.machines
         assert profile is not None
         self._say(f"choosing again after {cause}" if cause else "choosing how to use the machines")
+        lines: list[str] = []
         if self._mesh.is_leader:
-            self._say(*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines))
-            self._say(*report.side_lines(profile, chosen.way), *report.hints(profile, chosen, machines))
-        self._say(f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
+            lines += [*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines)]
+            lines += [*report.side_lines(profile, chosen.way), *report.hints(profile, chosen, machines)]
+        self._say(*lines, f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
         if chosen.load > 1 and self._mesh.is_leader:
             notice(
                 f"the model may need {chosen.load:.1f} times the memory that seems free, so the run may be killed; "
                 "if it is, use smaller batches and `accumulate`, or add a machine"
             )
-        self._adopt(chosen, began_s)
+        self._adopt(chosen, began_s, lines)
 
-    def _adopt(self, chosen: Prediction, began_s: float) -> None:
+    def _adopt(self, chosen: Prediction, began_s: float, candidates: Sequence[str] = ()) -> None:
         assert self._profile is not None
         idle = report.idle_lines(self._profile, chosen.way, self._mesh.machines) if self._mesh.is_leader else []
         self._say(*idle)
-        self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=time.monotonic() - began_s, idle=idle)
+        choosing_s = time.monotonic() - began_s
+        self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=choosing_s, idle=idle, candidates=candidates)
         self._arrangement.adopt(chosen)
         self._arrangement.share_side_calls(prediction.side_shares(self._profile, chosen.way))
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from paceline.errors import DataError, ScriptError
 from paceline.protocol import messages as m
+from paceline.protocol.actions import Action, LogEvent, broadcast
 from paceline.protocol.agreement import data_samples
 from paceline.protocol.agreement.mismatch import Difference
 
@@ -35,10 +36,30 @@ def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: st
         fix = hint + (SAME_DATA if must_agree else UNLESS_AUGMENTED)
         found.append(Difference(DataError(what, fix), ranks, is_certain and must_agree))
     for subject, places, fix in _code_differences(ours, theirs):
-        more = f" and {len(places) - MAX_NAMED} more" if len(places) > MAX_NAMED else ""
-        what = f"{second}'s {subject} from {first}'s: {', '.join(places[:MAX_NAMED])}{more}"
+        what = f"{second}'s {subject} from {first}'s: {_listed(places)}"
         found += [Difference(ScriptError(what, fix), ranks)] if places else []
     return found
+
+
+def record_code(setup: m.Setup, resumed: Mapping[str, str], ranks: Iterable[int]) -> list[Action]:
+    """Log the hashes of the source files, and name those that differ from the `resumed` checkpoint's.
+
+    This only warns, whatever `on_mismatch` says, because fixing a script is a common reason to resume.
+    """
+    files = dict(setup.files.values())
+    out: list[Action] = [LogEvent("code", {"files": files})]
+    if edited := [file for file, digest in files.items() if resumed.get(file, digest) != digest]:
+        text = (
+            f"{_listed(edited)} changed since the checkpoint was saved. The run continues with the new code, so its "
+            "result may differ from an uninterrupted run's"
+        )
+        out += [LogEvent("mismatch", {"text": text}), *broadcast(ranks, m.Mismatch(text))]
+    return out
+
+
+def _listed(places: list[str]) -> str:
+    more = f" and {len(places) - MAX_NAMED} more" if len(places) > MAX_NAMED else ""
+    return ", ".join(places[:MAX_NAMED]) + more
 
 
 def _data_difference(ours: m.DataSample | None, theirs: m.DataSample | None) -> tuple[str, bool] | None:

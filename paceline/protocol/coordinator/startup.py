@@ -271,7 +271,13 @@ class Startup:
     def _start_training(self) -> list[Action]:
         self.run.phase = "running"
         self._failed.clear()
-        return self.run.review_missing() + self._admit(sorted(self.run.registered))
+        return self._record_code() + self.run.review_missing() + self._admit(sorted(self.run.registered))
+
+    def _record_code(self) -> list[Action]:
+        run, (first,) = self.run, self._reference.values()
+        if first.setup is None or run.training_stage:
+            return []
+        return setups.record_code(first.setup, run.resumed_code, sorted(run.registered))
 
     def _admit(self, ranks: Collection[int]) -> list[Action]:
         """Add registered workers to training, at the current versions."""

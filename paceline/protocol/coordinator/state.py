@@ -49,6 +49,7 @@ class RunState:
     admission: Admission = CLOSED
     checkpoints: CheckpointTracker = field(default_factory=CheckpointTracker)
     resumed: Manifest | None = None  # the shards have already loaded this checkpoint
+    resumed_code: dict[str, str] = field(default_factory=dict)  # the hash of each source file that trained it
 
     phase: Literal["gathering", "setting up", "initialising", "running", "saving", "ended"] = "gathering"
     membership: leases.Membership = field(init=False)

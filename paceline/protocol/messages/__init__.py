@@ -35,7 +35,7 @@ MESSAGES = (
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
     | StandBy | ProposeBackend | BackendChosen | Mismatch | Version | RelayRequest | RelayReply | Unreachable | Notice
-    | RandomStates | UnweightedRows
+    | RandomStates | UnweightedRows | RunStatus | MachineTraffic
 )  # fmt: skip
 
 Compared = Announce | EndStage | Finished | RandomStates | UnweightedRows

@@ -23,7 +23,7 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
 
     `machine` is a random id of the process, and `address` is where other machines can try to reach it. A machine that
     belongs to a `group` already names it. A launched machine also brings its `rank`, and one that may be left out or
-    lead alone brings its `flops`.
+    lead alone brings its `flops`. `name` is its host name, and `is_spare` repeats what server 0 has last told it.
     """
 
     machine: str
@@ -33,6 +33,8 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     group: str = ""
     rank: int = -1
     flops: float = 0.0
+    name: str = ""
+    is_spare: bool = False
 
 
 class Roster(Message, frozen=True, tag="Roster"):
@@ -48,6 +50,12 @@ class Roster(Message, frozen=True, tag="Roster"):
 
 class StandBy(Message, frozen=True, tag="StandBy"):
     """Tells a new machine that it has the place of an idle one, and is needed only when the run restarts."""
+
+
+class MachineTraffic(Message, frozen=True, tag="MachineTraffic"):
+    """Tells server 0 how many bytes a machine has sent to the others since its last report."""
+
+    nbytes: int
 
 
 class Segment(Message, frozen=True, tag="Segment"):

@@ -7,6 +7,7 @@ from typing import Literal
 from msgspec import field
 
 from paceline.protocol.messages.base import Message
+from paceline.protocol.status import State
 
 RELAYED = "relayed"
 """The address under which a worker registers if its all-reduce passes through the servers."""
@@ -43,6 +44,13 @@ class Notice(Message, frozen=True, tag="Notice"):
     """Text from server 0 for the terminal of a process that has joined."""
 
     text: str
+
+
+class RunStatus(Message, frozen=True, tag="RunStatus"):
+    """The fields of a new `Status`, for the terminal of a process that has joined."""
+
+    state: State
+    detail: str = ""
 
 
 class Relay(Message, frozen=True, tag="Relay"):

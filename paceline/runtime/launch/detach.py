@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 import select
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paceline.errors import JobError
+from paceline.posix import fcntl
 
 READY = "PACELINE_READY"
 """Holds the pipe on which a detached command reports that it has started. It is empty once it has."""
@@ -69,6 +71,8 @@ def start(words: Sequence[str], log_folder: Path, name: str, variables: Mapping[
         raise JobError(f"cannot write a log in {log_folder}: {error.strerror}", "use a writable folder") from None
     ours, theirs = os.pipe()
     with open(descriptor, "ab") as log, open(path, "rb") as output, open(ours, "rb", buffering=0) as pipe:
+        with contextlib.suppress(OSError):  # The command inherits the lock, and so holds it until it exits.
+            fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
         child = subprocess.Popen(
             [sys.executable, "-m", "paceline.cli", *words],
             stdin=subprocess.DEVNULL,
@@ -93,3 +97,23 @@ def start(words: Sequence[str], log_folder: Path, name: str, variables: Mapping[
         os.unlink(path)
         raise StartFailed(child.returncode if child.returncode >= 0 else 128 - child.returncode)
     return Detached(child.pid, Path(path), os.fsdecode(text[:-1]))
+
+
+def record(command: Detached) -> None:
+    """Note the command's process beside its log, for `process_of`."""
+    with contextlib.suppress(OSError):
+        command.log.with_suffix(".pid").write_text(f"{command.pid} {platform.node()}", "utf-8")
+
+
+def process_of(log: Path) -> int | None:
+    """Return the id of the recorded command that still writes `log` on this host.
+
+    The lock on the log tells that command from a later process with the same id.
+    """
+    with contextlib.suppress(OSError, ValueError), log.open("rb") as file:
+        pid, _, host = log.with_suffix(".pid").read_text("utf-8").partition(" ")
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return int(pid) if host == platform.node() and os.getsid(int(pid)) == int(pid) else None
+    return None

@@ -7,12 +7,14 @@ import logging
 import multiprocessing
 import os
 import sys
+import time
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
 from paceline import job as jobs
+from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, Suspended
 from paceline.exchange.client.join_handshake import request_slot
@@ -54,6 +56,7 @@ class RestartableJoin:
 
     def _join(self, where: str, rank: int, split: Mapping[str, Any], wait_s: float) -> JoinedRank:
         self._invitation = invited = str(invitation.find() if wait_s else invitation.find_for_this_host(where))
+        joined_status.begin()
 
         def acquire(_index: int = 0) -> Slot:
             slot = wait_for_slot(invited, rank, wait_s, job.parallel.ranks if split else 0)
@@ -95,13 +98,14 @@ class RestartableJoin:
         run, backoff = invitation.Invitation.read(self._invitation), None
         while True:
             welcome = _retry(ask, wait_s)
-            if backoff is None:
-                logger.info("waiting for %d machines to form a worker", welcome.job["machines"])
-                self._ready.send()
+            self._ready.send()
+            began_s = time.monotonic()
             try:
                 return join_machine(self._invitation, welcome, self._options)
             except (RestartRequired, *UNREACHABLE):
                 wait_s = welcome.job["start_s"]
+                if time.monotonic() - began_s > REFUSED_S:  # A spare machine outlasts any number of restarts.
+                    backoff = None
                 if not (backoff := backoff or Backoff(wait_s)).sleep():
                     raise
 
@@ -123,7 +127,7 @@ class RestartableJoin:
         return error
 
     def _restart(self, error: RestartRequired, wait_s: float) -> NoReturn:
-        logger.warning("%s; restarting this worker to rejoin the run", error.what)
+        logger.warning("restarting this worker to rejoin the run: %s", error.what)
         for child in multiprocessing.active_children():  # Loader processes would not notice an exec.
             child.terminate()
         sys.stdout.flush()

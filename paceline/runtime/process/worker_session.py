@@ -21,6 +21,7 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes
 from paceline.artifacts.events.time_breakdown import Meter
+from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.comm.emulation.namespaces import TrafficCounter
 from paceline.errors import PacelineError, Stopped, TrainError
@@ -178,6 +179,7 @@ class Session:
         bytes_in, bytes_out = self._client.traffic()
         totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
         self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
+        joined_status.finish(self._run_name, early)
 
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""

@@ -10,6 +10,8 @@ from pathlib import Path
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.event_types import Code
+from paceline.artifacts.events.reader import last
 from paceline.comm.transport import Link
 from paceline.errors import PacelineError, by_name
 from paceline.job import Job
@@ -31,12 +33,13 @@ from paceline.protocol.actions import (
 from paceline.protocol.completion.events import CheckpointEvent
 from paceline.protocol.coordinator.checkpoints import AutomaticInterval, CheckpointTracker
 from paceline.protocol.coordinator.coordinator import Coordinator
+from paceline.protocol.coordinator.run_status import run_status
 from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.membership.log_locations import LogLocations
-from paceline.protocol.status import Status, run_status
+from paceline.protocol.status import Status
 from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.stage_copies import StageCopies
 
@@ -112,11 +115,23 @@ class CoordinatorDriver:
         self.copies = StageCopies(owner, checkpoint, self._on_checkpoint_event, self._coordinator.order_machines)
         self.mirrors = MirrorFeed(folder, session, any(job.saves), self._on_checkpoint_event)
         self._on_checkpoint_event(owner.contents())
+        if checkpoint is not None and (code := last(folder / "events" / "server-0.jsonl", Code)):
+            self._coordinator.run.resumed_code = code.files
 
     @property
     def is_gathering(self) -> bool:
         """Whether the run is still waiting for its initial workers."""
         return self._coordinator.run.phase == "gathering"
+
+    @property
+    def has_ended(self) -> bool:
+        return self._coordinator.run.phase == "ended"
+
+    @property
+    def joined_ranks(self) -> list[int]:
+        """The workers that no launcher of this run has started, from their `prepare()` until their end or the run's."""
+        run = self._coordinator.run
+        return [] if self.has_ended else [rank for rank in run.registered if run.admission.is_external(rank)]
 
     def status(self, machines: Status | None) -> Status:
         return run_status(self._coordinator.run, machines)

@@ -1,7 +1,6 @@
 """Server 0's side of `machines`: form workers from the machines that connect, and relay between them.
 
-A machine whose link drops keeps its place for `reconnect_s`, and its group only pauses. The group ends when that time
-is up, or when a new machine arrives to take the place. Its survivors then run their script again.
+`protocol/membership/machines.py` decides who forms a worker and when it ends. Its survivors then restart.
 """
 
 from __future__ import annotations
@@ -21,6 +20,8 @@ from paceline.errors import FrameError, PacelineError
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, MachineStream
+from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, PoolMember, StandIn
+from paceline.protocol.status import Status
 from paceline.runtime.server.connection_relay import End, RelayNotices
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.stage_copies import StageCopies
@@ -28,30 +29,22 @@ from paceline.runtime.server.stage_copies import StageCopies
 RESTART = "RestartRequired"
 """The error that makes a machine run its script again."""
 
-LEADER_SPEED = 1.5
-"""Only the leader can train without the others, so a machine that is this many times as fast leads from afar."""
+SEE_OUTCOME = "see its outcome on the serving machine"
+
+DECIDE_S = 1.0
+"""The pool's timeouts must not wait for a long lease."""
 
 
 @dataclass(eq=False)
-class Machine:
-    """A process that has greeted the hub. `link` is None while it is absent, which it has been `since_s`."""
+class Machine(PoolMember):
+    """A member of the pool with its connections. `link` is None while it is absent."""
 
-    hello: m.MachineHello
-    link: Link | None
-    since_s: float
-    group: list[Machine] = field(default_factory=list)
+    link: Link | None = None
     roster: m.Roster | None = None
     stream: MachineStream = field(default_factory=lambda: MachineStream(m.SERVER, m.SERVER))
     tunnel: Tunnel | None = None
     unreachable: set[int] = field(default_factory=set)
     """The ranks to which it could not connect."""
-    has_left: bool = False
-    is_idle: bool = False
-    """Whether its worker trains without it, or without the machine that it replaces. Only a restart needs it."""
-
-    @property
-    def rank(self) -> int:
-        return self.group.index(self)
 
     def send(self, message: m.Message, payload: memoryview | bytes = b"") -> None:
         if self.link is not None:
@@ -82,17 +75,32 @@ class MachineHub:
     ) -> None:
         self._job, self._loop, self._log, self._accept = job, loop, log, accept
         self._coordinator, self._copies, self._notices = coordinator, copies, notices
-        self._machines: dict[str, Machine] = {}
+        survives_loss = job.restarts_servers if job.backend.uses_tunnel else job.when_lost != "stop"
+        self._pool = MachinePool[Machine](
+            job.machines, job.max_workers, job.reconnect_s, transport.host(), survives_loss, job.when.kind == "bsp"
+        )
+        self._machines = self._pool.members
+        self._traffic_bytes = 0
         self._by_link: dict[Link, Machine] = {}
         self._farewell: m.Message | None = None
         """The answer to every machine once the run has ended."""
         self._ticked_s = time.monotonic()
         loop.call_every(job.lease_s / 4, self._tick)
+        loop.call_every(DECIDE_S, self._decide)
 
     @property
     def has_links(self) -> bool:
         """Whether any machine is connected."""
         return bool(self._by_link)
+
+    def status(self) -> Status | None:
+        """Return what the machines wait for, if anything."""
+        return self._pool.status()
+
+    def statuses(self, run: Status) -> dict[Link, Status]:
+        """Return what each joined machine should show while the run has this status."""
+        present = [each for each in self._machines.values() if each.is_joined and self._farewell is None]
+        return {each.link: self._pool.status_of(each, run) for each in present if each.link is not None}
 
     def allocate(self, nbytes: int) -> memoryview:
         """Return a buffer for a segment. Raises FrameError if it is too large."""
@@ -118,6 +126,9 @@ class MachineHub:
                     machine.group[target].send(message, payload)
             case m.Unreachable(rank) if machine is not None and 0 <= rank < len(machine.group):
                 self._on_unreachable(machine, machine.group[rank])
+            case m.MachineTraffic(nbytes) if machine is not None:
+                self._traffic_bytes += nbytes
+                self._log.write("machine_traffic", nbytes=self._traffic_bytes)
             case m.Shutdown() if machine is not None:
                 machine.has_left = True
             case m.Heartbeat() | m.Segment():  # A dismissed machine may have sent more before it heard of that.
@@ -128,13 +139,9 @@ class MachineHub:
     def on_closed(self, link: Link) -> None:
         if (machine := self._by_link.pop(link, None)) is None or machine.link is not link:
             return
-        machine.link, machine.since_s = None, time.monotonic()
-        if all(each.has_left for each in machine.group):
-            for each in machine.group or [machine]:
-                self._machines.pop(each.hello.machine, None)
-        elif not machine.has_left and self._farewell is None and machine.hello.rank < 0:
-            self._notice(f"machine {machine.rank} is disconnected; training pauses until it returns or another joins")
-        self._admit()
+        machine.link = None
+        self._pool.disconnect(machine, time.monotonic())
+        self._decide()
 
     def on_worker_gone(self) -> None:
         """Start again if the run's only worker has left early, because no other process has its weights."""
@@ -144,11 +151,16 @@ class MachineHub:
 
     def stop(self, error: PacelineError | None) -> None:
         """Tell all machines that the run has ended."""
-        self._farewell = m.Abort("NoPlace", "the run has ended", "see its outcome on the serving machine")
+        self._farewell = m.Abort("NoPlace", "the run has ended", SEE_OUTCOME)
         if error is not None:
             self._farewell = m.Abort(type(error).__name__, error.what, error.fix)
         for machine in self._machines.values():
-            machine.send(m.Shutdown() if error is None and (machine.group or machine.is_idle) else self._farewell)
+            if error is None and not machine.group and not machine.is_idle:
+                machine.send(m.Abort("NoPlace", "the run has finished without needing this machine", SEE_OUTCOME))
+                continue
+            if error is None and machine.is_idle:
+                machine.send(m.RunStatus("done", f"the run has ended; {SEE_OUTCOME}"))
+            machine.send(m.Shutdown() if error is None else self._farewell)
         self._copies.stop(has_finished=error is None)
 
     def _notice(self, text: str) -> None:
@@ -163,10 +175,12 @@ class MachineHub:
         elif machine is None and hello.group and hello.rank < 0:
             link.send(m.Abort(RESTART, "this machine's worker has ended while it was disconnected", ""))
         elif machine is None:
-            self._machines[hello.machine] = self._by_link[link] = Machine(hello, link, time.monotonic())
-            self._admit(is_new=True)
+            self._by_link[link] = Machine(hello, time.monotonic(), link=link)
+            self._pool.add(self._by_link[link])
+            self._decide()
         else:
             old, machine.link, self._by_link[link] = machine.link, link, machine
+            self._pool.reconnect(machine, time.monotonic())
             if old is not None:
                 old.close()
             if machine.group:
@@ -175,36 +189,24 @@ class MachineHub:
             self._send_rosters(machine.group)
             machine.flush()
 
-    def _admit(self, is_new: bool = False) -> None:
-        """Form a group if enough machines wait, or else make room for them."""
-        size, machines = self._job.machines, list(self._machines.values())
-        waiting = [each for each in machines if not each.group]
-        if self._farewell is not None or not waiting:
-            return
-        for key in {each.hello.group for each in waiting if each.hello.rank >= 0}:
-            if len(launched := [each for each in waiting if each.hello.group == key]) == size:
-                self._form(sorted(launched, key=lambda each: each.hello.rank))
-        waiting = [each for each in waiting if each.hello.rank < 0]
-        groups = [each.group for each in machines if each.group[:1] == [each]]
-        absent = [each for group in groups for each in group if each.link is None and each.hello.rank < 0]
-        lost, arrivals = ([each for each in found if not each.is_idle] for found in (absent, waiting))
-        if len(waiting) >= size and len(groups) < self._job.max_workers:
-            self._form_joined(waiting[:size])
-        elif arrivals and lost:
-            self._dissolve(lost[0].group, f"machine {lost[0].rank} was lost, and another has joined")
-        elif arrivals and len(waiting) - len(arrivals) < len(absent):
-            arrivals[0].is_idle = True
-            arrivals[0].send(m.StandBy())
-            self._notice("a machine has joined in place of an idle one")
-        elif is_new and waiting and len(groups) < self._job.max_workers:
-            self._notice(f"{len(waiting)} of {size} machines have joined")
+    def _decide(self) -> None:
+        """Carry out the pool's decisions."""
+        while not self._coordinator.has_ended and (decision := self._pool.decide(time.monotonic())):
+            match decision:
+                case Form(machines) if machines[0].is_joined:
+                    self._form_joined(machines)
+                case Form(machines):
+                    self._form(machines)
+                case Dissolve(group, why, successors):
+                    for each in successors if self._pool.survives_loss else ():  # They are no longer spare.
+                        each.send(m.RunStatus("restarting", why))
+                    self._dissolve(group, why)
+                case StandIn(machine):
+                    machine.send(m.StandBy())
+                    self._notice("a machine has joined in place of an idle one")
 
     def _form_joined(self, machines: list[Machine]) -> None:
-        """The machine on the server's host leads, or a much faster one. Stage files on their disks override that."""
-        machines.sort(key=lambda each: each.hello.host != transport.host())
-        fastest = max(machines, key=lambda each: each.hello.flops)
-        if fastest.hello.flops > LEADER_SPEED * machines[0].hello.flops:
-            machines.sort(key=lambda each: each is not fastest)
+        """Give each machine the rank whose stage file it has, if any."""
         if (order := self._copies.order([each.hello.stages for each in machines])) is None:
             what = "the newest checkpoint is partly on the disk of a machine that has not joined"
             self._copies.abandon_unless_held([each.hello.stages for each in machines])
@@ -213,15 +215,16 @@ class MachineHub:
             self._form([machines[index] for index in order])
 
     def _form(self, group: list[Machine]) -> None:
+        self._pool.form(group)
         key = secrets.token_hex(8)
         hosts, addresses = tuple(each.hello.host for each in group), tuple(each.hello.address for each in group)
         for rank, machine in enumerate(group):
-            machine.group, machine.stream, machine.is_idle = group, MachineStream(m.SERVER, rank), False
+            machine.stream = MachineStream(m.SERVER, rank)
             neighbours = (each.roster for each in self._machines.values() if each.hello.host == machine.hello.host)
             taken = {roster.local_rank for roster in neighbours if roster is not None}
             machine.roster = m.Roster(key, rank, hosts, addresses, min(set(range(len(taken) + 1)) - taken))
         self._send_rosters(group)
-        if self._job.backend.uses_tunnel and group[0].hello.rank < 0:
+        if self._job.backend.uses_tunnel and group[0].is_joined:
             self._notice(f"all {len(group)} machines have joined")
             group[0].tunnel = Tunnel(self._loop, functools.partial(group[0].post, m.TUNNEL))
             self._accept(group[0].tunnel.socket)
@@ -240,17 +243,17 @@ class MachineHub:
                 fix = 'set save_every, as in "60s", and leave on_failure at "auto", so that the run can continue'
                 self._coordinator.abort("WorkerLost", f"{why}, and no other process has its weights", fix)
                 return
-            if arrivals := [each.hello.stages for each in self._machines.values() if not each.group]:
+            if arrivals := [each.hello.stages for each in self._pool.waiting if not each.is_spare]:
                 self._copies.abandon_unless_held(arrivals, [each.rank for each in group if each.link is not None])
             self._coordinator.abort("ServerLost", why, "see that machine's output")
             return
         for machine in group:
-            machine.send(m.Abort(RESTART if machine.hello.rank < 0 else "WorkerLost", why, "see that machine's output"))
+            machine.send(m.Abort(RESTART if machine.is_joined else "WorkerLost", why, "see that machine's output"))
             machine.roster = machine.tunnel = None
-            self._machines.pop(machine.hello.machine, None)
+        self._pool.remove(group)
         if tunnel is not None:
             tunnel.deliver(b"")
-        self._loop.call_soon(self._admit)
+        self._loop.call_soon(self._decide)
 
     # Established groups -----------------------------------------------------------------------------------------------
 
@@ -269,7 +272,7 @@ class MachineHub:
             case (m.IDLE, ranks) if machine.rank == 0:
                 for each in (each for each in machine.group[1:] if each.rank in ranks):
                     each.is_idle = each.has_left = True
-                    if each.hello.rank < 0:
+                    if each.is_joined:
                         self._notice(f"machine {each.rank} is idle, because the run is faster without it")
             case (m.FILES, body):
                 self._copies.receive(machine.rank, body, functools.partial(machine.post, m.FILES))
@@ -279,7 +282,6 @@ class MachineHub:
         """Send heartbeats and check the machines'. After a suspend of this process, they get one more period."""
         job, now_s = self._job, time.monotonic()
         was_awake, self._ticked_s = now_s - self._ticked_s < job.lease_s / 2, now_s
-        is_full = sum(bool(each.group) for each in self._machines.values()) >= job.max_workers * job.machines
         for machine in list(self._machines.values()):
             if self._farewell is not None or machine.hello.machine not in self._machines:
                 continue
@@ -287,10 +289,5 @@ class MachineHub:
             if machine.roster is not None:
                 machine.stream.acknowledge()
                 machine.flush()
-            if machine.link is None and now_s - machine.since_s > job.reconnect_s and not machine.has_left:
-                self._dissolve(machine.group, f"machine {machine.rank} did not return within {job.reconnect_s:g} s")
-            elif machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:
+            if machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:
                 machine.link.close()
-            elif not (machine.group or machine.is_idle) and now_s - machine.since_s > 2 * job.lease_s and is_full:
-                what = f"the run is full: it has all its {job.max_workers * job.machines} machines"
-                machine.send(m.Abort("NoPlace", what, "to replace a machine, end its process first"))

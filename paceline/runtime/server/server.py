@@ -132,7 +132,7 @@ class Server:
                 self._hub = MachineHub(
                     job, self._loop, log, self._coordinator, copies, self._accept, self._connections.notices
                 )
-            StatusFeed(self._coordinator, log).start(self._loop)
+            StatusFeed(self._coordinator, self._reception, self._hub, self._links, log).start(self._loop)
         self._loop.listen(listener, token, self._accept)
 
     def run(self, primary: str = "", token: bytes = b"") -> None:

@@ -1,11 +1,17 @@
-"""Publish the run's status from server 0 whenever it has changed."""
+"""Publish the run's status from server 0 whenever it has changed: in its log, and to the processes that have joined."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from paceline.artifacts.events.event_log import EventLog
-from paceline.comm.transport import EventLoop
+from paceline.comm.transport import EventLoop, Link
+from paceline.protocol import messages as m
+from paceline.protocol.membership.leases import Member
 from paceline.protocol.status import Status
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
+from paceline.runtime.server.machine_hub import MachineHub
+from paceline.runtime.server.reception import Reception
 
 PERIOD_S = 0.25
 
@@ -13,15 +19,36 @@ PERIOD_S = 0.25
 class StatusFeed:
     """Reads the status on a timer, so that a step pays nothing for it. A shorter state may go unreported."""
 
-    def __init__(self, coordinator: CoordinatorDriver, log: EventLog) -> None:
-        self._coordinator, self._log = coordinator, log
+    def __init__(
+        self,
+        coordinator: CoordinatorDriver,
+        reception: Reception,
+        hub: MachineHub | None,
+        links: Mapping[Member, Link],
+        log: EventLog,
+    ) -> None:
+        self._coordinator, self._reception, self._hub = coordinator, reception, hub
+        self._links, self._log = links, log
         self._logged: Status | None = None
+        self._sent: dict[Link, Status] = {}
 
     def start(self, loop: EventLoop) -> None:
         loop.call_soon(self._publish)
         loop.call_every(PERIOD_S, self._publish)
 
     def _publish(self) -> None:
-        if (status := self._coordinator.status(None)) != self._logged:
+        status = self._coordinator.status(None if self._hub is None else self._hub.status())
+        if self._reception.will_restart:
+            status = Status("restarting")
+        if status != self._logged:
             self._logged = status
             self._log.write("status", state=status.state, detail=status.detail)
+        before, self._sent = self._sent, self._audience(status)
+        for link, own in self._sent.items():
+            if own != before.get(link):
+                link.send(m.RunStatus(own.state, own.detail))
+
+    def _audience(self, status: Status) -> dict[Link, Status]:
+        if self._hub is not None:
+            return self._hub.statuses(status)
+        return {link: status for rank in self._coordinator.joined_ranks if (link := self._links.get(("worker", rank)))}

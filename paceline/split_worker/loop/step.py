@@ -24,7 +24,7 @@ from paceline.train.context import WorkerContext
 from paceline.train.step import Stepper
 
 SAMPLE_EVERY = 256
-"""Steps 0, 1, 2, 4, 8 and so on are recorded, and then every multiple of this. Other steps need no communication."""
+"""A process records its steps 0, 1, 2, 4 and so on, and then every multiple of this. The others send nothing."""
 
 
 class SplitGradientCheck(LocalGradientCheck):
@@ -54,6 +54,8 @@ class SplitStepper(Stepper):
         self._copies = ReplicatedTensors(context.job, context.rank)
         self.gradient_check = SplitGradientCheck(self)
         self._memory, self._has_timeline = MemorySampler(), False
+        self._first_step: int | None = None
+        """It is not 0 after a resume, when the stages may be on other hosts."""
         self._random_hashes: dict[str, str] = {}
         self.frozen_models: list[nn.Module] = []
         """Those that `prepare_frozen` has got before `split` exists."""
@@ -125,7 +127,9 @@ class SplitStepper(Stepper):
     def _record_timeline(self, pipeline: Pipeline) -> None:
         """Log the leader's pipeline if this step is sampled. All ranks call this at the same step."""
         spans, mesh = pipeline.take_spans(), self.split.mesh
-        if self.count.bit_count() > 1 and self.count % SAMPLE_EVERY:
+        if self._first_step is None:
+            self._first_step = self.count
+        if (own_steps := self.count - self._first_step).bit_count() > 1 and own_steps % SAMPLE_EVERY:
             return
         if self.split.adaptive is not None and self.split.adaptive.way.kind != "pipeline":
             if self._has_timeline:

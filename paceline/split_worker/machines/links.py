@@ -17,6 +17,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.comm.transport import Link
 from paceline.errors import FrameError, PacelineError, ServerLost
@@ -26,11 +27,15 @@ from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import WINDOW_BYTES, MachineStream
+from paceline.protocol.status import Status
 from paceline.split_worker.ranks.links import close_in_forks
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.005
+
+TRAFFIC_S = 2.0
+"""The interval at which a machine reports its traffic to the other machines."""
 
 REDIAL_S = 60.0
 """The interval at which a machine tries again to reach another one directly."""
@@ -61,7 +66,8 @@ class MachineLinks:
         self._job, self._first_socket, self._address, self._token = job, sock, address, token
         self._listener, own_address = transport.bind(transport.network_address(reachable_host(sock, job), 0, job.tls))
         close_in_forks(self._listener)
-        self._hello = msgspec.structs.replace(hello, address=own_address)
+        self._hello = msgspec.structs.replace(hello, address=own_address, name=socket.gethostname())
+        self._unreported_bytes = 0
         self._server: Link | None = None
         self._direct: dict[int, list[Link]] = {}
         self._free_s: dict[int, float] = {}
@@ -76,6 +82,7 @@ class MachineLinks:
         self._attach_server(self._first_socket)
         self.loop.call_every(self._job.lease_s / 4, self._tick)
         self.loop.call_every(REDIAL_S, self._dial_peers)
+        self.loop.call_every(TRAFFIC_S, self._report_traffic)
         self._thread.start()
 
     def post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
@@ -97,6 +104,7 @@ class MachineLinks:
     def close(self) -> None:
         """Tell server 0 that this machine leaves, and close all connections."""
         self._is_ending.set()
+        self.loop.call_soon(self._report_traffic)
         self.loop.call_soon(lambda: None if self._server is None else self._server.send(m.Shutdown()))
         self.loop.stop()
         self._thread.join(ATTEMPT_S)
@@ -107,6 +115,13 @@ class MachineLinks:
     def _post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
         self.streams[peer].push(topic, payload)
         self._flush(peer)
+        if peer != m.SERVER:
+            self._unreported_bytes += len(payload)
+
+    def _report_traffic(self) -> None:
+        if self._unreported_bytes and self._server is not None:
+            self._server.send(m.MachineTraffic(self._unreported_bytes))
+            self._unreported_bytes = 0
 
     def _flush(self, peer: int, must_rewind: bool = False) -> None:
         if must_rewind:
@@ -138,6 +153,8 @@ class MachineLinks:
             self._on_roster(message)
         elif isinstance(message, m.Notice):
             notice(message.text)
+        elif isinstance(message, m.RunStatus):
+            joined_status.show(Status(message.state, message.detail))
         elif isinstance(message, m.StandBy):
             self.on_server(message)
         elif not isinstance(message, m.Heartbeat):
@@ -179,7 +196,7 @@ class MachineLinks:
             sock.close()
             return
         self._server, self.is_offline = self._attach(sock), False
-        self._server.send(self._hello)
+        self._server.send(msgspec.structs.replace(self._hello, is_spare=joined_status.is_spare))
 
     def _on_roster(self, roster: m.Roster) -> None:
         if self.roster is None:

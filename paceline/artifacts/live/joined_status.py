@@ -1,0 +1,42 @@
+"""Show the status on the terminal of a process that has joined a served run, as one line for each change."""
+
+from __future__ import annotations
+
+import logging
+
+from paceline.protocol.status import Status
+
+logger = logging.getLogger(__name__)
+
+
+class JoinedStatus:
+    """Stays silent until `begin`, because a launcher has a display of its own.
+
+    It outlives the process's connections, so that a line is not repeated after a reconnection.
+    """
+
+    def __init__(self) -> None:
+        self._shown: Status | None = None
+
+    @property
+    def is_spare(self) -> bool:
+        return self._shown is not None and self._shown.state == "spare"
+
+    def begin(self) -> None:
+        self._shown = Status("starting")
+
+    def show(self, status: Status) -> None:
+        """Print a new status. Nothing follows "done"."""
+        if self._shown is not None and status != self._shown:
+            self._shown = None if status.state == "done" else status
+            logger.info("%s", status)
+
+    def finish(self, run_name: str, is_early: bool) -> None:
+        """Print the last line of a process whose script has ended."""
+        weights = f"The final weights go to {run_name}/model.safetensors in the server's runs folder"
+        self.show(
+            Status("done", f"{'this process has left the run' if is_early else 'the script has ended'}. {weights}")
+        )
+
+
+joined_status = JoinedStatus()

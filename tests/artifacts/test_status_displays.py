@@ -1,0 +1,129 @@
+"""`watch`, its metrics and the launcher's display lead with the logged status, and show nothing that contradicts it."""
+
+import io
+import time
+
+import pytest
+from rich.console import Console
+
+from paceline import cli
+from paceline.artifacts.live.progress import Progress
+from paceline.artifacts.watch import terminal
+from paceline.artifacts.watch.monitor import Monitor
+from paceline.artifacts.watch.web import prometheus_metrics
+from tests.artifacts.test_watch import WAITS, record, write
+
+
+class Logs:
+    """A run of two machines that has just made 21 of its 100 steps."""
+
+    def __init__(self, folder, times=None):
+        self.folder, self.now_s = folder, time.time()
+        self.add("launcher", "job", machines=2, when={"kind": "bsp"}, lease_s=1e6)
+        self.add("server-0", "status", state="training")
+        record(folder, lambda rank, i: {"position": ["step", i + 1, 100]} | (times or {}), start_s=self.now_s)
+        (folder / "events" / "worker-1.jsonl").unlink()
+        self.now_s += 21
+        self.add("worker-0", "now", doing="computing")
+
+    def add(self, process, kind, **fields):
+        self.now_s += 0.01
+        write(self.folder, process, kind, self.now_s, **fields)
+
+    def add_pipeline(self, first_s, second_s):
+        spans = [[0, 0, 0, "forward", 0, first_s], [1, 1, 0, "forward", 1 - second_s, 1]]
+        self.add("worker-0", "pipeline", step=16, spans=spans, stages=[[1, "old-host", 1, "a", "a"]])
+
+    def watched(self):
+        Console(file=(out := io.StringIO()), width=200).print(terminal.render(Monitor(self.folder).complete()))
+        return out.getvalue()
+
+    def served(self):
+        """Return the launcher's status line, and what it has printed above that."""
+        with Progress(self.folder, Console(file=(out := io.StringIO()))) as progress:
+            progress.update()
+            return progress._line(), out.getvalue()
+
+
+def test_a_run_with_a_dead_machine_is_paused_everywhere(tmp_path):
+    logs, claims = Logs(tmp_path), (" left", "Failures 0", "No bottleneck")
+    assert all(claim in logs.watched() for claim in claims)
+    assert " left" in logs.served()[0]
+    logs.add("server-0", "status", state="paused", detail="waiting for machine 1")
+    assert logs.watched().startswith("paused: waiting for machine 1\n")
+    assert not any(claim in logs.watched() for claim in claims)
+    run = Monitor(tmp_path).complete()
+    assert (run.workers[0].status, run.figures["examples_per_second"], run.is_over) == ("paused", 0, False)
+    assert 'state="paused"} 1.0' in prometheus_metrics(run)
+    line, said = logs.served()
+    assert line.endswith(" 0 examples/s; step 21 of 100, 21%; workers: 0 paused")
+    assert said == "paceline: paused: waiting for machine 1\n"
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ("", "training"),
+        ("launcher:saving", "saving: launcher"),
+        ("launcher:saving server-0:paused", "saving: launcher; server-0"),
+        ("launcher:restarting", "restarting: launcher"),
+        ("launcher:restarting server-0:resume", "restarting: launcher"),
+        ("launcher:restarting server-0:resume server-0:starting", "restarting: launcher; server-0"),
+        ("launcher:restarting server-0:resume server-0:training", "training: server-0"),
+        ("launcher:stopping server-0:resume launcher:job", "starting"),
+    ],
+)
+def test_the_launcher_explains_an_end_and_the_server_all_else(tmp_path, events, expected):
+    logs = Logs(tmp_path)
+    for process, word in (each.split(":") for each in events.split()):
+        logs.add(process, word if word in ("resume", "job") else "status", state=word, detail=process, lease_s=1e6)
+    assert logs.watched().startswith(f"{expected}\n")
+    assert logs.served()[0].startswith(f"{expected}; ")
+    logs.add("launcher", "end", status="suspended")
+    assert logs.watched().startswith("done: suspended\n")
+
+
+@pytest.mark.parametrize(
+    ("busy_s", "advice"), [((0.58, 0.58), "micro_batches"), ((0.9, 0.26), "cuts"), ((0.8, 0.8), "")]
+)
+def test_a_large_bubble_is_a_bottleneck(tmp_path, busy_s, advice):
+    Logs(tmp_path).add_pipeline(*busy_s)
+    found = Monitor(tmp_path).complete().findings
+    assert [each.kind for each in found] == ["bubble"] * bool(advice)
+    assert all("42%" in each.evidence and advice in each.advice for each in found)
+
+
+def test_machines_get_no_advice_that_needs_several_workers(tmp_path):
+    Logs(tmp_path, WAITS)
+    (finding,) = Monitor(tmp_path).complete().findings
+    assert "batch_size" in finding.advice
+
+
+def test_nothing_describes_the_machines_from_before_a_resume(tmp_path):
+    logs = Logs(tmp_path)
+    logs.add_pipeline(0.5, 0.5)
+    logs.add("worker-0", "arrangement", way="old-way")
+    for pid, process in enumerate(("worker-0", "server-0")):
+        logs.add(process, "memory", host="old-host", pid=pid, rank=1)
+    assert logs.watched().count("old-") == 4
+    for process in "worker-0", "server-0":
+        logs.add(process, "resume")
+    assert "old-" not in logs.watched()
+
+
+def test_the_server_shows_the_candidates_of_joined_machines(tmp_path):
+    logs = Logs(tmp_path)
+    logs.add("worker-0", "arrangement", way="a", choosing_s=1, is_joined=True, candidates=["* 1 s a", "  2 s b"])
+    assert logs.served()[1] == "* 1 s a\n  2 s b\nchosen: a\n"
+
+
+def test_the_summary_of_machines_has_their_traffic_and_weights_and_no_servers(tmp_path, capsys):
+    logs = Logs(tmp_path)
+    logs.add("server-0", "machine_traffic", nbytes=4_200_000)
+    logs.add("launcher", "end", status="ok", stolen=0.1)
+    (tmp_path / "model.safetensors").touch()
+    assert "Between machines 4.2 MB" in logs.watched()
+    assert cli.run(["show", str(tmp_path)]) == 0
+    said = capsys.readouterr().out
+    assert all(text in said for text in ("2 machines: 21 updates", "machines: 4.2 MB", f"{tmp_path}/model.safetensors"))
+    assert not any(text in said for text in ("bsp", "Servers", "CPU steal"))
