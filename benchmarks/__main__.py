@@ -28,6 +28,7 @@ BENCHMARKS = {
     "recipes_whole_command": "pooled.recipes",
     "automatic_steps": "automatic",
     "automatic_choice": "automatic",
+    "automatic_overhead": "automatic",
     "automatic_link": "automatic",
     "automatic_lora": "automatic",
     "scaling_lora": "scaling",

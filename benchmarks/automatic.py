@@ -156,6 +156,25 @@ def automatic_steps(long: bool = False) -> Rows:
             yield _speedup(_scenario(without_splits, slowdown, link, {PLAIN: plain}, 7 if long else 3), HOW)
 
 
+def automatic_overhead(long: bool = False) -> Rows:
+    """paceline's own time in a step of the tiny MLP, once `--machines 2` has chosen one machine alone."""
+    with Run("plain", MLP.recipe) as plain:
+        plain.start_plain()
+        plain.wait_until_ready()
+        plain.advance(CHOOSING_STEPS)
+        found = _scenario(MLP, 1, LAN, {PLAIN: plain}, 31 if long else 15)
+    if found.flags != "--workers 1":
+        raise RuntimeError(f"the machines chose {found.flags}, and not one machine alone")
+    own_ms = [1000 * (ours - theirs) for theirs, ours in zip(found.seen[PLAIN], found.seen[CHOSEN], strict=True)]
+    plain_ms = 1000 * statistics.median(found.seen[PLAIN])
+    how = (
+        f"the time of a step minus that of one plain process, which took {plain_ms:.2f} ms; "
+        f"the sides take turns of {MLP.steps} steps; `serve` and `join` with TLS at {LAN.name}"
+    )
+    name, figures = "paceline's own time in a step of a tiny MLP / 1 ms", (own_ms, [1.0] * len(own_ms))
+    yield row(name, figures, 1.0, "ms", cases=("found", "allowed"), how=how, higher_is_better=False)
+
+
 def _scenarios(long: bool) -> Iterator[Scenario]:
     for model in MLP, LORA, FULL:
         with Run("plain", model.recipe) as plain, Run("one-worker", model.recipe) as worker:

@@ -209,6 +209,9 @@ class ModelState(Protocol):
 class Checkpointing(Protocol):
     """Saves and resumes. The defaults suit a backend whose servers hold the model."""
 
+    is_replaceable: bool = True
+    """Whether another process can continue from this worker's last step, rather than only from a checkpoint."""
+
     @property
     def can_checkpoint(self) -> bool:
         """Whether every batch that this worker has trained on is part of an update."""

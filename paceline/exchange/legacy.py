@@ -91,6 +91,7 @@ class LegacyAdapter:
 
     steps_locally = False
     optimizer_home = "independent"
+    is_replaceable = True
 
     def __init__(self, legacy: LegacyExchange) -> None:
         self._legacy = legacy

@@ -66,7 +66,7 @@ class TensorShard:
 
     @property
     def is_held(self) -> bool:
-        return self.region is not None
+        return self.regions[self.mesh.rank] is not None
 
     @cached_property
     def holders(self) -> list[int]:
@@ -195,6 +195,10 @@ class ParameterShard(TensorShard):
     @gradient.setter
     def gradient(self, local: Tensor | None) -> None:
         self.parameter.grad = None if local is None or not self.is_held else self.wrap(local)
+
+    @property
+    def has_gradient(self) -> bool:
+        return self.parameter.grad is not None and self.is_held
 
     def wrap(self, local: Tensor) -> Tensor:
         """Give a tensor shaped like `value` the type of `parameter`, as gradients and optimizer state need."""

@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
+from paceline.exchange.client.outbox import Outbox
 from paceline.exchange.client.server_links import ServerLinks
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Await, Command, Coroutine, LeaseExpired, Reconnect, Send
@@ -48,12 +49,14 @@ class Client(ServerLinks):
         self.spans: list[m.Span] = []
         """The history of this worker's settings, which travels with its next step or its last message."""
         self.request_handlers: dict[type[m.Message], Callable[[Any], object]] = {}
+        self.outbox = Outbox(self._send_frame)
 
     def start(self, timeout_s: float, every_half_second: Callable[[], None]) -> None:
         """Connect to every server and greet it. Raises AddressError, AuthError or TimedOut."""
         self._timeout_s = timeout_s
         self._loop.call_every(self.lease_s / 4, self._heartbeat)
         self._loop.call_every(0.5, every_half_second)
+        self._loop.call_every(0.5, self.outbox.flush)
         try:
             self._connect(timeout_s)
         except LeaseExpired:
@@ -84,6 +87,7 @@ class Client(ServerLinks):
                     case Await(kinds, others):
                         answer = self.wait_for(*kinds, others=others)
                     case Reconnect():
+                        self.call(self.outbox.flush)
                         self._reconnect()
                     case _:
                         assert execute is not None
@@ -131,6 +135,7 @@ class Client(ServerLinks):
     def begin_stage(self) -> None:
         """Detach the exchange of the training stage that has ended."""
         self.request_handlers.clear()
+        self.outbox.may_hold = False
         self.abort_group = lambda: None
         self.protocol.begin_stage()
 
@@ -147,7 +152,11 @@ class Client(ServerLinks):
         elif self.spans and isinstance(message, m.Announce | m.EndStage | m.Finished):
             message, self.spans = msgspec.structs.replace(message, spans=tuple(self.spans[-MAX_SPANS:])), []
         if self._links:
-            self._loop.call(self._links[0].send, message)
+            self._loop.call(self.outbox.put, message)
+
+    def _send_frame(self, frame: m.Message | list[m.Message]) -> None:
+        if self._links:
+            self._links[0].send(frame)
 
     def wait_for(self, *kinds: type[m.Message], others: bool = False, timeout_s: float | None = None) -> Any:
         """Return the next message of these kinds. If it depends on `others`, Ctrl-C raises KeyboardInterrupt."""
@@ -158,6 +167,8 @@ class Client(ServerLinks):
                 self.protocol.was_interrupted = True
                 self.interrupts.raise_pending()
             found: m.Message | None = self.protocol.poll((*requests, *kinds))
+            if found is None:
+                self.outbox.flush()
             return found
 
         while type(found := self.wait(find, timeout_s, "the other workers")) in requests:

@@ -102,7 +102,7 @@ def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> 
     needs_all = job.exchange.complete in AMONG_WORKERS or (job.max_workers == 1 and job.parallel.ranks > 1)
     model = [path.name for path in checkpoint.model_files]
     model = [name for name in model if needs_all or name.startswith(("replica-", STAGE_PREFIX))]
-    if job.is_pooled and checkpoint.stages:  # Each machine fetches its own.
+    if job.backend.saves_stages and checkpoint.stages:  # Each machine fetches its own.
         model = []
     state = [checkpoint.state_file_for(welcome.index)] if checkpoint.workers else []
     for file in (*state, *model):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, broadcast
+from paceline.protocol.actions import Action, broadcast, send_each
 from paceline.protocol.backends.base import CoordinatorBackend, model_lost_error
 
 
@@ -23,6 +23,16 @@ class MachinesBackend(CoordinatorBackend):
     holder: int | None = None
     rejoining: dict[int, float] = field(default_factory=dict)
     has_begun: bool = False
+    receipts: list[Action] = field(default_factory=list)
+
+    def release(self, releases: Mapping[int, m.Release]) -> list[Action]:
+        self.receipts += send_each(releases)
+        return []
+
+    def end_turn(self, version: int) -> list[Action]:
+        """Send a receipt last, so that a worker that has it also knows whether its step has made a checkpoint due."""
+        receipts, self.receipts = self.receipts, []
+        return receipts
 
     def admit(self, newcomers: Mapping[int, m.GroupMember], release: m.Release) -> list[Action]:
         """Raises WorkerLost for a worker that would continue the run without its weights."""

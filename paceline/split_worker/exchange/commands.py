@@ -91,12 +91,16 @@ class Commands:
         self.is_leading = False
         if not self.is_abandoned:
             shared = {key: read() for key, (read, _) in self._shared.items()}
-            self.mesh.broadcast([None, [name, result, error, shared]])
+            self._tell_followers([None, [name, result, error, shared]])
+
+    def _tell_followers(self, message: list[Any]) -> None:
+        if self.mesh.size > 1:
+            self.mesh.broadcast(message)
 
     def _command(self, name: str, *args: Any) -> list[Any]:
         self._check_in_step()
         assert self.is_leading, f"command {name!r} outside lead()"
-        self.mesh.broadcast([name, args])
+        self._tell_followers([name, args])
         return self._run(name, args)
 
     def _run(self, name: str, args: Any) -> list[Any]:

@@ -28,6 +28,7 @@ class MachinesExchange(Exchange):
     """All machines construct it. The leader calls it once the gradients are final, and followers serve its commands."""
 
     optimizer_home: OptimizerHome = "replicated"
+    is_replaceable = False
 
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
         self.spec, self.steps = whole.spec, [0] * len(whole.spec.optimizers)
@@ -38,7 +39,7 @@ class MachinesExchange(Exchange):
         self._reports = StepReports(client.protocol, client.is_tunnelled, 1 if is_replicated else every_updates)
         self._saved: SavedModel | None = None
         self._has_joined = False
-        client.protocol.is_remote = client.is_tunnelled
+        client.protocol.is_remote = client.outbox.may_hold = client.is_tunnelled
         client.request_handlers[m.Release] = self._reports.on_release
 
     def contribute(self, contribution: Contribution) -> StepResult:

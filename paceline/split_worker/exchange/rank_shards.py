@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 import contextlib
 import copy
 from collections import defaultdict
@@ -111,7 +112,7 @@ class RankShards:
         shard, alias = self.split.shards[index], self._aliases[index]
         if not shard.is_held:
             return ()
-        value = shard.value
+        value = shard.parameter if type(shard.parameter) is nn.Parameter else shard.value
         return value.data_ptr(), value._version, shard.parameter._version, alias.values._version, alias.writes
 
     def mark_written(self, indices: Sequence[int]) -> None:
@@ -181,7 +182,7 @@ class RankShards:
     def first_nonfinite(self, optimizer_index: int) -> str | None:
         """Return the name of a local gradient that is not finite, or None."""
         sums = [g.sum(dtype=sum_dtype(g.dtype)) for g in self._gradients(optimizer_index).values()]
-        is_finite = not sums or torch.stack(sums).sum().isfinite()
+        is_finite = not sums or cmath.isfinite(torch.stack(sums).sum().item())
         return None if is_finite else self.replica.first_nonfinite(None, optimizer_index)
 
     @torch.no_grad()

@@ -108,6 +108,7 @@ class SplitExchange(Exchange):
                 split.pipeline.disable_balancing()  # Measurements would give each worker its own cuts.
             self._inner = AllReduceExchange(self._client, self._meter, SplitAllReduce(*context, whole, commands))
         self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
+        self.is_replaceable = self._inner.is_replaceable
 
     def _chooses_allreduce(self, split: SplitModel) -> bool:
         """Return whether this job has no `via`, and all its workers turn out to have their own accelerators."""

@@ -111,11 +111,12 @@ class SplitClipper(Clipper):
         """
         self._split.finish_gradients()
         shards, given = self._split.shards, listed(parameters)
-        if any(not self._split.shards_of([each]) and each.grad is not None for each in given):
+        known = self._split.shards_of(given)
+        if len(known) < len(given) and any(not self._split.shards_of([p]) and p.grad is not None for p in given):
             what = "clipping a split model together with parameters that prepare() was not given"
             raise ModelError(what, "pass their module to prepare() too, or clip them in a separate call")
-        chosen = set(self._split.shards_of(given))
-        own = [bytes(shard in chosen for shard in shards), bytes(shard.gradient is not None for shard in shards)]
+        chosen = set(known)
+        own = [bytes(shard in chosen for shard in shards), bytes(shard.has_gradient for shard in shards)]
         norms = [] if norm_type is None else self._split.local_norms((s for s in shards if s in chosen), norm_type)
         ranks = self._split.mesh.all_gather("clipping", [*own, norms])
         self._with_gradients = {id(s.parameter) for i, s in enumerate(shards) if any(has[i] for _, has, _ in ranks)}

@@ -92,7 +92,8 @@ class SplitStepper(Stepper):
         self._copies.compare(self.split, self.count, samples)
         exchange.inspections = () if inspection is None else inspections
         calls.on_step(inputs)
-        self.split.finish_gradients()
+        if inspection is None:
+            self.split.finish_gradients()
         if self.split.pipeline is not None:
             self._record_timeline(self.split.pipeline)
         super().step(optimizer_index, any(skips))

@@ -72,7 +72,7 @@ class EpochIterator:
         self._training_stage = client.protocol.training_stage
         self._in_flight = in_flight
         self._meter = meter
-        self._look_ahead = look_ahead
+        self._look_ahead = self._reads_ahead = look_ahead
         self._flush = flush
         self._state = worker_state
         self._entry = RunEntry(client, worker_state, source, self._share)
@@ -247,7 +247,7 @@ class EpochIterator:
 
     def _yield_batches(self) -> Iterator[Any]:
         """Record and yield each batch. Accumulation and prefetching need to read one batch ahead."""
-        look_ahead = self._look_ahead or bool(self.prefetchers)
+        look_ahead = self._reads_ahead = self._look_ahead or bool(self.prefetchers)
         is_common, length = isinstance(self.source, DispatchedSource), 0
         with contextlib.suppress(TypeError):  # no len()
             length = self.source.unsharded_len()
@@ -318,11 +318,12 @@ class EpochIterator:
         state = None
         # An unfinished step is repeated after a resume or a failure, so the state must not have counted its batches.
         if self._in_flight.is_between_steps:
-            if self._reported != (self.epoch, self._in_flight.steps):
+            if self._reported != (self.epoch, self._in_flight.steps) and worker_state.needs_step_report():
                 self._report(self.epoch, self._read)
             if self._carried_at != self._in_flight.steps and worker_state.is_due:
                 state = worker_state.snapshot(self._position(ahead))
-        self._lookahead_rng = worker_state.rng_states()
+        if self._reads_ahead:
+            self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
             batch = next(batches, NOTHING)
         self._meter.dispatch_s = self.source.dispatch_s

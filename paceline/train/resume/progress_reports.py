@@ -44,6 +44,8 @@ class ProgressReports:
         on_leader: Callable[[Callable[[], None]], None],
     ) -> None:
         self._client, self._components, self._timeout_s, self._on_leader = client, components, timeout_s, on_leader
+        self.has_entered = False
+        """Whether a report has told the coordinator that this worker is at the run's position."""
         self._sent: dict[str, bytes] = {}
         self._omitted: set[str] = set()
         self._received = bytearray()
@@ -65,11 +67,12 @@ class ProgressReports:
         changed = {name: b"" if data == self._sent.get(name) else data for name, data in encoded.items()}
         self._sent.clear()
         self._sent.update(encoded)
+        self.has_entered = True
         self._client.send(m.Progress(position["epoch"], position["read"], changed, tuple(sorted(self._omitted))))
 
     def fetch(self, epoch: int | None = None) -> m.RunProgress:
         """Return the run's progress. While others train, wait for an up-to-date report from `epoch` or later."""
-        waited_s, pause_s = 0.0, FIRST_POLL_S
+        waited_s, pause_s, self.has_entered = 0.0, FIRST_POLL_S, False
         while True:
             run = self._client.retry(self._ask)
             if epoch is None or run.is_own or not run.has_peers:

@@ -106,7 +106,7 @@ class StepLoops:
             self._on_save_point()
         if self._is_between_steps and self._state.is_due:
             self._state.submit(self._state.snapshot(NO_LOADER | self.position()))
-        if self._is_between_steps and self._state.can_report:
+        if self._is_between_steps and self._state.needs_step_report() and self._state.can_report:
             self._state.reports.send(NO_LOADER | self.position() | {"read": self._iterations})
         self._iterations, self._is_between_steps = self._iterations + 1, False
 

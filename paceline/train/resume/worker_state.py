@@ -212,6 +212,13 @@ class WorkerState:
         """Whether another worker may need the current state. Local steps count only once they are exchanged."""
         return self.sends_reports and not self.is_replaying and self._exchange.can_checkpoint
 
+    def needs_step_report(self) -> bool:
+        """Return whether a replacement or a checkpoint's manifest can use a report of the step that has just ended."""
+        if self._exchange.is_replaceable or not self.reports.has_entered:
+            return self.sends_reports
+        self._on_leader(lambda: None)  # All ranks learn of a checkpoint that has become due since the step.
+        return self.is_due
+
     def flush_if_final(self) -> None:
         """Send pending local updates if the run ends with the due checkpoint: the next exchange may be far away."""
         due = self._due
