@@ -89,9 +89,9 @@ class MachineLinks:
         """Queue a message for a machine or for `SERVER`. Any thread may call this."""
         self.loop.call(self._post, peer, topic, payload)
 
-    def wait_for_room(self, peer: int, limit_bytes: int = 2 * WINDOW_BYTES) -> None:
-        """Wait until less than `limit_bytes` is queued for `peer`, or until this machine is leaving."""
-        while self.streams[peer].queued_bytes >= limit_bytes and not self._is_ending.wait(POLL_S):
+    def wait_for_room(self, peer: int) -> None:
+        """Wait until less than two windows are queued for `peer`, or until this machine is leaving."""
+        while self.streams[peer].queued_bytes >= 2 * WINDOW_BYTES and not self._is_ending.wait(POLL_S):
             pass
 
     def is_direct(self, peer: int) -> bool:
