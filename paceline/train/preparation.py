@@ -142,6 +142,8 @@ class Preparation:
         if has_peers:
             data = self._fingerprint.sample if self._shard else None
             context.client.setup = describe_setup(data, may_differ=not context.expects_same_data)
+        elif is_saved and job.on_mismatch != "ignore":
+            context.client.setup = m.Setup(describe_setup(None).files, is_alone=True)
 
     def _describe_devices(self) -> m.Devices | None:
         return describe_devices(each.device for each in self._model.parameters())

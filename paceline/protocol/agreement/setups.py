@@ -26,6 +26,8 @@ def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: st
 
     Other data is fatal for machines, which the script sees as one process, and for workers whose data must not differ.
     """
+    if theirs.is_alone:
+        return []
     first, second = (f"{role} {rank}" for rank in ranks)
     found = []
     if (data := _data_difference(ours.data, theirs.data)) is not None:
@@ -44,7 +46,7 @@ def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: st
 def record_code(setup: m.Setup, resumed: Mapping[str, str], ranks: Iterable[int]) -> list[Action]:
     """Log the hashes of the source files, and name those that differ from the `resumed` checkpoint's.
 
-    This only warns, whatever `on_mismatch` says, because fixing a script is a common reason to resume.
+    This only warns, even with `on_mismatch = "stop"`, because fixing a script is a common reason to resume.
     """
     files = dict(setup.files.values())
     out: list[Action] = [LogEvent("code", {"files": files})]

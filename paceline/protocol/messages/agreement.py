@@ -37,6 +37,8 @@ class Setup(Struct, frozen=True):
     """Set if the training data is divided, so that all must have the same."""
     may_differ: bool = False
     """Whether other data on another worker can be right, as with augmentation that the script seeds for each."""
+    is_alone: bool = False
+    """Whether the run has no other process to agree with. Its `files` then serve only a later resume."""
 
 
 class WeightSample(Struct, frozen=True):
