@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import stat
 import subprocess
@@ -46,14 +47,19 @@ def new_python(*words: str, **variables: str) -> subprocess.Popen[str]:
 
 
 def end(process: WarmPython | subprocess.Popen[str]) -> tuple[int, str]:
+    """Return the exit code and stderr, without the passing states, of which timing decides how many are seen."""
     _, said = process.communicate(timeout=200)
-    return process.returncode, said
+    return process.returncode, re.sub(r"(?m)^paceline: (starting|training|paused|saving|stopping)(: .*)?\n", "", said)
 
 
 def joined(served: Serving, rank: int, least: int) -> str:
     """What a worker that has joined says, and nothing else."""
     workers = f"{least} worker{'s' * (least > 1)}"
-    return f"paceline: joined {served.folder} as worker {rank}; training begins with {workers}\n"
+    return (
+        f"paceline: joined {served.folder} as worker {rank}; training begins with {workers}\n"
+        "paceline: done: the script has ended. "
+        "The final weights go to served/model.safetensors in the server's runs folder\n"
+    )
 
 
 def test_a_plain_script_and_a_function_train_as_launched_workers_do(tmp_path: Path) -> None:
@@ -124,8 +130,8 @@ def test_workers_come_and_go_while_others_train(tmp_path: Path) -> None:
         served.stop()
         code, said = end(first)
         assert code == 0
-        greeting, *warnings = said.splitlines(keepends=True)
-        assert greeting == joined(served, 0, 1)
+        greeting, *warnings, last = said.splitlines(keepends=True)
+        assert greeting + last == joined(served, 0, 1)
         (stopped,) = (line for line in warnings if "the run was stopped on its server" in line)
         warnings.remove(stopped)
         if warnings:  # A newcomer can leave an epoch's last step with fewer batches than workers.

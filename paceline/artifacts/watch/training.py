@@ -76,7 +76,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     for mark in run.timeline:
         mark.step = axes.step(mark.at)
     clocks = {rank: _loop_clock(log, steps[rank]) for rank, log in workers.items()}
-    is_training = run.state == "training" if run.state else run.status == "running"
+    is_training = run.status == "running" and run.state in ("", "starting", "training")
     training = [w.worker for w in run.workers if is_training and w.status not in DEPARTED]
     run.progress = estimate_run([clocks[rank] for rank in training], clocks.values())
     memory = machines.memory_history(workers, servers)

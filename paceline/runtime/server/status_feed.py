@@ -43,6 +43,7 @@ class StatusFeed:
         if status != self._logged:
             self._logged = status
             self._log.write("status", state=status.state, detail=status.detail)
+            self._log.flush()
         before, self._sent = self._sent, self._audience(status)
         for link, own in self._sent.items():
             if own != before.get(link):
