@@ -16,6 +16,7 @@ from cyclopts import App
 
 import paceline
 from benchmarks import pages as benchmark_pages
+from docs import signal_table
 from paceline import cli, codecs, errors, federated, policies
 from paceline import job as jobs
 from paceline.cli import settings_help
@@ -326,6 +327,7 @@ PAGES = {
     "codecs.md": codecs_page,
     "presets.md": presets_page,
     "combinations.md": combinations_page,
+    "signals.md": lambda: signal_table.page(table),
     "conformance.md": lambda: conformance_page(table),
     "recipes.md": lambda: recipes_page(table),
 }

@@ -3,6 +3,7 @@
 import ctypes
 import errno
 import os
+import select
 import sys
 
 from paceline.errors import JobError
@@ -41,3 +42,14 @@ def memfd_create(name: str) -> int:
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
+
+
+def discard_closed_output() -> None:
+    """Point standard output and error at /dev/null if nothing reads them any more."""
+    poller = select.poll()
+    for descriptor in 1, 2:
+        poller.register(descriptor, select.POLLERR | select.POLLHUP)
+    for descriptor, events in poller.poll(0):
+        if events & (select.POLLERR | select.POLLHUP):
+            with open(os.devnull, "wb") as null:
+                os.dup2(null.fileno(), descriptor)

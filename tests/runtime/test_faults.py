@@ -16,6 +16,7 @@ import pytest
 
 import paceline
 from paceline.errors import JobError, PacelineError, ServerLost, TrainError, WorkerLost
+from paceline.protocol.lifecycle import supervision
 from paceline.runtime.launch import launcher as local_launcher
 from paceline.runtime.launch.threads import launch_threads
 from paceline.runtime.process import supervisor
@@ -151,7 +152,7 @@ def test_a_killed_worker_raises_worker_lost(tmp_path: Path) -> None:
 
 
 def test_a_stopped_worker_is_lost_after_its_lease(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local_launcher, "GRACE_S", 0.5)  # One worker never exits by itself.
+    monkeypatch.setattr(supervision, "GRACE_S", 0.5)  # One worker never exits by itself.
     args = {"marker": str(tmp_path / "died"), "signal": "SIGSTOP"}
     with pytest.raises(WorkerLost, match=r"worker 1 .*silent for .*lease 2 s"):
         paceline.launch(trains.die, **settings(tmp_path, lease_s=2, args=args))

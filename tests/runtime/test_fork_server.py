@@ -17,7 +17,7 @@ import pytest
 
 import paceline
 from paceline.errors import ServerLost, WorkerLost
-from paceline.runtime.launch import launcher
+from paceline.runtime.launch import children
 from paceline.runtime.process.fork_client import ForkServer, ensure_fork_server
 from tests.scripts import trains
 from tests.support.raw_events import read
@@ -47,7 +47,7 @@ def test_forked_and_spawned_processes_inherit_the_same_state(tmp_path: Path, mon
     try:
         for how in ("forked", "spawned"):
             if how == "spawned":
-                monkeypatch.setattr(launcher, "ensure_fork_server", lambda: None)
+                monkeypatch.setattr(children, "ensure_fork_server", lambda: None)
             args = {"to": str(tmp_path / how)}
             paceline.launch(trains.look_around, **settings(tmp_path, threads=2, args=args))
             seen[how] = json.loads((tmp_path / how).read_text())

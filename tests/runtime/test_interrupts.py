@@ -16,8 +16,6 @@ import paceline
 from paceline import cli
 from paceline.artifacts.live.terminal_output import Line
 from paceline.artifacts.run import Run
-from paceline.runtime.launch import interruption
-from paceline.runtime.launch.interruption import DeferredSignals
 from tests.scripts import interrupted_wait
 from tests.support.models import HANGS_S, wait_for
 from tests.support.raw_events import read
@@ -26,9 +24,9 @@ from tests.support.warm_python import WarmPython
 LAUNCHER = """
 import sys
 from paceline.cli import main
-from paceline.runtime.launch import interruption
+from paceline.protocol.lifecycle import supervision
 if __name__ == "__main__":
-    interruption.IDLE_S = 4.0
+    supervision.IDLE_S = 4.0
     main(sys.argv[1:])
 """
 
@@ -199,25 +197,3 @@ def test_a_signal_amid_a_line_of_output_loses_nothing(tmp_path, monkeypatch, cap
     assert cli.run([*words, "--name", "run"]) == code
     assert "worker-0 first line\nworker-0 second line\n" in capsys.readouterr().err
     assert Run(tmp_path / "run").weights()["weight"].item() <= -2.0
-
-
-def test_each_deferred_signal_is_raised_once():
-    with DeferredSignals() as signals:
-        signal.raise_signal(signal.SIGINT)
-        signal.raise_signal(signal.SIGINT)
-        for _ in range(2):
-            with pytest.raises(KeyboardInterrupt):
-                signals.raise_pending()
-        assert not signals.is_pending
-    assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    with pytest.raises(KeyboardInterrupt), DeferredSignals():
-        signal.raise_signal(signal.SIGINT)
-
-
-def test_a_repeated_signal_interrupts_a_blocked_launcher(monkeypatch):
-    monkeypatch.setattr(interruption, "BLOCKED_S", 0.0)
-    with DeferredSignals() as signals:
-        signal.raise_signal(signal.SIGINT)
-        with pytest.raises(KeyboardInterrupt):
-            signal.raise_signal(signal.SIGINT)
-        assert not signals.is_pending

@@ -16,7 +16,7 @@ import paceline
 from benchmarks import killed, kills
 from benchmarks.kills import SETTINGS, Trial
 from paceline.errors import ServerLost
-from paceline.runtime.launch.server_recovery import MAX_ATTEMPTS
+from paceline.protocol.lifecycle.supervision import MAX_RESTARTS
 from tests.runtime.test_joining import end, python
 from tests.support.models import mse, regression, small_model
 from tests.support.raw_events import read, stream
@@ -92,5 +92,5 @@ def test_a_server_that_dies_each_time_ends_the_run(tmp_path: Path) -> None:
         )
     events = read(tmp_path / "run" / "events" / "launcher.jsonl")
     assert [event["name"] for event in events if event["kind"] == "spawn"] == ["server-0", "worker-0"] * (
-        MAX_ATTEMPTS + 1
+        MAX_RESTARTS + 1
     )

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paceline
 from paceline.artifacts.run import Run
 from paceline.errors import TrainError
-from paceline.runtime.launch import launcher
+from paceline.protocol.lifecycle import supervision
 from paceline.runtime.launch.threads import launch_threads
 from paceline.runtime.process.worker_session import Session
 from tests.scripts import liveness
@@ -79,7 +79,7 @@ def test_a_worker_that_finishes_early_is_reported(tmp_path: Path) -> None:
 def test_an_error_before_the_first_exchange_leaves_no_weights_and_promises_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launcher, "GRACE_S", 0.5)  # One worker never exits by itself.
+    monkeypatch.setattr(supervision, "GRACE_S", 0.5)  # One worker never exits by itself.
     with pytest.raises(TrainError, match="a bug") as caught:
         paceline.launch(liveness.ends, **settings(tmp_path, ["raises", "last"], every=1000))
     assert "the weights so far" not in str(caught.value)

@@ -53,9 +53,9 @@ def _dawdle(worker, model, place):
 if __name__ == "__main__":
     from paceline import cli
     from paceline.comm import transport
-    from paceline.runtime.process import preemption
+    from paceline.protocol.lifecycle import machine
 
-    preemption.UNWIND_S = 1.0 if "QUICK_UNWIND" in os.environ else preemption.UNWIND_S
+    machine.UNWIND_S = 1.0 if "QUICK_UNWIND" in os.environ else machine.UNWIND_S
     if not os.environ.get("SAME_HOST"):  # Otherwise machines reach each other only through the server.
         transport.host = lambda: f"far away at {os.getcwd()}"
     cli.main(["join", *sys.argv[1:]])

@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import select
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from typing import Any, TextIO
+
+from paceline.posix import discard_closed_output
 
 STALL_S = 1.0
 """A terminal that accepts nothing for this long is stalled, and is not waited for until it accepts output again."""
@@ -18,17 +19,6 @@ STALL_S = 1.0
 MAX_BACKLOG_BYTES = 1 << 20
 
 OMITTED = b"\npaceline: output was left out while the terminal was not reading; see the run's log folder\n"
-
-
-def discard_closed_output() -> None:
-    """Point standard output and error at /dev/null if nothing reads them any more."""
-    poller = select.poll()
-    for descriptor in 1, 2:
-        poller.register(descriptor, select.POLLERR | select.POLLHUP)
-    for descriptor, events in poller.poll(0):
-        if events & (select.POLLERR | select.POLLHUP):
-            with open(os.devnull, "wb") as null:
-                os.dup2(null.fileno(), descriptor)
 
 
 class BestEffortStderr:

@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
+from paceline import signals
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.trackers.clients import TRACKERS, TensorBoard
 from paceline.artifacts.trackers.points import PointReader
@@ -102,7 +103,7 @@ class Forwarder:
 def main(name: str, settings_file: str) -> None:
     terminal = os.dup(2)
     os.dup2(1, 2)  # The client's output goes to the log file.
-    signal.signal(signal.SIGTERM, lambda *_: None)  # A scheduler signals all processes, and the run then ends this one.
+    signals.ignore(signals.SIGTERM, in_children=False)  # A scheduler signals all processes. The run ends this one.
 
     def warn(text: str) -> None:
         with contextlib.suppress(OSError):

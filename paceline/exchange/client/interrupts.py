@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
-import signal
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, TypeVar
 
-logger = logging.getLogger(__name__)
-
-SAVING = "saving a checkpoint before stopping; press Ctrl-C again to skip it"
+from paceline import signals
 
 PACKAGE = __name__.partition(".")[0]
 
@@ -30,8 +24,8 @@ def runs_script(function: Function) -> Function:
 class Interrupts:
     """A worker's interrupt state. `was_received` stays set; `is_pending` is cleared once the script is interrupted.
 
-    `on_first` is called at the first interrupt, and `on_suspend` to checkpoint and end the run. `request_checkpoint`
-    asks for a checkpoint, and calls its argument once the run has answered.
+    The callbacks carry out a launcher's orders. `on_first` is called at the first interrupt, and `on_suspend` to
+    checkpoint and end the run. `request_checkpoint` calls its argument once the run has answered.
     """
 
     def __init__(self) -> None:
@@ -43,28 +37,11 @@ class Interrupts:
         self.on_first: Callable[[], object] = lambda: None
         self.on_suspend: Callable[[], object] = lambda: None
         self.request_checkpoint: Callable[[Callable[[], object]], object] = lambda done: done()
-        self.saves_first: Callable[[], bool] = lambda: False
-        """Whether the first Ctrl-C waits for a checkpoint. A launcher does that itself, before it interrupts."""
-        self.is_machine_offline: Callable[[], bool] = lambda: False
-        """Whether a machine has lost server 0, which its worker's connection does not show."""
-        self._is_saving = False
 
-    @property
-    def was_requested(self) -> bool:
-        """Whether Ctrl-C was pressed, even if it still waits for a checkpoint."""
-        return self.was_received or self._is_saving
-
-    @contextlib.contextmanager
-    def handling(self) -> Iterator[None]:
-        """Handle SIGINT within this block, if it runs in the main thread."""
-        if self.is_follower or threading.current_thread() is not threading.main_thread():
-            yield
-            return
-        before = signal.signal(signal.SIGINT, self._on_signal)
-        try:
-            yield
-        finally:
-            signal.signal(signal.SIGINT, before)
+    def receive(self) -> None:
+        """Interrupt the script at its next safe point, unless that has been done before."""
+        if not self.was_received:
+            self.was_received = self.is_pending = True
 
     def interrupt_main_thread(self) -> None:
         """Signal the main thread. Repeat the call while `is_pending`, because paceline's own code defers it."""
@@ -72,10 +49,9 @@ class Interrupts:
             self.was_received = True
             self.on_first()  # The coordinator must know before the main thread abandons a request.
             self.is_pending = True
-        handler = signal.getsignal(signal.SIGINT)
-        if callable(handler) and handler != self._on_signal:
-            self.is_pending = False  # the script has a handler of its own
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        if signals.has_foreign_handler(signals.SIGINT):
+            self.is_pending = False  # The script's own handler decides.
+        signals.interrupt_main_thread()
 
     def raise_pending(self) -> None:
         """Raise a deferred KeyboardInterrupt. Call this only at a safe point."""
@@ -83,22 +59,9 @@ class Interrupts:
             self.is_pending = False
             raise KeyboardInterrupt
 
-    def _on_signal(self, _number: int, frame: FrameType | None) -> None:
-        if not self.was_requested and self.saves_first() and not self.is_machine_offline():
-            self._is_saving = True  # The interrupted code may hold a lock that the request needs.
-            threading.Thread(target=self._save, name="paceline-interrupt", daemon=True).start()
-            return
-        self._receive()
-        if not self.only_at_safe_points and _is_in_script(frame):
-            self.raise_pending()
-
-    def _save(self) -> None:
-        logger.info(SAVING)
-        self.request_checkpoint(self._receive)
-
-    def _receive(self) -> None:
-        if not self.was_received:
-            self.was_received = self.is_pending = True
+    def may_raise_in(self, frame: FrameType | None) -> bool:
+        """Return whether a signal handler may raise KeyboardInterrupt in this frame."""
+        return not self.only_at_safe_points and _is_in_script(frame)
 
 
 def _is_in_script(frame: FrameType | None) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import signal
 import sys
 import time
 import traceback
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from paceline import signals
 from paceline.artifacts import folder_lock
 from paceline.config.values import convert
 from paceline.errors import JobError, PacelineError, ServerLost, SiteStopped, TrainError
@@ -22,8 +22,7 @@ from paceline.federated.deployment import keys, local_rank
 from paceline.federated.deployment.connection import Connection, current_study
 from paceline.federated.report.text import printable
 from paceline.federated.site import Site, seeds
-from paceline.runtime.process.preemption import use_exit_codes
-from paceline.runtime.process.setup import on_sigterm
+from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.script import loading
 from paceline.train.device import assign_device
 
@@ -89,7 +88,7 @@ def join(
         site = Site(function, site_key.name, folder=folder, local_rank=index, server=site_key.label, **given)
         driver = SiteDriver(site, site_key, patience_s)
         use_exit_codes()
-        with folder_lock.locked(folder), on_sigterm(driver.terminate):
+        with folder_lock.locked(folder), signals.raising(driver.terminate):
             while (finish := driver.work()).paused and not finish.blamed:
                 driver.wait_for_resume(finish)
             return driver.conclude(finish, require_update)
@@ -108,7 +107,7 @@ class SiteDriver:
 
     def __init__(self, site: Site, key: keys.SiteKey, reconnect_s: float, session: str | None = None) -> None:
         self._site, self._key, self._reconnect_s, self._only_session = site, key, reconnect_s, session
-        self._pid, self._is_terminated = os.getpid(), False
+        self._is_terminated = False
         self._last_error: Exception | None = None
         self._session, self._run = "", ""
 
@@ -161,13 +160,10 @@ class SiteDriver:
             raise TrainError(f"the federation ended without an update from site {site.name}", cause) from error
         return site.model_file
 
-    def terminate(self) -> None:
-        """Handle SIGTERM. The site's state is always on disk, so there is nothing to save."""
-        if os.getpid() != self._pid:  # A child of the script has inherited this handler.
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGTERM)
+    def terminate(self) -> SiteStopped:
+        """Return the error for SIGTERM. The site's state is always on disk, so there is nothing to save."""
         self._is_terminated = True
-        raise SiteStopped(f"site {self._key.name} was stopped by SIGTERM", "run the same command to rejoin")
+        return SiteStopped(f"site {self._key.name} was stopped by SIGTERM", "run the same command to rejoin")
 
     def _connect(self) -> Connection:
         until_s, pause_s = time.monotonic() + self._reconnect_s, MIN_PAUSE_S
@@ -195,7 +191,7 @@ class SiteDriver:
     def _handle(self, message: Any) -> list[m.Message]:
         answers = self._site.handle(message)
         if self._is_terminated:  # The script has caught the exception.
-            self.terminate()
+            raise self.terminate()
         if error := self._site.error:
             is_new = not isinstance(error, PacelineError) and type(error) is not type(self._last_error)
             logger.error(

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from paceline import signals
 from paceline.artifacts import folder_lock
 from paceline.errors import AuthError, JobError, PacelineError, ServerLost, SiteStopped
 from paceline.federated.deployment import approved_code, joining, keys, site_file, study_process, wire
@@ -26,8 +27,7 @@ from paceline.federated.deployment.connection import OtherEnrolment, current_stu
 from paceline.federated.deployment.study_process import Assignment, Report
 from paceline.federated.report.text import printable
 from paceline.runtime.process import interpreter
-from paceline.runtime.process.preemption import use_exit_codes
-from paceline.runtime.process.setup import on_sigterm
+from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.script.loading import stop_loading
 
 logger = logging.getLogger(__name__)
@@ -63,12 +63,8 @@ def run_site(file: str | os.PathLike[str], *, stop: threading.Event | None = Non
     stop_loading()
     for script in site_file.read(file := Path(file).expanduser().absolute()).scripts.values():
         approved_code.verify(script)
-
-    def terminate() -> None:
-        raise SiteStopped("the site was stopped by SIGTERM", "run the same command to continue")
-
     use_exit_codes()
-    with on_sigterm(terminate):
+    with signals.raising(lambda: SiteStopped("the site was stopped by SIGTERM", "run the same command to continue")):
         LastingSite(file, stop or threading.Event()).run()
 
 

@@ -8,12 +8,14 @@ import math
 import os
 import shlex
 import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import fields, replace
 
+from paceline import signals
 from paceline.config.values import convert
 from paceline.errors import JobError, Suspended, TimedOut, TrainError
 from paceline.federated.deployment import enrolment as enrolments
@@ -23,10 +25,13 @@ from paceline.federated.deployment.server_driver import ServerDriver
 from paceline.federated.report import FederatedRun, Progress
 from paceline.federated.run_folder import RunFolder
 from paceline.federated.settings import Settings
-from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
+from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.script.loading import stop_loading
+from paceline.train.data.loader_signals import protecting_helpers
 
 logger = logging.getLogger(__name__)
+
+SIGNAL_POLL_S = 0.05
 
 
 class Federation:
@@ -68,9 +73,7 @@ class Federation:
         )
         use_exit_codes()
         try:
-            with deferring_sigterm(self._driver.loop.stop):
-                if not self._ended.wait(timeout_s):
-                    raise TimedOut(f"the federation has not ended within {timeout_s:g} s", "wait again, or stop it")
+            self._wait_for_end(math.inf if timeout_s is None else timeout_s)
         except KeyboardInterrupt:
             self.suspend()
             raise KeyboardInterrupt(fix) from None
@@ -81,6 +84,16 @@ class Federation:
         if server.failure:
             raise TrainError(server.failure.rstrip(), f"{server.fix}; then {fix}")
         return FederatedRun(self.folder)
+
+    def _wait_for_end(self, timeout_s: float) -> None:
+        """Suspend the run at SIGTERM. Each closed round is on disk already."""
+        received, until_s = signals.EventQueue[bool](), time.monotonic() + timeout_s
+        with protecting_helpers(), received.polling(signals.SIGTERM, True, may_interrupt=False):
+            while not self._ended.wait(min(timeout_s, SIGNAL_POLL_S)):
+                if received.get():
+                    self._driver.loop.stop()
+                if time.monotonic() >= until_s:
+                    raise TimedOut(f"the federation has not ended within {timeout_s:g} s", "wait again, or stop it")
 
     def stop(self) -> None:
         """End the run early, and deliver the model of the last closed round to the connected sites."""

@@ -15,13 +15,14 @@ from typing import Any, Literal, NoReturn
 import msgspec
 from msgspec import Struct
 
+from paceline import signals
 from paceline.errors import AuthError, Interrupted, JobError, PacelineError, ServerLost, TrainError
 from paceline.federated.boundary import LimitError
 from paceline.federated.deployment import approved_code, keys, site_file, wire
 from paceline.federated.deployment.connection import OtherEnrolment, SessionOver
 from paceline.federated.deployment.joining import SiteDriver, own_device
 from paceline.federated.site import Site, seeds
-from paceline.runtime.process.setup import die_with_parent, fast_exit, on_sigterm
+from paceline.runtime.process.setup import die_with_parent, fast_exit
 
 logger = logging.getLogger("paceline.federated.site")
 
@@ -58,7 +59,7 @@ def take_part(assignment: Assignment, report: Callable[[Report], object]) -> Rep
             site = _RefusingSite(refusal, assignment.key.name, **common)
         driver = SiteDriver(site, assignment.key, RECONNECT_S, assignment.study.session)
         try:
-            with on_sigterm(driver.terminate):
+            with signals.raising(driver.terminate):
                 finish = driver.work()
                 report(Report("saving"))
                 logger.info("model: %s", driver.conclude(finish))

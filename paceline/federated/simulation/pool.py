@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import multiprocessing
-import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +14,7 @@ from typing import Any
 import msgspec
 import torch
 
+from paceline import signals
 from paceline.errors import JobError, TimedOut, WorkerLost
 from paceline.federated import messages as m
 from paceline.federated.simulation.clients import Clients, Problem, Reply, Request
@@ -114,7 +114,7 @@ def _runs_tensorflow_or_jax() -> bool:
 
 
 def _serve(clients: Clients, local_rank: int, pipe: Connection, inherited: list[Connection]) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signals.ignore(signals.SIGINT)
     gc.freeze()  # A collection would copy every inherited page that holds an object.
     for other in inherited:  # Otherwise this process would not notice its parent's death.
         other.close()

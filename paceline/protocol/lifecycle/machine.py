@@ -19,7 +19,7 @@ from typing import Literal
 from paceline.errors import Interrupted, StopRequested, Suspended
 
 LEAVE_DELAY_S = 1.0
-"""A joined worker reports SIGTERM this late, so that it stays for the final checkpoint if the run is preempted too."""
+"""A joined process leaves this late, so that a signal which is sent to the whole run reaches the others first."""
 
 RESEND_S = 0.1
 """The request to suspend a run is repeated at this interval, because it is dropped while a process connects."""
@@ -109,7 +109,7 @@ class Lifecycle:
         self.state: State = "running"
         self.cause: Event | None = None
         self.is_preempted = self.is_peer_preempted = False
-        self._report_at_s = math.inf
+        self._signalled_s = self._report_at_s = math.inf
         self._must_ask = self._has_left_idle = False
         self._asked_s = -math.inf
         self._stranded_since_s = math.inf
@@ -164,6 +164,8 @@ class Lifecycle:
                 return self._enter("stopping", event, Action.PASS_ON_CTRL_C)
             case role, "running" if self.saves and seen.is_training and role is not Role.LAUNCHED:
                 return self._enter("saving", event, Action.REQUEST_CHECKPOINT)
+            case _, "saving" if self.cause is Event.PEER_CTRL_C:  # It is the first one on this machine.
+                return self._enter("saving", event)
             case _, "running" | "saving":
                 return self._stop(self.cause or event)
             case Role.LAUNCHER | Role.MACHINE, "stopping":
@@ -192,9 +194,11 @@ class Lifecycle:
         """Return the actions that were waiting for a time or for a connection."""
         if self.state == "ended":
             return []
-        if seen.is_offline and self.is_preempted:  # Without server 0, no checkpoint can be saved.
-            return self._enter("ended", Event.SIGTERM, Action.PASS_ON_SIGTERM, Action.LEAVE_OFFLINE)
-        if seen.is_offline and self.state != "running":
+        if self.is_preempted or self.state != "running":
+            self._signalled_s = min(self._signalled_s, now_s)
+        if seen.is_offline and now_s >= self._signalled_s + LEAVE_DELAY_S:  # No checkpoint can be saved.
+            if self.is_preempted:
+                return self._enter("ended", Event.SIGTERM, Action.PASS_ON_SIGTERM, Action.LEAVE_OFFLINE)
             return self._enter("ended", self.cause, Action.LEAVE_OFFLINE)
         actions = []
         if now_s >= self._report_at_s:

@@ -9,6 +9,7 @@ from enum import Enum
 from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, Suspended
 from paceline.protocol.lifecycle.machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.leases import Member
+from paceline.protocol.status import Status
 
 GRACE_S = 5.0
 """The time that the remaining processes get to exit after a server or the last worker exits."""
@@ -132,8 +133,8 @@ class Supervision:
         seen = Situation(is_training=self.has_begun and self._coordinator in self._children)
         return [self._carry_out(action, now_s) for action in self.lifecycle.handle(event, seen, now_s)]
 
-    def on_report(self, member: Member, report: Report, now_s: float) -> list[Command]:
-        """Handle a child's report. All that have arrived must come before the next `on_exit`."""
+    def on_report(self, member: Member | None, report: Report, now_s: float) -> list[Command]:
+        """Handle a report. All that have arrived must come before the next `on_exit`. A follower is no `member`."""
         if member in self._children:
             self._children[member].reports.add(report)
         match report:
@@ -182,6 +183,15 @@ class Supervision:
     def workers(self) -> tuple[Member, ...]:
         """The launched workers that are running."""
         return tuple(member for member in self._children if member[0] == "worker")
+
+    @property
+    def status(self) -> Status | None:
+        """What the launcher is doing about a signal, if anything."""
+        if self.lifecycle.state in ("stopping", "ended"):
+            return Status("stopping", "the scripts end, and the weights are saved")
+        if self.lifecycle.state == "saving" or (self.lifecycle.is_suspending and self.has_begun):
+            return Status("saving", "a checkpoint, after which the run stops")
+        return None
 
     @property
     def may_restart(self) -> bool:

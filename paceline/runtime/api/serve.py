@@ -6,7 +6,6 @@ import contextlib
 import math
 import os
 import shlex
-import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -15,12 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from paceline import job as jobs
+from paceline import signals
 from paceline.artifacts.run import Run
 from paceline.errors import JobError, ScriptError
 from paceline.job import Job
+from paceline.protocol.lifecycle.machine import Event
 from paceline.runtime.cluster.invitation import VARIABLE
 from paceline.runtime.launch.launcher import Launcher
-from paceline.runtime.process.setup import is_hangup_ours, on_hangup
 from paceline.runtime.script.loading import Script, parse, stop_loading
 
 LISTEN = "127.0.0.1:0"
@@ -39,19 +39,10 @@ class Serving:
         self._is_ready.wait()
         if not launcher.invitation:
             self._outcome.result()
-        if any(launcher.job.saves) and threading.current_thread() is threading.main_thread():
-            self._pid = os.getpid()
-            self._previous_handler = signal.signal(signal.SIGTERM, self._on_sigterm) or signal.SIG_DFL
-            if is_hangup_ours():
-                signal.signal(signal.SIGHUP, on_hangup)
-
-    def _on_sigterm(self, *_: object) -> None:
-        """Suspend the run, whose thread cannot handle signals. After the run, the previous handler applies."""
-        if self._outcome.done() or os.getpid() != self._pid:
-            signal.signal(signal.SIGTERM, self._previous_handler)
-            signal.raise_signal(signal.SIGTERM)
-        else:
-            self._launcher.suspend()
+        self._handlers = contextlib.ExitStack()
+        if any(launcher.job.saves):  # The launcher's own thread cannot set handlers.
+            sigterm = launcher.events.listening(signals.SIGTERM, Event.PEER_SIGTERM, is_over=self._outcome.done)
+            self._handlers.enter_context(sigterm)
 
     def _run(self) -> None:
         try:
@@ -83,15 +74,10 @@ class Serving:
 
     def stop(self) -> None:
         """Stop the run after the current steps, and save a checkpoint and the weights."""
-        self._launcher.stop()
+        self._launcher.events.put(Event.STOP_CALL)
         self._outcome.exception()
-        if (
-            threading.current_thread() is threading.main_thread()
-            and signal.getsignal(signal.SIGTERM) == self._on_sigterm
-        ):
-            signal.signal(signal.SIGTERM, self._previous_handler)
-            if signal.getsignal(signal.SIGHUP) == on_hangup:
-                signal.signal(signal.SIGHUP, signal.SIG_DFL)
+        if signals.is_main_thread():
+            self._handlers.close()
 
     def __enter__(self) -> Serving:
         return self

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
+from paceline import signals
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.run import Run
 from paceline.comm import transport
@@ -21,12 +22,14 @@ from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.job import Job
 from paceline.log import notice
+from paceline.protocol.lifecycle.machine import Role
 from paceline.runtime.cluster import invitation, rendezvous, requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.cluster.rendezvous import Rendezvous, ServedRun
 from paceline.runtime.launch import joined_ranks, server_daemon
 from paceline.runtime.launch.joined_worker import JoinedRank, acquire_slot, begin
-from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
+from paceline.runtime.process.exit_codes import use_exit_codes
+from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.script import globals_transfer
 from paceline.runtime.script.loading import Script, main_script
 from paceline.train.worker import Joined
@@ -35,8 +38,6 @@ UNSEEDED_WARNING = (
     "each process used different random numbers before the run started. If they split or select "
     "data, call torch.manual_seed(0) first, or move that code into the train function"
 )
-
-RESEND_S = 0.5
 
 _begun: list[RankInfo] = []
 
@@ -66,9 +67,7 @@ class ExternalRun:
         if ranks.rank == 0 and ranks.world > 1 and globals_transfer.used_unseeded_rng():
             notice(UNSEEDED_WARNING)
         self._place = ranks
-        self.interrupts = Interrupts()
         self._signals = contextlib.ExitStack()
-        self._has_left = False
         self._served = ServedRun("")
         self._rendezvous: Rendezvous | None = None
         if invitation.VARIABLE in os.environ:
@@ -120,7 +119,8 @@ class ExternalRun:
     def _join(self, invited: str) -> JoinedRank:
         """Join with the split of the served job. After a resume, only rank 0 has read that from the run folder."""
         job = joined_ranks.served_job(invited)
-        return joined_ranks.join_launched(invited, self._place, job, lambda index: acquire_slot(invited, index))
+        joined = joined_ranks.join_launched(invited, self._place, job, lambda index: acquire_slot(invited, index))
+        return joined._replace(lifecycle=joined.lifecycle or LifecycleDriver(Role.CLUSTER, any(job.saves)))
 
     def defer_sigterm(self, job: Job) -> contextlib.ExitStack:
         """Answer SIGTERM with a checkpoint until `end`, or until the result is closed.
@@ -129,18 +129,12 @@ class ExternalRun:
         A run that is served elsewhere is left running, because a restarted rank 0 could not resume it.
         """
         use_exit_codes()
-        is_leader = self._place.rank % job.parallel.ranks == 0  # Followers pass the signal on to their leader.
-        if is_leader and any(job.saves) and not (self._place.restarts and self._rendezvous is None):
-            self._signals.enter_context(deferring_sigterm(self._suspend))
+        lifecycle = None if self.joined is None else self.joined.lifecycle
+        if lifecycle is not None and lifecycle.machine.role is Role.CLUSTER:  # A follower is listening already.
+            self._signals.callback(lifecycle.close)
+            if any(job.saves) and not (self._place.restarts and self._rendezvous is None):
+                lifecycle.listen(signals.SIGTERM)
         return self._signals
-
-    def _suspend(self) -> None:
-        """Repeat the request, which is dropped while the worker connects. After that, only rank 0 is still waiting."""
-        while not self._has_left:
-            self.interrupts.on_suspend()
-            time.sleep(RESEND_S)
-        if self._hosts_servers:
-            server_daemon.suspend(self._served)
 
     @property
     def _hosts_servers(self) -> bool:
@@ -148,7 +142,8 @@ class ExternalRun:
 
     def end(self, is_interrupted: bool = False) -> Run | None:
         """On rank 0 with local servers, wait for the run, and return it or raise its error. Otherwise return None."""
-        self._has_left = True
+        if self._hosts_servers and self.joined is not None and self.joined.lifecycle is not None:
+            self.joined.lifecycle.suspend_servers = functools.partial(server_daemon.suspend, self._served)
         with self._signals:
             return self._wait(is_interrupted)
 
@@ -166,7 +161,7 @@ class ExternalRun:
 def launch(ranks: RankInfo, request: LaunchRequest, find: Callable[[], Callable[[Any], Any]]) -> Run:
     """Train with the function that `find` returns. Rank 0 returns the finished run, and all other ranks exit."""
     member = ExternalRun(ranks, request)
-    interrupts = member.interrupts
+    interrupts = Interrupts()
     if member.joined is not None:
         spec = member.joined.slot.spec
         with member.defer_sigterm(spec.to_job()):
@@ -194,7 +189,7 @@ def join(ranks: RankInfo, job: Job) -> Joined:
     if member.joined is None:
         raise SystemExit(0)  # The run finished before this process was restarted.
     member.defer_sigterm(member.joined.slot.spec.to_job())
-    return begin(member.joined, is_guest=False, then=member.end, interrupts=member.interrupts)
+    return begin(member.joined, is_guest=False, then=member.end)
 
 
 def fit_job(job: Job, ranks: RankInfo) -> Job:

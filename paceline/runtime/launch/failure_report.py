@@ -11,14 +11,14 @@ from paceline.artifacts.events.best_effort_file import UNRECORDED
 from paceline.artifacts.events.reader import replay
 from paceline.errors import PacelineError, ServerLost, Suspended, TrainError, by_name
 from paceline.job import Job
-from paceline.runtime.process import control_socket
+from paceline.protocol.lifecycle.supervision import Report
 from paceline.runtime.process.supervisor import Process
 
 LINK_ERRORS = ("AddressError", "AuthError", "ServerLost")
 
 
-def run_error(job: Job, folder: Path, ended: list[Process]) -> PacelineError | None:
-    """Return the error that ended the run, or None if it succeeded."""
+def run_error(job: Job, folder: Path, ended: list[Process], has_begun: bool = False) -> PacelineError | None:
+    """Return the error that ended the run, or None if it succeeded. `has_begun` is whether it has trained."""
     colocated = job.servers.placement == "colocated"
     for process in ended:
         if process.killed_by and (process.spec.role == "server" or colocated):
@@ -44,9 +44,9 @@ def run_error(job: Job, folder: Path, ended: list[Process]) -> PacelineError | N
             kind, *details = process.last_line.removeprefix(UNRECORDED).split("\t")
             return by_name(kind)(*details)
     first = failed[0]
-    was_killed_at_start = first.killed_by and control_socket.CONNECTED not in first.reported
+    was_killed_at_start = first.killed_by and Report.CONNECTED not in first.reported
     # After a worker's crash before training, the launcher stops the servers while other workers are still connecting.
-    if first.died and first.spec.role == "worker" and not any(replay(folder / "events" / "server-0.jsonl", ev.Join)):
+    if first.died and first.spec.role == "worker" and not has_begun:
         events = [each for each in events if each[2].type not in LINK_ERRORS or not each[0]]
     if not events or (was_killed_at_start and job.when_lost == "stop"):  # other errors follow from that
         return TrainError(f"{first.name}: {first.exit_reason}", f"see {folder / 'log' / first.name}.log")

@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
-import signal
-import threading
 from dataclasses import dataclass
 from pathlib import Path
 
 from paceline import job as jobs
+from paceline import signals
 from paceline.costs.units import Bytes, UnitError
 from paceline.errors import JobError, PacelineError
 from paceline.exchange.client.join_handshake import holding_slot
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.exchange.client.run_files import RunFolder, StageFolder
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.machine import Role
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.launch.joined_ranks import share_spec
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot, has_run_folder
-from paceline.runtime.process.preemption import deferring_sigterm, use_exit_codes
+from paceline.runtime.process.exit_codes import use_exit_codes
+from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import follower_log
-from paceline.runtime.process.worker_session import GUEST_DELAY_S
 from paceline.split_worker.machines.group import MachineGroup
 from paceline.split_worker.machines.stage_store import StageStore, stored_stages
 
@@ -29,9 +28,6 @@ STAGE_FOLDER = "runs/.stages"
 
 MIN_MEMORY_BYTES = 10_000
 """A smaller number has probably lost its unit."""
-
-_until_exit = contextlib.ExitStack()
-"""Never closed, so that a late SIGTERM does not change the exit code."""
 
 
 @dataclass(frozen=True)
@@ -68,21 +64,30 @@ def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> J
     own_folder = Path(options.stage_folder or STAGE_FOLDER, welcome.run).absolute()
     configure_process(job.threads)
     group = MachineGroup(job, run.address, run.token, stored_stages(own_folder))
+    lifecycle = LifecycleDriver(Role.MACHINE, any(job.saves))
+    lifecycle.attach_group(group)
     try:
         group.gather()
+        if group.mesh.is_leader:
+            lifecycle.machine.role = Role.LEADING_MACHINE
         group.mesh.memory_bytes = options.memory_bytes
         slot = _lead(group, invited, job.backend.uses_tunnel) if group.mesh.is_leader else _follow(group, run.token)
     except BaseException as error:
         is_known = isinstance(error, PacelineError)
         group.failure.report(error if is_known else RestartRequired(f"a machine has left: {error!r}"))  # type: ignore[arg-type]
         group.close()
+        lifecycle.close()
         if is_known and group.failure.error is not error:
             raise group.failure.error or error from None
         raise
     is_local = has_run_folder(welcome)
     slot.folder.stages = StageFolder(Path(welcome.folder, "cuts")) if is_local else StageStore(own_folder, group)
-    _forward_signals(group, any(job.saves))
-    return JoinedRank(slot, group)
+    if not group.mesh.is_leader:
+        lifecycle.listen(signals.SIGINT)
+    if any(job.saves) and signals.is_main_thread():
+        use_exit_codes()
+        lifecycle.listen(signals.SIGTERM)
+    return JoinedRank(slot, group, lifecycle)
 
 
 def _lead(group: MachineGroup, invited: str, uses_tunnel: bool) -> Slot:
@@ -96,19 +101,3 @@ def _lead(group: MachineGroup, invited: str, uses_tunnel: bool) -> Slot:
 def _follow(group: MachineGroup, token: bytes) -> Slot:
     spec = share_spec(group, None, token, None)
     return Slot(spec, None, RunFolder(Path(spec.folder)), follower_log(spec))
-
-
-def _forward_signals(group: MachineGroup, saves: bool) -> None:
-    """Let SIGTERM and Ctrl-C on any machine act on the whole worker. A second Ctrl-C ends a follower at once."""
-    if threading.current_thread() is not threading.main_thread():
-        return
-
-    def on_interrupt(*_: object) -> None:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        group.report_interrupt()
-
-    if not group.mesh.is_leader:
-        signal.signal(signal.SIGINT, on_interrupt)
-    if saves:
-        use_exit_codes()
-        _until_exit.enter_context(deferring_sigterm(lambda: group.report_sigterm(GUEST_DELAY_S)))

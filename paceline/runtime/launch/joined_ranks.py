@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import hmac
 import os
 import secrets
 import select
-import signal
 import socket
-import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -21,6 +18,7 @@ import msgspec
 import torch
 
 from paceline import job as jobs
+from paceline import signals
 from paceline.comm import transport
 from paceline.errors import AddressError, AuthError, JobError, TimedOut
 from paceline.exchange.client.join_handshake import find_leader, holding_slot
@@ -29,10 +27,11 @@ from paceline.exchange.client.run_files import RunFolder
 from paceline.job import Job
 from paceline.parallel.failure import RankLost
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.machine import Role
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot
-from paceline.runtime.process.preemption import deferring_sigterm
+from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.setup import configure_process, share_cores
 from paceline.runtime.process.spec import ProcessSpec, follower_log
 from paceline.split_worker.machines.links import reachable_host
@@ -139,15 +138,12 @@ def follow(invited: str, key: str, rank: int, place: RankInfo | None = None) -> 
     group, job = _reach_leader(run, key, rank, place)
     with group.starting():
         spec = share_spec(group, None, run.token, place)
-    if threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
+    lifecycle = LifecycleDriver(Role.FOLLOWER, any(job.saves))
+    lifecycle.pass_on_sigterm = lambda: group.links.send(Preempted())
+    signals.ignore(signals.SIGINT)
     if any(job.saves):
-        _until_exit.enter_context(deferring_sigterm(lambda: group.links.send(Preempted())))
-    return JoinedRank(Slot(spec, None, RunFolder(Path(spec.folder)), follower_log(spec)), group)
-
-
-_until_exit = contextlib.ExitStack()
-"""Never closed, so that a late SIGTERM does not change a follower's exit code."""
+        lifecycle.listen(signals.SIGTERM)
+    return JoinedRank(Slot(spec, None, RunFolder(Path(spec.folder)), follower_log(spec)), group, lifecycle)
 
 
 def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) -> tuple[RankGroup, Job]:

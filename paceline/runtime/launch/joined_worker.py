@@ -23,10 +23,10 @@ from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.runtime.cluster import invitation
+from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import ProcessSpec
 from paceline.runtime.process.worker_session import Session, run_worker
-from paceline.split_worker.machines.group import MachineGroup
 from paceline.split_worker.ranks.lifetime import GroupLifetime
 from paceline.train.worker import Joined
 
@@ -35,14 +35,12 @@ def begin(
     joined: JoinedRank,
     is_guest: bool = True,
     then: Callable[[], object] = lambda: None,
-    interrupts: Interrupts | None = None,
     on_exit_error: Callable[[PacelineError], object] = lambda _: None,
 ) -> Joined:
     """Turn the running script into the joined worker. `then` is called once it has finished or was suspended, and
     `on_exit_error` if leaving fails at interpreter exit."""
     spec, link, folder, log = joined.slot
-    interrupts = joined.connect(interrupts or Interrupts())
-    session = Session(spec, log, interrupts, folder, link, Joined, is_guest, joined.mesh)
+    session = Session(spec, log, Interrupts(), folder, link, Joined, is_guest, joined.mesh, joined.lifecycle)
     worker = session.worker
     assert isinstance(worker, Joined)
     lifetime = _ScriptLifetime(session, joined, then, on_exit_error)
@@ -84,24 +82,18 @@ class JoinedRank(NamedTuple):
 
     slot: Slot
     group: GroupLifetime | None = None
+    lifecycle: LifecycleDriver | None = None
+    """Set if this process answers signals before or after its session too."""
 
     @property
     def mesh(self) -> RankMesh | None:
         return None if self.group is None else self.group.mesh
 
-    def connect(self, interrupts: Interrupts) -> Interrupts:
-        """Share signals between the worker's machines and `interrupts`, and return that."""
-        if isinstance(group := self.group, MachineGroup):
-            group.on_preempted = lambda: interrupts.on_suspend()
-            group.is_interrupted = lambda: interrupts.was_requested
-            interrupts.is_machine_offline = lambda: group.links.is_offline
-        return interrupts
-
     def run(self, find: Callable[[], Callable[[Any], Any]], interrupts: Interrupts, in_script: bool = False) -> None:
         """Call `run_worker`, and close."""
         spec, link, folder, log = self.slot
         with contextlib.closing(self):
-            run_worker(spec, find, log, self.connect(interrupts), folder, link, in_script, self.mesh)
+            run_worker(spec, find, log, interrupts, folder, link, in_script, self.mesh, self.lifecycle)
 
     def close(self) -> None:
         self.slot.log.close()
@@ -178,7 +170,7 @@ class _ScriptLifetime:
         self._is_over = False
 
     def begin(self) -> None:
-        self._handlers.enter_context(self._session.interrupts.handling())
+        self._handlers.enter_context(self._session.lifecycle.running_script())
         atexit.register(self._at_exit)
 
     def leave(self, error: BaseException | None) -> None:

@@ -1,27 +1,23 @@
-"""Start a run's processes on this host, supervise them and restart them after failures."""
+"""Open a run on this host, and drive `protocol/lifecycle/supervision.py` until its processes have ended."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import secrets
-import socket
 import sys
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, cast
 
-import msgspec
 from rich.console import Console
 
 from paceline import job as jobs
+from paceline import signals
 from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.reader import last
 from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report.summary import write_metrics
@@ -30,36 +26,27 @@ from paceline.artifacts.run import Run
 from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
 from paceline.config.cpu_count import cores
-from paceline.errors import Interrupted, JobError, PacelineError, ServerLost, Suspended
-from paceline.exchange.client.interrupts import SAVING
+from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.job import Job
+from paceline.protocol.lifecycle.machine import SAVING, Event
+from paceline.protocol.lifecycle.supervision import Settings, Supervision
 from paceline.protocol.membership.admission import Admission
+from paceline.protocol.status import Status
 from paceline.runtime.cluster import credentials, invitation, requeue
-from paceline.runtime.launch import stop_request
+from paceline.runtime.launch import server_recovery, stop_request
+from paceline.runtime.launch.children import Children
 from paceline.runtime.launch.emulated_hosts import hosts_of
 from paceline.runtime.launch.failure_report import add_recovery_hint, run_error
-from paceline.runtime.launch.interruption import DeferredSignals, Interruption
-from paceline.runtime.launch.server_recovery import ServerRecovery
 from paceline.runtime.launch.socket_folder import socket_folder
-from paceline.runtime.process import control_socket
-from paceline.runtime.process.fork_client import ForkServer, ensure_fork_server
-from paceline.runtime.process.preemption import use_exit_codes
-from paceline.runtime.process.setup import on_sigterm
+from paceline.runtime.process.exit_codes import use_exit_codes
+from paceline.runtime.process.fork_client import ensure_fork_server
 from paceline.runtime.process.spec import ProcessSpec
-from paceline.runtime.process.supervisor import Process, Supervisor
 from paceline.runtime.script.loading import Script
-from paceline.runtime.script.static_analysis import leading_imports
 from paceline.simulate.prediction import prediction_log
-
-GRACE_S = 5.0
-"""The time that the remaining processes get to exit after a server or the last worker exits."""
 
 MAX_WORKERS_PER_CORE = 8
 """More workers cause a warning, because the job was probably meant for several hosts."""
 
-STATUS: dict[type, str] = {Suspended: "suspended", Interrupted: "interrupted"}
-
-MAX_RESTARTS = 3
 MAX_PROCESSES = 1024
 
 
@@ -100,19 +87,19 @@ class Launcher:
         check_process_count(self._local_workers, job.shards, job.parallel.ranks)
         self._admission = Admission(self._local_workers, job.max_workers, job.start_s if wait_s is None else wait_s)
         self.on_ready = on_ready
-        self._stop_requested = threading.Event()
+        self.events: signals.EventQueue[Event] = signals.EventQueue()
+        """Signals and requests to stop. Any thread may add to them."""
         self._keeps_credentials = job.is_open and token is None
         self._earlier = credentials.load(resume) if resume and self._keeps_credentials and not new_invitation else None
         self._token = self._earlier.token if self._earlier else token or secrets.token_bytes(32)
         self._stderr = BestEffortStderr()
         self._console = Console(file=cast(IO[str], self._stderr), quiet=not progress)
-        self._deadline_s: float | None = None
-        self._is_interrupted = self._is_preempted = self._is_suspending = False
+        self._shown: Status | None = None
 
     def run(self) -> Run:
         """Return the finished run, or raise its error."""
         try:
-            with self._stderr.without_blocking(), on_sigterm(self._on_sigterm if any(self.job.saves) else None):
+            with self._stderr.without_blocking(), self._sigterm() if any(self.job.saves) else contextlib.nullcontext():
                 return self._run()
         except (Suspended, Interrupted):
             use_exit_codes()
@@ -129,7 +116,6 @@ class Launcher:
             tracking(self.job.log_with, self.folder / "job.toml"),
         ):
             folder, self._addresses, self._sockets = self.folder, addresses, listeners
-            self._recovery = ServerRecovery(folder, checkpoint, is_served)
             ensure_fork_server()
             self._log = EventLog(folder / "events" / "launcher.jsonl")
             self._log.write("job", **jobs.to_table(self.job))
@@ -138,24 +124,21 @@ class Launcher:
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
             status, error = "failed", None
             self._progress = Progress(folder, self._console, self._stderr.catch_up)
-            self._processes = Supervisor(self._progress.print_lines)
+            self._supervision = Supervision(settings_of(self.job), int(Path(checkpoint).name) if checkpoint else -1)
+            self._children = Children(
+                self.job, self._common_spec(), listeners, self._hosts.of, self._supervision, self._progress, self._log
+            )
             try:
-                with self._progress, on_sigterm(self._on_sigterm), DeferredSignals() as self._signals:
-                    try:
-                        invited = invitation.create(self.job, listeners[0], addresses[0], self._token)
-                        self._start()  # It may close this process's copies of the listeners.
-                        self._invite(invited)
-                        self._supervise()
-                    except (KeyboardInterrupt, Interrupted):
-                        self._interrupt(self._is_preempted and not any(self.job.saves))
-                        raise
-                error = self._outcome()
-                status = STATUS.get(type(error), "failed") if error else "ok"
-            except (KeyboardInterrupt, Interrupted) as signalled:
-                status, error = "interrupted", signalled  # type: ignore[assignment]
+                with self._progress, self._sigterm(), self.events.polling(signals.SIGINT, Event.CTRL_C):
+                    self._supervise(checkpoint)
+                self._handle_events()
+                error = self._supervision.outcome(self._children_error(), checkpoint_folder.any_saved(folder))
+                status = _final_status(error)
+            except KeyboardInterrupt as interrupted:
+                status, error = "interrupted", interrupted
             finally:
                 (folder / invitation.FILE).unlink(missing_ok=True)
-                self._processes.stop()
+                self._children.processes.stop()
                 if status == "ok" or not checkpoint_folder.any_saved(folder):
                     (folder / credentials.FILE).unlink(missing_ok=True)
                 if error is not None:
@@ -170,14 +153,6 @@ class Launcher:
             if error is not None:
                 raise error
         return Run(folder)
-
-    def stop(self) -> None:
-        """Stop the run from another thread, as Ctrl-C would."""
-        self._stop_requested.set()
-
-    def suspend(self) -> None:
-        """Save a checkpoint and stop the run from another thread, as SIGTERM would."""
-        self._is_preempted = True
 
     def say(self, text: str) -> None:
         """Print a message above the progress display."""
@@ -195,184 +170,108 @@ class Launcher:
             self.invitation = str(invited)
         self.on_ready(self)
 
-    def _start_fork_servers(self) -> dict[str, list[ForkServer]]:
-        """Return each role's fork servers, best first. Workers prefer one that has imported the script's libraries."""
-        if (base := ensure_fork_server()) is None:
-            return {"worker": [], "server": []}
-        base.wait(self._poll_while_starting)
-        if not self._local_workers:
-            return {"worker": [], "server": [base]}
-        search = self.script.search_path(sys.path)
-        imports = leading_imports(self.script.file, search)
-        if self.job.parallel.ranks > 1:
-            imports = [*imports, "import paceline.runtime.process.split_worker_parts"]
-        workers = [base.with_imports(imports, search), base] if imports else [base]
-        return {"worker": workers, "server": [base]}
+    def _sigterm(self) -> contextlib.AbstractContextManager[None]:
+        return self.events.polling(signals.SIGTERM, Event.SIGTERM, may_interrupt=not any(self.job.saves))
 
-    def _poll_while_starting(self) -> None:
-        self._progress.update()
-        self._signals.raise_pending()
-
-    def _start(self) -> None:
-        self._fork_servers = self._start_fork_servers()
-        if self._local_workers > MAX_WORKERS_PER_CORE * cores():
-            text = f"{self._local_workers} workers share {cores()} cores here; `paceline simulate` starts no processes"
-            self._progress.print_line("launcher", text)
-        self._spawn_all()
-
-    def _spawn_all(self) -> None:
-        for index, sock in enumerate(self._sockets):
-            self._spawn("worker" if self._colocated else "server", index, 0, sock)
-        if not self._recovers:
-            self._close_listeners()
-        for rank in range(0 if self._colocated else self._local_workers):
-            self._spawn("worker", rank, 0)
-
-    def _close_listeners(self) -> None:
-        for sock in self._sockets:
-            sock.close()
-
-    @property
-    def _recovers(self) -> bool:
-        """Whether a server failure restarts the run from its last checkpoint."""
-        return self.job.restarts_servers and not (self._is_interrupted or self._is_preempted)
-
-    @property
-    def _leaders(self) -> list[Process]:
-        """The running servers and workers, without the followers of multi-rank workers."""
-        return [process for process in self._processes.alive if process.leader is None]
-
-    @property
-    def _colocated(self) -> bool:
-        return self.job.servers.placement == "colocated"
-
-    def _spawn(self, role: Any, index: int, incarnation: int, listener: socket.socket | None = None) -> Process:
-        ranks = self.job.parallel.ranks if role == "worker" else 1
-        threads = self.job.threads or (max(1, cores() // (self.job.workers * ranks)) if role == "worker" else 1)
-        for server in self._fork_servers[role][:1]:
-            server.wait(self._poll_while_starting)
-        spec = ProcessSpec(
-            role=role,
-            index=index,
-            incarnation=incarnation,
+    def _common_spec(self) -> ProcessSpec:
+        return ProcessSpec(
+            role="server",
+            index=0,
+            incarnation=0,
             job=jobs.to_table(self._hosts.job),
-            host=self._hosts.of(role, index),
             addresses=self._addresses,
             token=self._token,
             folder=str(self.folder),
-            threads=threads,
+            threads=1,
             script=self.script,
             argv=[os.fsencode(word) for word in self.argv],
             sys_path=self.script.search_path(sys.path),
             cwd=os.getcwd(),
             admission=self._admission,
-            checkpoint="" if incarnation else self._recovery.checkpoint,
-            identity=transport.identity_of(listener) if listener is not None else None,
-            leader=f"unix:{self._rank_sockets}/{secrets.token_hex(4)}" if ranks > 1 else "",
+            saves=any(self.job.saves),
+            leader=str(self._rank_sockets or ""),
         )
-        leader = self._start_process(spec, [listener.fileno()] if listener is not None else [])
-        for rank in range(1, ranks):
-            self._start_process(msgspec.structs.replace(spec, rank=rank, identity=None), []).leader = leader
-        return leader
 
-    def _start_process(self, spec: ProcessSpec, files: list[int]) -> Process:
-        process = self._processes.start(spec, self._fork_servers[spec.role], files)
-        self._log.write("spawn", name=process.name, pid=process.child.pid)
-        self._log.flush()
-        return process
+    def _supervise(self, checkpoint: str) -> None:
+        with contextlib.suppress(signals.Blocked, _StoppedWhileStarting):
+            self._start(checkpoint)
+        while True:
+            with contextlib.suppress(signals.Blocked):  # The next poll answers the signal.
+                if not (self._children.processes.alive or self._restart()):
+                    return
+                if stop_request.is_made(self.folder):
+                    self.events.put(Event.STOP_COMMAND)
+                self._children.poll(self._handle_events)
 
-    def _supervise(self) -> None:
-        while self._processes.alive or self._recover():
-            self._poll()
-            self._suspend_if_preempted()
-            if self._stop_requested.is_set():
-                raise Interrupted("the run was stopped on the server")
-            stop_request.raise_if_made(self.folder)
+    def _start(self, checkpoint: str) -> None:
+        def meanwhile() -> None:
+            self._progress.update()
+            self._handle_events()
+            if self._supervision.lifecycle.state != "running":
+                raise _StoppedWhileStarting
 
-    def _recover(self) -> bool:
+        invited = invitation.create(self.job, self._sockets[0], self._addresses[0], self._token)
+        self._children.wait_for_fork_servers(meanwhile)
+        if self._local_workers > MAX_WORKERS_PER_CORE * cores():
+            text = f"{self._local_workers} workers share {cores()} cores here; `paceline simulate` starts no processes"
+            self._progress.print_line("launcher", text)
+        self._children.start(checkpoint)  # It may close this process's copies of the listeners.
+        self._invite(invited)
+
+    def _handle_events(self) -> None:
+        supervision = self._supervision
+        while (event := self.events.get()) is not None:
+            self._children.carry_out(supervision.on_event(event, time.monotonic()))
+        if (status := supervision.status) is not None and status != self._shown:
+            self._show(status)
+            if supervision.lifecycle.state == "saving":
+                self.say(SAVING)
+            elif supervision.lifecycle.state == "running":
+                self._progress.print_line("launcher", "SIGTERM: saving a checkpoint and stopping")
+
+    def _show(self, status: Status) -> None:
+        self._shown = status
+        self._log.write("status", state=status.state, detail=status.detail)
+
+    def _restart(self) -> bool:
         """Restart all processes from the last checkpoint if a server failed. Return whether they were restarted."""
-        lost = run_error(self.job, self.folder, self._processes.ended) if self._recovers else None
-        if not isinstance(lost, ServerLost):
+        self._handle_events()
+        if (lost := self._children_error()) is None or not self._supervision.wants_restart(lost):
             return False
-        if (how := self._recovery.rewind(self.job)) is None:
+        if not self._supervision.restart(server_recovery.restart_point(self.folder)):
             self._progress.restart(f"{lost.what}; giving up after repeated restarts from the same checkpoint")
             return False
+        checkpoint, how = server_recovery.rewind(self.folder, self.job, is_served=not self._local_workers)
         self._log.write("again", lost=lost.what, how=how)
+        self._show(Status("restarting", how))
         self._progress.restart(f"{lost.what}; restarting {how}")
-        self._processes, self._deadline_s = Supervisor(self._progress.print_lines), None
-        self._spawn_all()
+        self._children.start(checkpoint)
         return True
 
-    def _poll(self) -> None:
-        """Handle output and exits, stop processes that outlive the shutdown deadline, and raise a deferred signal."""
-        for process in self._processes.poll(0.1):
-            self._on_exit(process)
-        self._progress.update({process.name: process.unfinished for process in self._leaders})
-        self._log.flush()
-        if self._deadline_s is not None and time.monotonic() > self._deadline_s:
-            self._processes.stop(grace_s=0.5)
-        self._signals.raise_pending()
+    def _children_error(self) -> PacelineError | None:
+        if self._supervision.lifecycle.cause is not None:  # The signal decides the outcome.
+            return None
+        return run_error(self.job, self.folder, self._children.processes.ended, self._supervision.has_begun)
 
-    def _on_sigterm(self) -> None:
-        self._is_preempted = True
-        if not any(self.job.saves) or self._is_interrupted:
-            raise Interrupted("the run was ended by SIGTERM")
 
-    def _suspend_if_preempted(self) -> None:
-        """Ask the run to checkpoint and stop once any process has received SIGTERM. The request is repeated during
-        start-up, when the coordinator may not be listening yet."""
-        self._is_preempted |= any(control_socket.PREEMPTED in process.reported for process in self._processes.alive)
-        if not self._is_preempted or self._is_suspending:
-            return
-        self._is_suspending = self._has_begun()
-        if self._is_suspending:
-            self._progress.print_line("launcher", "SIGTERM: saving a checkpoint and stopping")
-        for process in self._leaders:
-            process.send(control_socket.SUSPEND)
+class _StoppedWhileStarting(Exception):
+    """Ends the wait for the fork servers."""
 
-    def _outcome(self) -> PacelineError | None:
-        """Return the run's error. A run that SIGTERM caught while it was not training can still be resumed."""
-        error = run_error(self.job, self.folder, self._processes.ended)
-        if error is not None and self._is_preempted and not self._has_begun():
-            error = Interrupted("the run was ended by SIGTERM before training began")
-        if isinstance(error, Interrupted) and checkpoint_folder.any_saved(self.folder):
-            return Suspended(f"{error.what}, and keeps its earlier checkpoint")
-        return error
 
-    def _interrupt(self, is_sigterm: bool) -> None:
-        """Save a checkpoint if the run has them, and then the weights. A further signal skips the current step."""
-        interruption = Interruption(self._processes, self.folder, self._poll)
-        if any(self.job.saves) and self._has_begun():
-            self.say(SAVING)
-            interruption.save_checkpoint()
-        self._is_interrupted = True
-        if is_sigterm:
-            interruption.limit(self.job.stop_s)
-        interruption.interrupt_scripts(self.job.is_open)
-        interruption.wait_for_exit(lambda: self._deadline_s is not None or self.job.is_open)
+def settings_of(job: Job) -> Settings:
+    """Return the settings of a job that its supervision depends on."""
+    return Settings(
+        saves=any(job.saves),
+        is_open=job.is_open,
+        replaces_workers=job.when_lost == "restart",
+        restarts_servers=job.restarts_servers,
+        stop_s=job.stop_s,
+        is_colocated=job.servers.placement == "colocated",
+        is_split=job.parallel.ranks > 1,
+    )
 
-    def _on_exit(self, process: Process) -> None:
-        self._log.write("exit", name=process.name, code=process.code)
-        spec = process.spec
-        if spec.role == "worker" and process.died and self._deadline_s is None:
-            is_ending = self._is_interrupted or self._signals.is_pending
-            if self.job.when_lost == "restart" and spec.incarnation < MAX_RESTARTS and not is_ending:
-                self._spawn("worker", spec.index, spec.incarnation + 1)
-                return
-            if control_socket.CONNECTED not in process.reported or (
-                self.job.when_lost == "restart" and not self._has_begun()
-            ):
-                self._deadline_s = time.monotonic()  # The coordinator cannot detect this failure.
-        if spec.leader and process.code and control_socket.CONNECTED not in process.reported:
-            self._deadline_s = self._deadline_s or time.monotonic()  # Its ranks could not form their mesh.
-        workers_left = any(p.spec.role == "worker" for p in self._leaders)
-        essential = spec.role == "server" or self._colocated
-        if spec.role == "server" and process.code == 0:
-            self._close_listeners()
-        if self._deadline_s is None and (essential or not (workers_left or self.job.is_open)):
-            will_restart = spec.role == "server" and process.died and self._recovers
-            self._deadline_s = time.monotonic() + (0.0 if will_restart else GRACE_S)
 
-    def _has_begun(self) -> bool:
-        """Return whether training has started since the last resume."""
-        return isinstance(last(self.folder / "events" / "server-0.jsonl", ev.Join, ev.Resume), ev.Join)
+def _final_status(error: BaseException | None) -> str:
+    if isinstance(error, KeyboardInterrupt | Interrupted):
+        return "interrupted"
+    return "ok" if error is None else "suspended" if isinstance(error, Suspended) else "failed"

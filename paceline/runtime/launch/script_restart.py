@@ -116,9 +116,8 @@ class RestartableJoin:
             self._restart(reason, job.reconnect_s or job.start_s)
 
     def _restart_reason(self, error: BaseException | None) -> RestartRequired | None:
-        group = self.joined.group
-        is_spared = isinstance(group, MachineGroup) and group.is_peer_preempted and not group.is_preempted
-        if is_spared and isinstance(error, Suspended | Interrupted):
+        lifecycle = self.joined.lifecycle
+        if lifecycle is not None and lifecycle.machine.rejoins and isinstance(error, Suspended | Interrupted):
             error = RestartRequired("another machine has left after SIGTERM")
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
             return None

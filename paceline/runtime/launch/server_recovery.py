@@ -13,44 +13,31 @@ from paceline.artifacts.run import reopen
 from paceline.errors import JobError
 from paceline.job import Job
 
-MAX_ATTEMPTS = 3
-"""Limits restarts from the same checkpoint, because a deterministic failure would repeat forever."""
+
+def restart_point(folder: Path) -> int:
+    """Return the number of the checkpoint that a restart would resume, or -1.
+
+    Raises:
+        JobError: The newest checkpoint is of a later training stage.
+    """
+    found = next(iter(checkpoint_folder.pending(folder)), None) or checkpoint_folder.newest(folder)
+    if found is None:
+        return -1
+    found.manifest.check_resumable()
+    return found.manifest.number
 
 
-class ServerRecovery:
-    """Counts a run's restarts. `checkpoint` is the folder that new processes start from, if any."""
-
-    def __init__(self, folder: Path, checkpoint: str, is_served: bool = False) -> None:
-        self.checkpoint = checkpoint
-        self._folder = folder
-        self._number = int(Path(checkpoint).name) if checkpoint else -1
-        self._attempts = 0
-        self._is_served = is_served
-
-    def rewind(self, job: Job) -> str | None:
-        """Roll the run folder back and describe the restart point. Return None after too many attempts.
-
-        Raises:
-            JobError: The newest checkpoint is of a later training stage.
-        """
-        known = _updates(self._folder)
-        found = next(iter(checkpoint_folder.pending(self._folder)), None) or checkpoint_folder.newest(self._folder)
-        if found is not None:
-            found.manifest.check_resumable()
-        number = found.manifest.number if found is not None else -1
-        self._attempts = self._attempts + 1 if number == self._number else 1
-        if self._attempts > MAX_ATTEMPTS:
-            return None
-        self._number = number
-        try:
-            again = reopen(self._folder, job, self._is_served)
-        except JobError:  # nothing is saved yet
-            _clear_events(self._folder)
-            self.checkpoint = ""
-            return f"from the beginning: there is no checkpoint, so {known} updates are lost"
-        self.checkpoint = str(again.folder)
-        lost = max(0, known - (saved := sum(again.manifest.versions)))
-        return f"from checkpoint {number} at update {saved}, repeating {lost} update{'s' * (lost != 1)}"
+def rewind(folder: Path, job: Job, is_served: bool) -> tuple[str, str]:
+    """Roll the run folder back. Return the checkpoint's folder, if there is one, and a description of the loss."""
+    known = _updates(folder)
+    try:
+        again = reopen(folder, job, is_served)
+    except JobError:  # nothing is saved yet
+        _clear_events(folder)
+        return "", f"from the beginning: there is no checkpoint, so {known} updates are lost"
+    lost = max(0, known - (saved := sum(again.manifest.versions)))
+    how = f"from checkpoint {again.manifest.number} at update {saved}, repeating {lost} update{'s' * (lost != 1)}"
+    return str(again.folder), how
 
 
 def _updates(folder: Path) -> int:

@@ -16,7 +16,7 @@ from pathlib import Path
 from paceline.artifacts import folder_lock
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import last
-from paceline.errors import JobError, StopRequested, TimedOut
+from paceline.errors import JobError, TimedOut
 from paceline.runtime.launch import detach
 
 FILE = "stop"
@@ -33,11 +33,9 @@ def accepting(folder: Path) -> Iterator[None]:
         _withdraw(folder)
 
 
-def raise_if_made(folder: Path) -> None:
-    """Raise StopRequested if someone has asked the run to stop."""
-    with contextlib.suppress(OSError):  # A network file system may be briefly unavailable.
-        if (folder / FILE).exists():
-            raise StopRequested("the run was stopped by `paceline stop`")
+def is_made(folder: Path) -> bool:
+    """Return whether someone has asked the run to stop."""
+    return os.path.exists(folder / FILE)  # Unlike `Path.exists`, this outlasts a brief fault of a network file system.
 
 
 def running(folder: str, runs: Path = Path("runs")) -> Path:

@@ -6,21 +6,6 @@ import os
 import socket
 from collections.abc import Sequence
 
-CONNECTED, FINISHED, RAISED = b"connected ", b"finished ", b"raised "
-"""Status reports to the launcher. A process that exits without FINISHED or RAISED has crashed."""
-
-RANK_LOST = b"rank-lost "
-"""Reports that a worker's leader exits because one of its followers was lost. That counts as a crash."""
-
-PREEMPTED = b"preempted "
-"""Reports that the process has received SIGTERM, and stays for the final checkpoint."""
-
-ANSWERED = b"answered "
-"""Reports that the checkpoint which `CHECKPOINT` asked for is saved, or will not be."""
-
-INTERRUPT, SUSPEND, EXIT, CHECKPOINT = b"\3", b"\4", b"\5", b"\6"
-"""Commands from the launcher: handle Ctrl-C, checkpoint and stop, exit at once, or checkpoint and continue."""
-
 MAX_FILES = 4
 MESSAGE_BYTES = 1 << 20
 """The size limit of a fork server's requests and replies."""

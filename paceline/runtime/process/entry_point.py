@@ -9,7 +9,6 @@ import contextlib
 import functools
 import os
 import select
-import signal
 import socket
 import sys
 import threading
@@ -19,24 +18,24 @@ from typing import Any
 
 import msgspec
 
+from paceline import signals
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
 from paceline.comm.emulation import namespaces
 from paceline.errors import PacelineError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.parallel.failure import RankLost
+from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.supervision import Order, Report
 from paceline.runtime.process import control_socket
 from paceline.runtime.process.interpreter import THREADS
-from paceline.runtime.process.preemption import deferring_sigterm
+from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.setup import configure_process, die_with_parent, fast_exit, use_threads
 from paceline.runtime.process.spec import ProcessSpec, follower_log
 from paceline.runtime.script.loading import load
 
 INTERRUPT_RETRY_MS = 100
 """Ctrl-C is raised only in the user's code, so delivery is retried at this interval."""
-
-_until_exit = contextlib.ExitStack()
-"""Never closed, so that a late SIGTERM does not change the exit code."""
 
 
 def main(control: socket.socket) -> int:
@@ -55,8 +54,12 @@ def main(control: socket.socket) -> int:
     interrupts = Interrupts()
     watch = functools.partial(_watch_launcher, control, interrupts, has_script=spec.role == "worker")
     threading.Thread(target=watch, daemon=True, name="lifeline").start()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
+    report = functools.partial(_report, control)
+    lifecycle = LifecycleDriver(Role.LAUNCHED, spec.saves)
+    lifecycle.pass_on_sigterm = functools.partial(report, Report.PREEMPTED)
+    lifecycle.on_script_end = functools.partial(report, Report.SCRIPT_ENDED)
+    signals.ignore(signals.SIGINT)
+    lifecycle.listen(signals.SIGTERM)
     os.chdir(spec.cwd)
     sys.path[:], sys.argv[:] = spec.sys_path, map(os.fsdecode, spec.argv)
     if spec.role == "server":  # An optimizer step would otherwise open a CUDA context on the first GPU.
@@ -69,28 +72,27 @@ def main(control: socket.socket) -> int:
 
     log = follower_log(spec) if spec.rank else EventLog(Path(spec.folder) / "events" / f"{spec.name}.jsonl")
 
-    report = functools.partial(_report, control)
+    def report_training(is_training: bool) -> None:
+        report(Report.TRAINING if is_training else Report.NOT_TRAINING)
 
     def report_error(error: PacelineError) -> None:
-        report(control_socket.RANK_LOST if isinstance(error, RankLost) and not spec.rank else control_socket.RAISED)
+        report(Report.RANK_LOST if isinstance(error, RankLost) and not spec.rank else Report.RAISED)
 
     def find() -> Callable[[Any], Any]:
-        report(control_socket.CONNECTED)
+        report(Report.CONNECTED)
         train = load(spec.script)
         if (threads := os.environ.get(THREADS[0], "")) != str(spec.threads) and threads.isdecimal():
             use_threads(int(threads))  # The script set the variable, but PyTorch was already imported.
         return train
 
-    if any(spec.to_job().saves):
-        _until_exit.enter_context(deferring_sigterm(lambda: report(control_socket.PREEMPTED)))
     try:
         if spec.role == "server":
-            run_server(spec, transport.listener(spec.listen_fd, spec.identity), log, interrupts)
+            run_server(spec, transport.listener(spec.listen_fd, spec.identity), log, interrupts, report_training)
         else:
-            server = contextlib.nullcontext() if spec.rank else colocated_server(spec)
+            server = contextlib.nullcontext() if spec.rank else colocated_server(spec, report_training)
             with server, launched_mesh(spec, log, report_error) as mesh:
-                run_worker(spec, find, log, interrupts, mesh=mesh)
-        report(control_socket.FINISHED)
+                run_worker(spec, find, log, interrupts, mesh=mesh, lifecycle=lifecycle)
+        report(Report.FINISHED)
     except PacelineError as error:
         report_error(error)
         return error.exit_code
@@ -101,26 +103,26 @@ def main(control: socket.socket) -> int:
     return 0
 
 
-def _report(control: socket.socket, message: bytes) -> None:
+def _report(control: socket.socket, message: Report) -> None:
     with contextlib.suppress(OSError):
         control.send(message)
 
 
 def _watch_launcher(control: socket.socket, interrupts: Interrupts, has_script: bool) -> None:
-    """Forward the launcher's commands, and exit when it is gone."""
+    """Carry out the launcher's orders, and exit when it is gone."""
     with contextlib.suppress(OSError):
         poller = select.poll()
         poller.register(control, select.POLLIN)
         while True:
             is_readable = poller.poll(INTERRUPT_RETRY_MS if has_script and interrupts.is_pending else None)
-            message = control.recv(1) if is_readable else control_socket.INTERRUPT
-            if message == control_socket.INTERRUPT:
+            message = control.recv(1) if is_readable else Order.INTERRUPT
+            if message == Order.INTERRUPT:
                 interrupts.interrupt_main_thread()
-            elif message == control_socket.SUSPEND:
+            elif message == Order.SUSPEND:
                 interrupts.on_suspend()
-            elif message == control_socket.CHECKPOINT:
-                interrupts.request_checkpoint(functools.partial(_report, control, control_socket.ANSWERED))
-            elif message == control_socket.EXIT:
+            elif message == Order.CHECKPOINT:
+                interrupts.request_checkpoint(functools.partial(_report, control, Report.CHECKPOINT_DONE))
+            elif message == Order.EXIT:
                 os._exit(143)
             else:
                 break

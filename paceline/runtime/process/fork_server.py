@@ -7,7 +7,6 @@ import gc
 import importlib
 import json
 import os
-import signal
 import socket
 import sys
 import tempfile
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from paceline import signals
 from paceline.posix import memfd_create
 from paceline.runtime.process import control_socket, entry_point, setup
 
@@ -49,10 +49,9 @@ def serve(requests: socket.socket) -> tuple[str, list[Any], list[int]]:
     if not can_fork():
         os._exit(0)
     gc.freeze()  # Scanning shared objects in a child would trigger copy-on-write.
-    server = os.getpid()
     alive: set[int] = set()
     codes: dict[int, int] = {}
-    signal.signal(signal.SIGTERM, lambda *_: _forward_sigterm(server, alive))
+    signals.forward_sigterm_to(alive)  # Exiting would kill the children before they could save a checkpoint.
     _answer(requests, 0)  # it is ready
     while True:
         data, files = control_socket.receive_raw(requests, control_socket.MESSAGE_BYTES)
@@ -75,15 +74,6 @@ def serve(requests: socket.socket) -> tuple[str, list[Any], list[int]]:
         elif name == "signal" and arguments[0] in alive:
             os.kill(*arguments)
         _answer(requests, number, answer)
-
-
-def _forward_sigterm(server: int, children: set[int]) -> None:
-    """Pass SIGTERM on instead of exiting, which would kill the children before they could save a checkpoint."""
-    if os.getpid() != server or not children:
-        os._exit(143)
-    for pid in children:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
 
 
 def _answer(requests: socket.socket, number: int, answer: int | None = None) -> None:
@@ -147,5 +137,5 @@ def collect_output(file: int) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signals.ignore(signals.SIGINT)
     setup.fast_exit(main(socket.socket(fileno=int(sys.argv[1]))))

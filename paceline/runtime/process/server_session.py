@@ -7,7 +7,7 @@ import functools
 import os
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from paceline.artifacts.checkpoints import checkpoint_folder
@@ -22,8 +22,14 @@ from paceline.runtime.script.loading import load
 from paceline.runtime.server.server import Server
 
 
-def run_server(spec: ProcessSpec, listener: socket.socket, log: EventLog, interrupts: Interrupts | None = None) -> None:
-    """Serve until the run ends, and raise its error if it failed."""
+def run_server(
+    spec: ProcessSpec,
+    listener: socket.socket,
+    log: EventLog,
+    interrupts: Interrupts | None = None,
+    on_training: Callable[[bool], object] = lambda _: None,
+) -> None:
+    """Serve until the run ends, and raise its error if it failed. `on_training` hears whether any worker trains."""
 
     warm_up_optimizers()
     log.write("start", index=spec.index, pid=os.getpid())
@@ -32,6 +38,7 @@ def run_server(spec: ProcessSpec, listener: socket.socket, log: EventLog, interr
     server = Server(
         spec.index, job, listener, spec.token, log, load_script, folder, spec.admission, spec.addresses, checkpoint
     )
+    server.report_training_to(on_training)
     if spec.host:
         server.interface = namespaces.TrafficCounter()
     if interrupts is not None:
@@ -48,7 +55,7 @@ def run_server(spec: ProcessSpec, listener: socket.socket, log: EventLog, interr
 
 
 @contextlib.contextmanager
-def colocated_server(spec: ProcessSpec) -> Iterator[None]:
+def colocated_server(spec: ProcessSpec, on_training: Callable[[bool], object]) -> Iterator[None]:
     """Run the worker's colocated server, if any, in a thread. The worker's error takes priority over the server's."""
     if spec.listen_fd < 0:
         yield
@@ -59,7 +66,7 @@ def colocated_server(spec: ProcessSpec) -> Iterator[None]:
 
     def body() -> None:
         try:
-            run_server(spec, transport.listener(spec.listen_fd, spec.identity), log)
+            run_server(spec, transport.listener(spec.listen_fd, spec.identity), log, on_training=on_training)
         except Exception as error:
             errors.append(error)
         finally:

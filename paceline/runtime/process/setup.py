@@ -1,18 +1,14 @@
-"""Process-wide settings: thread counts, signal handling and exit."""
+"""Process-wide settings: thread counts and exit."""
 
 from __future__ import annotations
 
 import atexit
-import contextlib
 import ctypes
 import os
 import signal
 import sys
-import threading
-from collections.abc import Callable, Iterator
 from typing import NoReturn
 
-from paceline.artifacts.live.best_effort_stderr import discard_closed_output
 from paceline.config.cpu_count import cores
 from paceline.model.allocator import keep_freed_memory
 from paceline.runtime.cluster.cpu_binding import threads_per_worker
@@ -74,26 +70,3 @@ def fast_exit(code: int) -> NoReturn:
     """Run the exit handlers, but skip the slow teardown of the interpreter and PyTorch."""
     atexit._run_exitfuncs()
     os._exit(code)
-
-
-@contextlib.contextmanager
-def on_sigterm(handler: Callable[[], object] | None) -> Iterator[None]:
-    """Handle SIGTERM and SIGHUP during the block. Does nothing without a handler, or outside the main thread."""
-    with contextlib.ExitStack() as stack:
-        if handler is not None and threading.current_thread() is threading.main_thread():
-            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: handler()))
-            if is_hangup_ours():
-                stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, on_hangup))
-        yield
-
-
-def is_hangup_ours() -> bool:
-    """Return whether paceline may handle SIGHUP. It may not under `nohup`, or if the script has its own handler."""
-    return signal.getsignal(signal.SIGHUP) in (signal.SIG_DFL, on_hangup)
-
-
-def on_hangup(*_: object) -> None:
-    """Treat a closed terminal as one SIGTERM, although both the shell and the kernel may report it."""
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    discard_closed_output()
-    signal.raise_signal(signal.SIGTERM)

@@ -39,6 +39,8 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     """Server 0's rules for workers that join."""
     checkpoint: str = ""
     """The checkpoint folder to resume from, if any."""
+    saves: bool = False
+    """Whether the run saves checkpoints. A launched process must know that before it can read the job."""
     session: str = ""
     """Identifies the server process that admitted a joined worker."""
     identity: Identity | None = None

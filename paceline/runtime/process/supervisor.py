@@ -17,6 +17,7 @@ from typing import Protocol
 from paceline.artifacts.events.best_effort_file import BestEffortFile
 from paceline.artifacts.live.terminal_output import Screen
 from paceline.log import PREFIX
+from paceline.protocol.lifecycle.supervision import Order, Report
 from paceline.runtime.process import control_socket
 from paceline.runtime.process.fork_client import ForkServer
 from paceline.runtime.process.interpreter import command, environment
@@ -52,7 +53,8 @@ class Process:
         self.output = output
         self.code: int | None = None
         self.stopped = False
-        self.reported = b""
+        self.reported: set[Report] = set()
+        self._new_reports: list[Report] = []
         self.last_line = ""
         self._control = control  # The child exits when this closes.
         self._log = BestEffortFile(log)
@@ -67,18 +69,14 @@ class Process:
     def exit_reason(self) -> str:
         if self.crashed_follower is not None:
             return f"its rank {self.crashed_follower.spec.rank}: {self.crashed_follower.exit_reason}"
-        if control_socket.RANK_LOST in self.reported:
+        if Report.RANK_LOST in self.reported:
             return "one of its ranks stopped responding"
         return f"killed by {self.killed_by}" if self.killed_by else f"ended with code {self.code}"
 
     @property
     def died(self) -> bool:
         """Whether the process crashed: it did not finish, report an error or get stopped by the launcher."""
-        return (
-            not self.stopped
-            and control_socket.FINISHED not in self.reported
-            and control_socket.RAISED not in self.reported
-        )
+        return not self.stopped and Report.FINISHED not in self.reported and Report.RAISED not in self.reported
 
     def lines(self, data: bytes) -> list[str]:
         """Log output and return the lines that it finishes. Empty `data` marks the end."""
@@ -93,21 +91,27 @@ class Process:
         """Lines that may still change, such as progress bars and prompts."""
         return self._screen.unfinished
 
-    def send(self, word: bytes) -> None:
-        """Send a command from `control_socket`."""
-        with contextlib.suppress(OSError):
-            self._control.send(word)
+    def send(self, order: Order) -> None:
+        with contextlib.suppress(OSError):  # A stopped process reads nothing, and its socket fills up.
+            self._control.send(order, socket.MSG_DONTWAIT)
 
     def read_reports(self) -> None:
-        """Add the status reports that have arrived to `reported`."""
+        """Add the reports that have arrived to `reported`."""
         with contextlib.suppress(OSError):
-            self.reported += self._control.recv(256, socket.MSG_DONTWAIT)
+            self._new_reports += [Report(bytes([each])) for each in self._control.recv(4096, socket.MSG_DONTWAIT)]
+        self.reported.update(self._new_reports)
+
+    def take_reports(self) -> list[Report]:
+        """Return the reports since the last call, in order."""
+        self.read_reports()
+        reports, self._new_reports = self._new_reports, []
+        return reports
 
     def terminate(self) -> None:
         """Ask the process to exit. In a run that saves checkpoints, SIGTERM would mean preemption."""
         self.stopped = True
         if any(self.spec.to_job().saves):
-            self.send(control_socket.EXIT)
+            self.send(Order.EXIT)
         else:
             self.child.send_signal(signal.SIGTERM)
 
@@ -172,7 +176,7 @@ class Supervisor:
     def _kill_other_ranks(self, crashed: Process) -> None:
         if (leader := crashed.leader) is None:
             self.kill([other for other in self.alive if other.leader is crashed and other.child.poll() is None])
-        elif leader.died and (leader.code is None or control_socket.RANK_LOST in leader.reported):
+        elif leader.died and (leader.code is None or Report.RANK_LOST in leader.reported):
             leader.crashed_follower = leader.crashed_follower or crashed
             leader.child.send_signal(signal.SIGKILL)
 

@@ -1,8 +1,7 @@
-"""A worker's lifecycle, however its process was started: connect, run the script and leave the run."""
+"""A worker's session, however its process was started: connect, run the script and leave the run."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import math
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from paceline import signals
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.memory_use import MemorySampler
@@ -29,12 +29,13 @@ from paceline.exchange.client.interrupts import Interrupts, runs_script
 from paceline.exchange.client.reconnection import Reconnector
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange, JoinResult
-from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.machine import Role
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.runtime.cluster import launcher_environment
+from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.process.interpreter import LAUNCHED
-from paceline.runtime.process.preemption import deferring_sigterm, exit_if_hung, use_exit_codes
+from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.rescue import has_lost_server, rescue_weights
 from paceline.runtime.process.setup import share_cores
 from paceline.runtime.process.spec import ProcessSpec, follower_output
@@ -51,15 +52,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-GUEST_DELAY_S = 1.0
-"""A guest reports SIGTERM this late, so that it stays for the final checkpoint if the whole run is preempted."""
-
 
 class Session:
     """Builds a `worker` and its connections. Call `begin`, then `finish` or `fail`, and finally `close`.
 
     `link` is the handshake connection of a joining worker. A guest joined on its own, so its Ctrl-C stops only itself.
-    Each rank of a split worker has its own session, and passes the `mesh`.
+    Each rank of a split worker has its own session, and passes the `mesh`. A process that answers signals for longer
+    than the session passes its `lifecycle`.
     """
 
     def __init__(
@@ -72,6 +71,7 @@ class Session:
         kind: type[Worker] = Worker,
         is_guest: bool = False,
         mesh: RankMesh | None = None,
+        lifecycle: LifecycleDriver | None = None,
     ) -> None:
         job, rank = spec.to_job(), spec.index
         log.write(
@@ -93,7 +93,8 @@ class Session:
         self._logs = LogLocations(f"{spec.folder}/log", job.servers.placement == "colocated", launched)
         self._output = follower_output(spec) if spec.rank else self._logs.of(("worker", rank))
         self._meter, self._memory = Meter(), MemorySampler()
-        self._signals = contextlib.ExitStack()
+        self.lifecycle = lifecycle or LifecycleDriver(Role.LAUNCHED if link is None else Role.JOINED, any(job.saves))
+        self._owns_lifecycle = lifecycle is None
         self._parts = parts = WorkerParts()
         if mesh is not None:
             from paceline.runtime.process.split_worker_parts import SplitWorkerParts  # DTensor is slow to import.
@@ -134,25 +135,19 @@ class Session:
         # A launcher's ranks can read their number from the environment, and threads draw from one generator.
         is_own_process = threading.current_thread() is threading.main_thread()
         self._expects_same_data = job.is_open and place is None and is_own_process
-        self._is_joined, self._run_name = link is not None, Path(spec.folder).name
-        self._is_closed, self._is_terminated = threading.Event(), False
-        self._is_prepared = False
-        self._may_rescue = is_guest or (spec.rank > 0 and LAUNCHED not in os.environ and job.is_open)
+        self._run_name = Path(spec.folder).name
+        self._is_rank_of_guest = is_guest or (spec.rank > 0 and LAUNCHED not in os.environ and job.is_open)
         interrupts.request_checkpoint = self._client.request_checkpoint
-        if self._is_joined and any(job.saves):
-            interrupts.saves_first = lambda: self._is_online and self._is_prepared
-        if not self.is_guest:
-            interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._suspend_run
+        interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._client.suspend
 
     def begin(self, in_script: bool = False) -> None:
         """Connect, assign the device, and seed all workers alike. With `in_script`, an earlier manual seed is kept."""
         is_seeded = in_script and globals_transfer.is_seeded()
         self._client.start(self._job.start_s, self._heartbeat)
-        if self.is_guest and self._job.machines > 1:  # The machine's group handles the signal.
-            self.interrupts.on_suspend = self._suspend_alone if not self.worker.process_rank else lambda: None
-        elif self.is_guest and not self.worker.process_rank and any(self._job.saves):
+        self.lifecycle.attach_session(self._client)
+        if self.is_guest and self._owns_lifecycle and any(self._job.saves):
             use_exit_codes()
-            self._signals.enter_context(deferring_sigterm(self._suspend_alone, GUEST_DELAY_S))
+            self.lifecycle.listen(signals.SIGTERM)
         assign_device(self.worker.local_rank if self._mesh is None else self._mesh.device.index or 0)
         rng_state.seed(torch.initial_seed() if is_seeded else self._job.seed, with_torch=not is_seeded)
         self.before_script()
@@ -162,7 +157,7 @@ class Session:
         reseed = _per_rank_seeder(self.worker.data_rank)
 
         def prepared(joined: JoinResult) -> None:
-            self._is_prepared = True
+            self.lifecycle.is_prepared = True
             reseed()
             if self._threads:
                 share_cores(joined.hosts.get(transport.host(), 1), self._threads)
@@ -179,7 +174,8 @@ class Session:
         bytes_in, bytes_out = self._client.traffic()
         totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
         self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
-        joined_status.finish(self._run_name, early)
+        if self._is_rank_of_guest:
+            joined_status.finish(self._run_name, early)
 
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""
@@ -198,7 +194,7 @@ class Session:
         if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:
             self._log.write_error(mine, text)
             self._report_failure(mine)
-        if self._may_rescue and self._is_prepared and self.worker.version and has_lost_server(cause or mine):
+        if self._is_rank_of_guest and self.lifecycle.is_prepared and self.worker.version and has_lost_server(cause or mine):
             stem = f"{self._run_name}.worker-{self.worker.rank}"
             stem += "" if self._mesh is None else f".rank-{self._mesh.rank}"
             save = functools.partial(self._parts.save_own_weights, self.worker)
@@ -206,40 +202,18 @@ class Session:
         return cause or mine
 
     def close(self) -> None:
-        self._is_closed.set()
+        self.lifecycle.detach_session()
         self.worker.close()
         self._log.flush()
         self._folder.close()
         self._exchange.close()
         self._client.close()
-        self._signals.close()
+        if self._owns_lifecycle:
+            self.lifecycle.close()
 
     def _replace_exchange(self) -> Exchange:
         self._exchange = self._parts.exchange(self._job, self._client, self._meter)
         return self._exchange
-
-    @property
-    def _is_online(self) -> bool:
-        return self._client.is_connected and not self._client.protocol.timed_out
-
-    def _suspend_run(self) -> None:
-        self._client.suspend()
-        self._watch_for_hang()
-
-    def _suspend_alone(self) -> None:
-        """Ask to leave after a checkpoint. A guest without a connection or a model has nothing to wait for."""
-        if not (self._client.is_connected or self._client.aborted or self._is_prepared):
-            os._exit(143)
-        if self._client.reconnector is not None:  # The link may have dropped unnoticed.
-            self._client.reconnector.is_terminated = True
-        self._client.send(m.Suspend(alone=True))
-        self._watch_for_hang()
-
-    def _watch_for_hang(self) -> None:
-        """A launcher ends its own processes, so only a joined one needs this."""
-        if self._is_joined and not self._is_terminated:
-            self._is_terminated = True
-            threading.Thread(target=exit_if_hung, args=(self._client, self._is_closed), daemon=True).start()
 
     def _heartbeat(self) -> None:
         self._log.write("now", doing=self._meter.activity, step=self._meter.step)
@@ -285,17 +259,17 @@ def run_worker(
     link: socket.socket | None = None,
     in_script: bool = False,
     mesh: RankMesh | None = None,
+    lifecycle: LifecycleDriver | None = None,
 ) -> None:
     """Connect, run the train function that `find` returns, and leave the run. `in_script` means that an external
     launcher already runs the script in this process. An exception of the script is printed and raised as TrainError."""
 
     folder = folder or RunFolder(Path(spec.folder))
-    session = Session(
-        spec, log, interrupts or Interrupts(), folder, link, is_guest=bool(link) and not in_script, mesh=mesh
-    )
+    is_guest = bool(link) and not in_script
+    session = Session(spec, log, interrupts or Interrupts(), folder, link, Worker, is_guest, mesh, lifecycle)
     try:
         session.begin(in_script)
-        with session.interrupts.handling():
+        with session.lifecycle.running_script():
             _run(find, session)
         session.finish(early=session.is_guest and session.interrupts.was_received)
     except KeyboardInterrupt:

@@ -103,6 +103,8 @@ class CoordinatorDriver:
         owner: FolderOwner,
         session: str,
     ) -> None:
+        self.on_training: Callable[[bool], object] = lambda _: None
+        """Hears whether any worker trains, whenever one joins or leaves."""
         self._owner = owner
         self._log = log
         self._links = links
@@ -172,8 +174,9 @@ class CoordinatorDriver:
             match out:
                 case LogEvent(kind, fields):
                     self._log.write(kind, **fields)
-                    if kind == "join":  # The launcher reads this event to learn that training has started.
-                        self._log.flush()
+                    if kind in ("join", "leave"):
+                        training = self._coordinator.run.training
+                        self.on_training(training is not None and bool(training.updates.workers))
                     elif kind in WARNINGS:
                         logger.warning(fields["text"])
                     elif kind == "mismatch":

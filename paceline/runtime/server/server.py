@@ -27,6 +27,7 @@ from paceline.comm.transport import Link
 from paceline.errors import FrameError, PacelineError, ServerLost, by_name
 from paceline.job import Job
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle import closing
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS, Member, name
 from paceline.protocol.membership.log_locations import LogLocations
@@ -43,9 +44,6 @@ from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
 from paceline.runtime.server.status_feed import StatusFeed
 
 logger = logging.getLogger(__name__)
-
-UPLOAD_GRACE_S = 4.0
-"""How long to wait for the last events of workers that joined, which the launcher's summary needs."""
 
 MAX_TICK_S = 2.5
 """Other timeouts must not wait for a long lease."""
@@ -83,14 +81,14 @@ class Server:
         self._load_script = load_script
         self._folder = folder
         self._checkpoint = checkpoint
-        self._launched = own = admission.launched if admission.slots else job.workers
+        own = admission.launched if admission.slots else job.workers
         self._logs = LogLocations(str(folder / "log"), job.servers.placement == "colocated", own)
         self._loop = transport.EventLoop()
         self._links: dict[Member, Link] = {}
         self._incarnations: dict[Member, int] = {("server", index): 0}
         self._primary: Link | None = None
         self._primary_access = "", b""
-        self._is_over = False
+        self._closing = closing.Closing(own)
         self._on_checkpoint_done: Callable[[], object] = lambda: None
         self._ticked_s = 0.0
         self._traffic = [0, 0]
@@ -104,7 +102,6 @@ class Server:
         self._owner = FolderOwner(folder, job.keep, self._soon)
         self._relay = Relay(self._links)
         self._connections = ConnectionRelay(self._loop, log, self._links, own, self._stop_if_deserted)
-        self._writers: set[Link] = set()
         self._reception: Reception | None = None
         self._hub: MachineHub | None = None
         self._mirrors: MirrorFeed | None = None
@@ -160,6 +157,11 @@ class Server:
             self._log_end()
         if self.error is not None:
             raise self.error
+
+    def report_training_to(self, listener: Callable[[bool], object]) -> None:
+        """Let server 0 say whether any worker trains, whenever one joins or leaves."""
+        if self._coordinator is not None:
+            self._coordinator.on_training = listener
 
     def interrupt(self) -> None:
         """Stop the run as Ctrl-C would. Thread-safe."""
@@ -271,7 +273,7 @@ class Server:
         """Handle a worker's request that does not involve the coordinator."""
         match message:
             case m.WriteFile():
-                self._writers.add(link)
+                self._closing.on_upload(link)
                 self._owner.receive(
                     (peer.member[1], peer.incarnation // INCARNATIONS_PER_PROCESS), message, payload, link.send
                 )
@@ -313,7 +315,7 @@ class Server:
         self._incarnations[member] = hello.incarnation
         link.peer = Peer(member, hello.incarnation, link, transport.LivenessProbe(hello.pid, hello.host))
         if (old := self._links.get(member)) is not None:  # If its peer's close was lost, it stays open for ever.
-            self._writers.discard(old)
+            self._closing.on_closed(old)
         self._links[member] = link
         if self._coordinator is not None:
             self._coordinator.arrive(member, hello.incarnation, time.monotonic(), has_lease=not link.is_tunnelled)
@@ -331,7 +333,7 @@ class Server:
     def _on_closed(self, link: Link, error: Exception | None) -> None:
         self._traffic[0] += link.bytes_in
         self._traffic[1] += link.bytes_out
-        self._writers.discard(link)
+        self._closing.on_closed(link)
         if self._hub is not None:
             self._hub.on_closed(link)
         if self._mirrors is not None:
@@ -469,30 +471,21 @@ class Server:
 
     def _stop(self, error: PacelineError | None) -> None:
         """Shut down once joined workers have completed their logs. Links that close from now on are not failures."""
-        if not self._is_over:
-            self._is_over, self.error = True, error
+        if not self._closing.has_begun:
+            self.error = error
+            self._closing.begin(self._links, error is None and self.index == 0, time.monotonic())
             if self._reception is not None:
                 self._reception.will_restart = isinstance(error, ServerLost) and self.job.restarts_servers
             self._announce_close()
-            if error is None and self.index == 0:  # A worker that shares the run folder has uploaded nothing.
-                self._writers.update(
-                    link for (role, rank), link in self._links.items() if role == "worker" and rank >= self._launched
-                )
             if self._hub is not None:
                 self._hub.stop(error)
-            if self._has_guests:
-                self._loop.call_after(UPLOAD_GRACE_S, self._loop.stop)
-            else:
-                self._loop.stop()
+            self._loop.call_after(closing.GRACE_S, self._stop_if_deserted)
+            self._stop_if_deserted()
 
     def _stop_if_deserted(self) -> None:
-        if self._is_over and not self._has_guests:
+        is_relaying = self._connections.is_busy or (self._hub is not None and self._hub.has_links)
+        if self._closing.may_exit(is_relaying, time.monotonic()):
             self._loop.stop()
-
-    @property
-    def _has_guests(self) -> bool:
-        """Whether a joined process may still write its log, or wait for a relayed message."""
-        return bool(self._writers) or self._connections.is_busy or (self._hub is not None and self._hub.has_links)
 
     def _announce_close(self) -> None:
         """Tell workers to expect the close of each data link, which can overtake the coordinator's last message."""

@@ -7,10 +7,8 @@ import functools
 import logging
 import os
 import secrets
-import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Callable
 
@@ -19,13 +17,14 @@ import torch
 
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
-from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, Suspended, TimedOut, by_name
+from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, TimedOut, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired, left_offline
 from paceline.job import Job
 from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.machine import Event
 from paceline.split_worker.machines.links import POLL_S, MachineLinks
 from paceline.split_worker.machines.speed import measure_flops
 from paceline.split_worker.ranks.lifetime import GroupLifetime
@@ -33,7 +32,6 @@ from paceline.train.device import select_device
 
 logger = logging.getLogger(__name__)
 
-SIGNAL_POLL_S = 0.25
 IDLE_POLL_S = 0.1
 IDLE_HINT = "Training continues if you stop it, but a restart after a failure waits until it joins again"
 
@@ -58,10 +56,9 @@ class MachineGroup(GroupLifetime):
 
     Attributes:
         on_files: Receives server 0's messages about checkpoint files, in the links' thread.
-        on_preempted: Is called on the leader when any machine has received SIGTERM.
-        is_interrupted: Returns whether this machine has received Ctrl-C.
-        is_preempted: Whether this machine has received SIGTERM.
-        is_peer_preempted: Whether another one has.
+        on_peer_signal: Receives another machine's Ctrl-C or SIGTERM, in the links' thread.
+        idling: Is entered while the run trains without this machine.
+        idle_exit_code: Setting it ends the process of an idle machine.
         has_finished: Whether server 0 has reported that the run has ended without an error.
     """
 
@@ -83,9 +80,10 @@ class MachineGroup(GroupLifetime):
         )
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
-        self.on_preempted: Callable[[], object] = lambda: None
-        self.is_interrupted: Callable[[], bool] = lambda: False
-        self.is_preempted = self.is_peer_preempted = self.has_finished = False
+        self.on_peer_signal: Callable[[Event], object] = lambda _: None
+        self.idling: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.idle_exit_code: int | None = None
+        self.has_finished = False
         self._job, self._is_launched = job, rank >= 0
         self._early: list[tuple[int, str, bytes]] = []
         self._early_files: list[bytes] = []
@@ -96,7 +94,6 @@ class MachineGroup(GroupLifetime):
         self._heard: PacelineError | None = None
         """An error that came from another process, and need not be passed on."""
         links.on_message, links.on_server, links.on_lost = self._on_message, self._on_server, self.failure.report
-        links.loop.call_every(SIGNAL_POLL_S, self._leave_if_offline)
         self.failure.subscribe(self._spread)
         links.start()
 
@@ -154,18 +151,17 @@ class MachineGroup(GroupLifetime):
         assert self._tunnel is not None
         return self._tunnel.socket
 
-    def report_sigterm(self, delay_s: float) -> None:
-        """Wait for `delay_s`, and ask for a checkpoint, after which the worker ends."""
-        self.is_preempted = True
-        time.sleep(delay_s)
-        self._tell_peers(PREEMPTED)
-        if self.mesh.is_leader:
-            self.on_preempted()
+    def pass_on(self, event: Event) -> None:
+        """Send `PEER_SIGTERM` to all other machines, or `PEER_CTRL_C` to the leader."""
+        if event is Event.PEER_SIGTERM:
+            self._tell_peers(PREEMPTED)
+        else:
+            self.links.loop.call_soon(self.links.post, 0, INTERRUPTED, b"")
 
-    def report_interrupt(self) -> None:
-        """Pass a follower's Ctrl-C to the leader. A signal handler may call this."""
-        self.is_interrupted = lambda: True
-        self.links.loop.call_soon(self.links.post, 0, INTERRUPTED, b"")
+    def leave_offline(self, is_sigterm: bool) -> None:
+        """Stop waiting for server 0. The error ends the script's waits, in whichever thread they are."""
+        self.links.stop_reconnecting()
+        self.failure.report(left_offline(f"machine {self.mesh.machines[self.mesh.rank]}", is_sigterm))
 
     def _on_leaving(self, machines: list[int]) -> None:
         """Continue without these machines, whose failure then does no harm."""
@@ -186,21 +182,17 @@ class MachineGroup(GroupLifetime):
         self._idle_until(lambda: False, f"machine {own}")  # After a failure, another thread exits.
 
     def _idle_until(self, is_needed: Callable[[], bool], name: str) -> None:
-        """Exit with 0 when the run ends or at Ctrl-C. SIGTERM exits with 75, so that a scheduler starts it again."""
-        signals: list[int] = []
-        with contextlib.ExitStack() as handlers:
+        """Return once this machine is needed. Exit when the run ends, or after a signal."""
+        with self.idling():
             if not self._is_launched:
                 logger.info("%s is idle, because the run is faster without it. %s", name, IDLE_HINT)
-            if not self._is_launched and threading.current_thread() is threading.main_thread():
-                for each in signal.SIGINT, signal.SIGTERM:
-                    handlers.callback(signal.signal, each, signal.signal(each, lambda got, _: signals.append(got)))
-            while not (self.has_finished or signals) or self.failure.error is not None:
+            while not (self.has_finished or self.idle_exit_code is not None) or self.failure.error is not None:
                 if is_needed():
                     return
                 time.sleep(IDLE_POLL_S)
             sys.stdout.flush()
             self.cleanup.close()
-            os._exit(Suspended.exit_code if signal.SIGTERM in signals else 0)
+            os._exit(self.idle_exit_code or 0)
 
     def _tell_peers(self, topic: str, payload: bytes = b"") -> None:
         for peer in () if self._is_idle else self.links.streams.keys() - {m.SERVER}:
@@ -240,11 +232,10 @@ class MachineGroup(GroupLifetime):
             failed = msgspec.msgpack.decode(payload, type=m.Failed)
             self._fail(failed.error, failed.what, failed.fix)
         elif topic == PREEMPTED:
-            self.is_peer_preempted = True
-            threading.Thread(target=self.on_preempted, name="paceline-preempted", daemon=True).start()
+            self.on_peer_signal(Event.PEER_SIGTERM)
         elif topic == INTERRUPTED:
             if self.failure.error is None:  # Otherwise the signal could cut short the writing of the weights.
-                os.kill(os.getpid(), signal.SIGINT)
+                self.on_peer_signal(Event.PEER_CTRL_C)
         elif topic == LEAVING:
             self._left.add(peer)
             self.links.acknowledge(peer)
@@ -257,14 +248,6 @@ class MachineGroup(GroupLifetime):
             self._fail(message.error, message.what, message.fix)
         self.has_finished |= isinstance(message, m.Shutdown)
         self._is_idle |= isinstance(message, m.StandBy)
-
-    def _leave_if_offline(self) -> None:
-        """After a signal, stop waiting for server 0, without which no checkpoint can be saved."""
-        if self.links.is_offline and self.failure.error is None and (self.is_preempted or self.is_interrupted()):
-            self.links.stop_reconnecting()
-            if self.is_preempted:
-                self._tell_peers(PREEMPTED)
-            self.failure.report(left_offline(f"machine {self.mesh.machines[self.mesh.rank]}", self.is_preempted))
 
     def _fail(self, name: str, what: str, fix: str) -> None:
         """Take over another process's error. Restarting would discard the weights, so an offline machine does not."""

@@ -4,14 +4,40 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import multiprocessing.util
 import os
 import signal
 import threading
+from collections.abc import Iterator
 from multiprocessing import resource_tracker
 from multiprocessing.context import BaseContext, SpawnContext, SpawnProcess
 
+from paceline import signals
+
 defers_sigterm = threading.Event()
 """Set while this process answers SIGTERM with a checkpoint."""
+
+
+@contextlib.contextmanager
+def protecting_helpers() -> Iterator[None]:
+    """Let the processes that `multiprocessing` forks during the block pass SIGTERM on to this one."""
+    if not signals.is_main_thread():
+        yield
+        return
+    defers_sigterm.set()
+    try:
+        yield
+    finally:
+        defers_sigterm.clear()
+
+
+def _after_fork(is_wanted: threading.Event) -> None:
+    if is_wanted.is_set():
+        signals.leave_to_parent()
+        forward_sigterm()
+
+
+multiprocessing.util.register_after_fork(defers_sigterm, _after_fork)
 
 
 def protected(context: BaseContext | None) -> BaseContext | None:

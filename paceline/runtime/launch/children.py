@@ -1,0 +1,154 @@
+"""Start a launcher's processes, and carry out what `Supervision` decides about them."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import socket
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.live.progress import Progress
+from paceline.comm import transport
+from paceline.config.cpu_count import cores
+from paceline.job import Job
+from paceline.protocol.lifecycle.supervision import CloseListeners, Command, EndAll, Kill, Replace, Supervision, Tell
+from paceline.protocol.membership.leases import Member
+from paceline.runtime.process.fork_client import ForkServer, ensure_fork_server
+from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.process.supervisor import Process, Supervisor
+from paceline.runtime.script.static_analysis import leading_imports
+
+POLL_S = 0.1
+
+
+class Children:
+    """The servers and the launched workers of a run. Call `wait_for_fork_servers`, `start`, and then `poll`.
+
+    Args:
+        common: The part of the spec that all processes share. Its `leader` is the folder for the ranks' sockets.
+        listeners: One socket for each server.
+        host_of: Returns the emulated host of a role and an index.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        common: ProcessSpec,
+        listeners: Sequence[socket.socket],
+        host_of: Callable[[Any, int], str],
+        supervision: Supervision,
+        progress: Progress,
+        log: EventLog,
+    ) -> None:
+        self.processes = Supervisor(progress.print_lines)
+        self._job, self._common, self._listeners, self._host_of = job, common, listeners, host_of
+        self._supervision, self._progress, self._log = supervision, progress, log
+        self._fork_servers: dict[str, list[ForkServer]] = {"worker": [], "server": []}
+        """Each role's fork servers, best first."""
+        self._probes: dict[Process, transport.LivenessProbe] = {}
+
+    def wait_for_fork_servers(self, meanwhile: Callable[[], None]) -> None:
+        """Workers prefer a fork server that has imported the script's libraries. `meanwhile` may raise."""
+        if (base := ensure_fork_server()) is None:
+            return
+        base.wait(meanwhile)
+        self._fork_servers = {"worker": [base], "server": [base]}
+        if not self._common.admission.launched:
+            return
+        imports = leading_imports(self._common.script.file, self._common.sys_path)
+        if self._job.parallel.ranks > 1:
+            imports = [*imports, "import paceline.runtime.process.split_worker_parts"]
+        if imports:
+            self._fork_servers["worker"].insert(0, preloaded := base.with_imports(imports, self._common.sys_path))
+            preloaded.wait(meanwhile)
+
+    def start(self, checkpoint: str) -> None:
+        """Start all processes, from this checkpoint folder if there is one."""
+        self.processes.ended.clear()
+        is_colocated = self._job.servers.placement == "colocated"
+        for index, listener in enumerate(self._listeners):
+            self._spawn("worker" if is_colocated else "server", index, 0, checkpoint, listener)
+        if not self._supervision.may_restart:
+            self.carry_out([CloseListeners()])
+        for rank in range(0 if is_colocated else self._common.admission.launched):
+            self._spawn("worker", rank, 0, checkpoint)
+
+    def poll(self, handle_signals: Callable[[], None]) -> None:
+        """Show output for a moment, and pass on what has happened. Signals come first, because they explain exits."""
+        supervision, ended = self._supervision, self.processes.poll(POLL_S)
+        for process in (*self.processes.alive, *ended):
+            for report in process.take_reports():
+                member = _member(process) if process.leader is None else None
+                self.carry_out(supervision.on_report(member, report, time.monotonic()))
+        handle_signals()
+        for process in ended:
+            assert process.code is not None
+            self._log.write("exit", name=process.name, code=process.code)
+            self.carry_out(supervision.on_exit(_member(process), process.code, process.died, time.monotonic()))
+        self._progress.update({process.name: process.unfinished for process in self._leaders()})
+        self._log.flush()
+        self.carry_out(supervision.tick(time.monotonic(), self._last_active_s()))
+
+    def carry_out(self, commands: Sequence[Command]) -> None:
+        for command in commands:
+            match command:
+                case Tell(members, order):
+                    for process in self._leaders(members):
+                        process.send(order)
+                case Replace(rank, incarnation):
+                    self._spawn("worker", rank, incarnation)
+                case Kill(members):
+                    self.processes.kill(self._leaders(members))
+                case EndAll(grace_s):
+                    self.processes.stop(grace_s)
+                case CloseListeners():
+                    for listener in self._listeners:
+                        listener.close()
+
+    def _leaders(self, members: Sequence[Member] | None = None) -> list[Process]:
+        """Return all or these running servers and workers, without the followers of multi-rank workers."""
+        leaders = [process for process in self.processes.alive if process.leader is None]
+        return leaders if members is None else [process for process in leaders if _member(process) in members]
+
+    def _last_active_s(self) -> float:
+        if self._supervision.lifecycle.state != "stopping":
+            return -math.inf
+        for process in set(self._leaders(self._supervision.workers)) - self._probes.keys():
+            self._probes[process] = transport.LivenessProbe(process.child.pid, transport.host())
+        return max((probe.seen_s(-math.inf) for probe in self._probes.values()), default=-math.inf)
+
+    def _spawn(
+        self, role: Any, index: int, incarnation: int, checkpoint: str = "", listener: socket.socket | None = None
+    ) -> None:
+        job = self._job
+        ranks = job.parallel.ranks if role == "worker" else 1
+        spec = msgspec.structs.replace(
+            self._common,
+            role=role,
+            index=index,
+            incarnation=incarnation,
+            host=self._host_of(role, index),
+            threads=job.threads or (max(1, cores() // (job.workers * ranks)) if role == "worker" else 1),
+            checkpoint=checkpoint,
+            identity=transport.identity_of(listener) if listener is not None else None,
+            leader=f"unix:{self._common.leader}/{secrets.token_hex(4)}" if ranks > 1 else "",
+        )
+        leader = self._start_process(spec, [listener.fileno()] if listener is not None else [])
+        self._supervision.on_started(_member(leader), incarnation)
+        for rank in range(1, ranks):
+            self._start_process(msgspec.structs.replace(spec, rank=rank, identity=None), []).leader = leader
+
+    def _start_process(self, spec: ProcessSpec, files: list[int]) -> Process:
+        process = self.processes.start(spec, self._fork_servers[spec.role], files)
+        self._log.write("spawn", name=process.name, pid=process.child.pid)
+        self._log.flush()
+        return process
+
+
+def _member(process: Process) -> Member:
+    return process.spec.role, process.spec.index
