@@ -36,7 +36,7 @@ class Role(Enum):
     """How a process belongs to its run."""
 
     LAUNCHER = "`paceline train` or `serve`"
-    LAUNCHED = "a worker or server that they started"
+    LAUNCHED = "a launched worker or server"
     JOINED = "a joined worker"
     LEADING_MACHINE = "machine 0 of a worker"
     MACHINE = "another machine"
@@ -68,7 +68,7 @@ class Action(Enum):
     INTERRUPT_SCRIPT = "Its script gets `KeyboardInterrupt`, and the worker leaves the run."
     END_AT_ONCE = "It ends at once, without the weights."
     SUSPEND_RUN = "The run finishes its step, saves a checkpoint and ends."
-    ASK_TO_LEAVE = "The run saves a checkpoint, and continues without this process."
+    ASK_TO_LEAVE = "The run saves a checkpoint, and this process exits. The others train on, or await a replacement."
     PASS_ON_CTRL_C = "It passes Ctrl-C on to machine 0."
     PASS_ON_SIGTERM = "It passes SIGTERM on to its launcher, or to the rest of its worker."
     LEAVE_OFFLINE = "It stops reconnecting, and writes the weights that it holds."

@@ -136,7 +136,7 @@ class Session:
         is_own_process = threading.current_thread() is threading.main_thread()
         self._expects_same_data = job.is_open and place is None and is_own_process
         self._run_name = Path(spec.folder).name
-        self._is_rank_of_guest = is_guest or (spec.rank > 0 and LAUNCHED not in os.environ and job.is_open)
+        self._is_guest_rank = is_guest or (spec.rank > 0 and LAUNCHED not in os.environ and job.is_open)
         interrupts.request_checkpoint = self._client.request_checkpoint
         interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._client.suspend
 
@@ -174,7 +174,7 @@ class Session:
         bytes_in, bytes_out = self._client.traffic()
         totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
         self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
-        if self._is_rank_of_guest:
+        if self._is_guest_rank:
             joined_status.finish(self._run_name, early)
 
     def fail(self, error: BaseException) -> PacelineError:
@@ -194,7 +194,12 @@ class Session:
         if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:
             self._log.write_error(mine, text)
             self._report_failure(mine)
-        if self._is_rank_of_guest and self.lifecycle.is_prepared and self.worker.version and has_lost_server(cause or mine):
+        if (
+            self._is_guest_rank
+            and self.lifecycle.is_prepared
+            and self.worker.version
+            and has_lost_server(cause or mine)
+        ):
             stem = f"{self._run_name}.worker-{self.worker.rank}"
             stem += "" if self._mesh is None else f".rank-{self._mesh.rank}"
             save = functools.partial(self._parts.save_own_weights, self.worker)
