@@ -13,6 +13,7 @@ from paceline.artifacts.export import export
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import Interrupted, NoPlace, Suspended, WorkerLost
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.machine import Event
 from tests.machines import script
 from tests.machines.pool import TARGET, Pool, assert_weights, launch
 from tests.support.deployment import in_background, wait_for
@@ -122,7 +123,7 @@ def test_a_suspended_run_exports_and_resumes_under_any_split(tmp_path):
         machines = [pool.join(disk) for disk in "ab"]
         pool.wait_at(1)
         (tmp_path / "slow").touch()
-        pool.serving._launcher.suspend()  # as on SIGTERM
+        pool.serving._launcher.events.put(Event.SIGTERM)
         pool.release(1)
         with pytest.raises(Suspended):
             pool.serving.wait()
