@@ -107,7 +107,7 @@ def test_a_worker_joins_again_if_the_server_restarts_while_its_ranks_start(tmp_p
         os.kill(events(tmp_path, "launcher", "spawn")[0]["pid"], signal.SIGKILL)
         code, printed = end(joiner)
         assert code == 0, printed
-        assert "while the ranks of this worker were starting; restarting" in printed
+        assert "to rejoin the run: server 0 closed the link while the ranks of this worker were starting" in printed
         multi_rank.check_weights(served.wait().folder, data_ranks=2)
 
 
@@ -116,4 +116,4 @@ def test_a_joining_script_starts_its_own_ranks(tmp_path):
         code, printed = end(python("tests.scripts.multi_rank", PACELINE_INVITATION=served.invitation))
         assert code == 0, printed
         multi_rank.check_weights(served.wait().folder, data_ranks=2)
-    assert printed.count("\n") == 1, printed
+    assert printed.count("\n") == 2, printed  # Only the leader says that it has joined, and is done.
