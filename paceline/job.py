@@ -314,6 +314,10 @@ class Job:
         """Whether workers report their position and state to the coordinator, for workers that enter the run later."""
         return self.when_lost == "restart" or self.is_open
 
+    def reports_progress(self, servers_step: bool) -> bool:
+        """Like `sends_reports`, but servers that step the optimizer also need them, to save without a hung worker."""
+        return self.sends_reports or (servers_step and any(self.saves))
+
     @property
     def saves(self) -> tuple[int, float, bool]:
         """The checkpoint interval in updates and in seconds (0 for never), and whether every update is replicated."""

@@ -199,6 +199,16 @@ def test_a_hung_worker_does_not_block_sigterm(machines, flags, code):
     assert saved_updates(machines.folder) == (SLOW_FROM if code == 75 else 0)
 
 
+def test_sigterm_saves_a_launched_run_with_a_hung_worker(machines):
+    """Without dropout, the random states that such a checkpoint lacks make no difference."""
+    launcher = machines.command("train", "--save-every", "1h", "--stop-s", 1, "--args.hangs", 0, "--args.dropout", 0.0)
+    wait_for((machines.root / "hung").exists)
+    launcher.terminate()
+    assert launcher.wait(HANGS_S) == 75
+    machines.assert_resumes_exactly(machines.folder)
+    assert "without the workers" in (machines.folder / "log" / "worker-0.log").read_text()
+
+
 def test_a_hung_worker_exits_after_its_own_sigterm(machines):
     server = machines.serve("--workers", 1, "--stop-s", 1, "--args.hangs", 0)
     worker = machines.join("worker", QUICK_UNWIND="1")

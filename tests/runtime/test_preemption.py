@@ -133,6 +133,31 @@ def test_a_joined_worker_saves_and_leaves_the_run_running(tmp_path: Path) -> Non
     assert not callable(signal.getsignal(signal.SIGTERM))
 
 
+def count_down(worker: Any) -> None:
+    """Subtract 1 from a weight in each of ten steps. Crash first if the file `crash` exists."""
+    if os.path.exists("crash"):
+        os.remove("crash")
+        os._exit(3)
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.ones(10, 1)))
+    for x in loader:
+        if worker.version == 2:
+            worker._context.client.suspend()
+        model(x).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def test_a_crash_at_the_start_of_a_resumed_run_keeps_its_weights() -> None:
+    settings = {"workers": 1, "via": "allreduce", "on_failure": "restart", "save_every": 1000}
+    with pytest.raises(Suspended):
+        paceline.launch(count_down, name="run", progress=False, **settings)
+    Path("crash").touch()
+    assert paceline.launch(count_down, resume=Path("runs", "run"), progress=False).weights()["weight"].item() == -10
+
+
 def open_folder(variables: dict[str, str], ranks: RankInfo | None = None, **settings: Any) -> Path:
     job = jobs.job(save_every=5, **settings)
     with requeue.open_folder(job, None, requeue.identify(job, variables, ranks)) as (folder, _):

@@ -105,8 +105,8 @@ class CheckpointTracker:
     captured: dict[int, float] = field(default_factory=dict)
     saving: Manifest | None = None
     missing: set[Member] = field(default_factory=set)
-    is_committing: bool = False
-    """Whether the driver is writing the manifest."""
+    committing: int | None = None
+    """The newest checkpoint whose files are written, until it counts as saved. Earlier ones may still end meanwhile."""
     last: int | None = None
     saved_updates: int = 0
     """The updates in the newest checkpoint. Contributions that were already announced can add more meanwhile."""
@@ -149,6 +149,8 @@ class CheckpointTracker:
         is_time = 0 < self.every_updates <= since or 0 < self._interval_s <= since_s
         if not (is_time or self.every_update) or self.is_due or self.saving is not None or self.is_refused:
             return False
+        if self.last is not None:  # Contributions that were already announced can follow the final checkpoint.
+            return False
         if self.automatic is not None and self.is_committing and not self.every_update:  # Its cost is not known yet.
             return False
         if is_time:
@@ -176,9 +178,10 @@ class CheckpointTracker:
         self._is_reported = late_s >= max(OVERDUE_S, self._interval_s) + 2 * self.longest_pause_s
         return UNWRITTEN.format(minutes=late_s / 60) if self._is_reported else ""
 
-    def on_ended(self) -> None:
+    def on_ended(self, number: int) -> None:
         """Record that a checkpoint was committed, or that its failure is reported."""
-        self.is_committing = False
+        if number == self.committing:
+            self.committing = None
         if not self.is_due and self.saving is None:
             self._forget_owed()
 
@@ -298,8 +301,12 @@ class CheckpointTracker:
         """Return the manifest, exactly once, when all files have been written."""
         if self.saving is None or self.missing:
             return None
-        manifest, self.saving, self.is_committing = self.saving, None, True
+        manifest, self.committing, self.saving = self.saving, self.saving.number, None
         return manifest
+
+    @property
+    def is_committing(self) -> bool:
+        return self.committing is not None
 
     @property
     def is_recent(self) -> bool:

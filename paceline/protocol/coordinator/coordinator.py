@@ -158,7 +158,8 @@ class Coordinator:
                 case _:
                     return self._from_shard(index, message)
         except PacelineError as error:
-            if role == "worker" and run.is_optional(index):
+            # A worker's failure to write the final checkpoint is that of the whole run.
+            if role == "worker" and run.is_optional(index) and not isinstance(message, m.CheckpointSaved):
                 return self.departures.refuse(index, error, now_s)
             return run.abort(type(error).__name__, error.what, error.fix)
 

@@ -66,9 +66,11 @@ class Departures:
         return out + self.startup.set_up_if_ready()
 
     def on_error(self, member: Member, incarnation: int, failure: m.Failed, now_s: float) -> list[Action]:
-        """End the run with a process's error. An optional worker ends it only if it was the last one training."""
+        """End the run with a process's error. An optional worker ends it only as the last to train, or the saver."""
         run = self.run
         role, index = member
+        if member == ("worker", self.shutdown.saver):
+            return run.abort(failure.error, failure.what, failure.fix)
         was_training = role == "worker" and run.phase == "running" and index in run.registered
         if role == "worker" and run.is_optional(index) and (run.unfinished - {index} or not was_training):
             return [*self.remove_optional(index, incarnation, failure.what, now_s, failure), self._goodbye(index)]

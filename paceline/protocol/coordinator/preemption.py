@@ -22,11 +22,14 @@ class Preemption:
         self._requests: dict[Member, int] = {}
         """The checkpoint that each interrupted process waits for."""
         self._due_since_s: float | None = None
+        self._is_postponed = False
+        """Whether SIGTERM came while the final weights were being saved. It applies if their worker leaves first."""
 
     def suspend_run(self) -> list[Action]:
         """Request the final checkpoint, or end the run at once if there is nothing new that it could hold."""
         run = self.run
-        if run.phase == "saving" or run.checkpoints.last is not None:
+        self._is_postponed = run.phase == "saving"
+        if self._is_postponed or run.checkpoints.last is not None:
             return []
         if run.training is None or run.phase != "running":
             return run.abort("Interrupted", "the run was ended by SIGTERM before training began")
@@ -41,8 +44,10 @@ class Preemption:
     def suspend_worker(self, rank: int, incarnation: int) -> list[Action]:
         """Request a checkpoint after which this worker leaves. A run that cannot do without it is suspended."""
         run, checkpoints = self.run, self.run.checkpoints
-        if not run.is_optional(rank) or run.phase == "saving" or checkpoints.last is not None:
+        if not run.is_optional(rank):
             return self.suspend_run()
+        if run.phase == "saving" or checkpoints.last is not None:
+            return []  # It leaves when the run ends.
         if run.training is None or rank not in run.training.updates.workers or checkpoints.is_refused:
             return [SendTo(("worker", rank), m.Abort("Interrupted", f"worker {rank} was ended by SIGTERM", ""))]
         self._leaving[rank, incarnation] = checkpoints.number
@@ -87,6 +92,8 @@ class Preemption:
 
     def check_timeout(self, now_s: float) -> list[Action]:
         """Stop waiting for a checkpoint that the workers do not reach."""
+        if self._is_postponed:
+            return self.suspend_run()
         checkpoints = self.run.checkpoints
         is_awaited = self._leaving or self._requests or checkpoints.last is not None
         if not (is_awaited and checkpoints.is_due) or checkpoints.saving is not None or self.run.phase != "running":
@@ -134,15 +141,19 @@ class Preemption:
         return self._shutdown.interrupt()
 
     def _end_hung(self, problem: str) -> list[Action]:
-        """Dismiss all workers, and let the shards write the final checkpoint if they can."""
+        """Give up on all workers, and let the shards write the final checkpoint if they have a progress report."""
         run = self.run
         assert run.training is not None
         what = f"the run was ended by SIGTERM, and {problem}"
+        has_report = not run.connected.isdisjoint(run.training.progress.reports)
+        run.checkpoints.may_save_alone |= has_report and not run.interrupted
         if not run.can_save_alone():
             return run.abort("Interrupted", f"{what}, so it saved no new checkpoint", HUNG_FIX)
-        out = [notice(f"{problem}, so the servers save the checkpoint alone")]
+        out = [notice(f"{problem}, so the servers save the checkpoint alone; {HUNG_FIX}")]
         run.interrupted = True
-        for rank in sorted(run.connected):
-            out.append(SendTo(("worker", rank), m.Abort("Suspended", what, HUNG_FIX)))
+        # Workers that have stepped or captured go first, so that no update or checkpoint begins with only a few.
+        ready = {*run.checkpoints.captured}.union(*(rounds.state.waiting for rounds in run.training.updates.rounds))
+        for rank in sorted(run.connected, key=lambda rank: (rank not in ready, rank)):
+            run.bystanders.add(("worker", rank))
             out += run.remove(rank, run.membership.incarnations["worker", rank], "the run was suspended")
         return out + run.training.end_turn()

@@ -28,6 +28,7 @@ from paceline.protocol.coordinator.training import Training
 from paceline.protocol.coordinator.updates import UpdateLoop
 from paceline.protocol.dispatch.epochs import create_epochs
 from paceline.protocol.manifest import Manifest
+from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.rounds import Rounds
 
 
@@ -111,6 +112,9 @@ class Startup:
         self._reference = {min(run.registered): first}
         complete = _completion(run.complete, first)
         layout = None if complete in AMONG_WORKERS else lay_out(first.spec, run.servers, run.piece_bytes)
+        if layout is None and self._lacks_checkpoint(source := min(run.registered)):
+            what = f"worker {source} was lost while the run resumed, and its replacement lacks the checkpoint's weights"
+            return run.abort("ServerLost", what, f"see {run.logs.of(('worker', source))}")  # All processes restart.
         requests = self._request_archive(first, has_shards=layout is not None)
         if run.initial.writer is not None:
             return requests
@@ -126,6 +130,12 @@ class Startup:
         setup = m.SetUpShard(first.spec, run.servers, run.piece_bytes, has_archive=bool(run.initial.archived))
         busy = [sum(each.cores for each in run.registered.values() if i in each.near) for i in range(run.servers)]
         return [SendTo(("server", i), msgspec.structs.replace(setup, busy_cores=count)) for i, count in enumerate(busy)]
+
+    def _lacks_checkpoint(self, rank: int) -> bool:
+        """Return whether a resumed run's launcher has replaced this worker. Only the first process gets the files."""
+        run = self.run
+        is_replacement = run.membership.incarnations["worker", rank] >= INCARNATIONS_PER_PROCESS
+        return run.resumed is not None and is_replacement and not run.admission.is_external(rank)
 
     def on_shard_ready(self, shard: int) -> list[Action]:
         """After the last shard is set up, request the initial weights that the shards cannot read from disk."""

@@ -57,6 +57,7 @@ class RunState:
     missing: MissingData = field(init=False)
     registered: dict[int, m.Register] = field(default_factory=dict)
     standby: set[int] = field(default_factory=set)
+    bystanders: set[leases.Member] = field(default_factory=set)  # removed workers that wait to hear how the run ends
     remote: set[int] = field(default_factory=set)  # workers without access to the run folder
     reconnect_s: dict[int, float] = field(default_factory=dict)  # how long each worker retries a dropped link
     gathers: dict[int, m.Gather] = field(default_factory=dict)  # workers waiting in an all-gather
@@ -205,7 +206,8 @@ class RunState:
         if self.failure is not None:
             error, what, fix = self.failure.error, self.failure.what, self.failure.fix
         abort = m.Abort(error, what, fix)
-        return [*[SendTo(member, abort) for member in sorted(self.membership.seen_s)], EndRun(error, what, fix)]
+        members = sorted(self.membership.seen_s.keys() | self.bystanders)
+        return [*[SendTo(member, abort) for member in members], EndRun(error, what, fix)]
 
 
 def _asks_for_zeros(action: Action, rank: int) -> bool:

@@ -302,7 +302,7 @@ class Training:
                 raise SaveError(what, "free some disk space; an earlier checkpoint may still be usable")
             what = f"the run was saved at update {self.checkpoints.saved_updates}, and ended"
             raise Suspended(what, "continue it with --resume and its folder, or repeat the launcher's command")
-        self.checkpoints.on_ended()
+        self.checkpoints.on_ended(number)
         return [*([DiscardCheckpoint(number, what)] if problem else []), *self._unblock_updates()]
 
     def _unblock_updates(self) -> list[Action]:

@@ -282,10 +282,13 @@ class WorkerProtocol:
         self.was_interrupted = False  # the abandoned reply is no longer needed
         if isinstance(last, m.Finished):
             yield from self.weights.wait()
-        bye = yield from self.with_rejoin(lambda: self._finish(last))
-        if bye.save:
-            yield from self.weights.load_final(bye.versions)
-        return bye
+        while True:
+            bye = yield from self.with_rejoin(lambda: self._finish(last))
+            incarnation = self.incarnation
+            if bye.save:
+                yield from self.weights.load_final(bye.versions)
+            if self.incarnation == incarnation:  # Otherwise its link has dropped, which has cancelled the save.
+                return bye
 
     def _finish(self, last: m.Finished | m.Failed) -> Coroutine[m.Goodbye]:
         if isinstance(last, m.Finished):

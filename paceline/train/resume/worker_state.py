@@ -39,6 +39,11 @@ REPLAY_FIX = (
     "skip them with `for epoch in worker.epochs(10)` in place of range(10), or with `for step in worker.steps(1000)`"
 )
 
+SAVED_ALONE = (
+    "the servers saved this checkpoint without the workers, so random states and script variables other than numbers "
+    "start afresh"
+)
+
 OWN_DATA = (
     "worker {rank} has its own data, and a checkpoint can send its last batch to the server; to allow that, give an "
     "interval such as --save-every 10min"
@@ -150,6 +155,7 @@ class WorkerState:
         """Read this worker's state. A new worker or fsdp rank takes another's, but keeps its own random state."""
         self._folder.archived = checkpoint.manifest.archived
         if not checkpoint.workers:  # all had failed, so this worker enters like a restarted one
+            notice(SAVED_ALONE)
             return
         state = state_dicts.read(checkpoint.folder / checkpoint.state_file_for(self._rank), self._device)
         state, is_own = rank_states.select(state, self.layout, self._device)
@@ -267,7 +273,7 @@ class WorkerState:
         }
         self.schedules = Schedules(optimizers, job.accumulate)
         self._settings |= {"steps": steps, "schedules": self.schedules, "frozen": FrozenLayers(model)}
-        self.sends_reports = job.sends_reports
+        self.sends_reports = job.reports_progress(servers_step=exchange.optimizer_home == "servers")
         self.reports = ProgressReports(self._client, self._reported_components, job.start_s, self._on_leader)
         pace.forget()
         self._variables = ScriptVariables(model, loader)
