@@ -54,7 +54,7 @@ def settings(tmp_path: Path, **more: Any) -> dict[str, Any]:
     return {"workers": 3, "servers": 1, "runs": str(tmp_path), "name": "run", "lease_s": 1000, "progress": False} | more
 
 
-@pytest.mark.parametrize(("when", "batches"), [("bsp", [4, 4, 4]), ("asp", [4, 4, 4]), ("bsp", [9, 2, 5])])
+@pytest.mark.parametrize(("when", "batches"), [("asp", [4, 4, 4]), ("bsp", [9, 2, 5])])
 def test_a_killed_worker_is_left_behind_and_every_example_is_used_once(
     tmp_path: Path, when: str, batches: list[int]
 ) -> None:

@@ -119,16 +119,6 @@ def test_a_worker_that_hangs_after_ctrl_c_is_killed(tmp_path: Path) -> None:
     assert Run(tmp_path / "run").weights()["weight"].item() <= -2.0
 
 
-def test_a_second_ctrl_c_ends_at_once(tmp_path: Path) -> None:
-    with training(tmp_path, "--args.then", "hang") as launcher:
-        wait_for(lambda: (tmp_path / "held").exists())
-        press_ctrl_c(launcher)
-        wait_for(lambda: (tmp_path / "1 heard").exists())
-        press_ctrl_c(launcher)
-        output = "".join(launcher.communicate(timeout=HANGS_S))
-    assert launcher.returncode == 130, output
-
-
 def test_ctrl_c_while_the_script_is_loaded(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(

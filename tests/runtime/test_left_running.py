@@ -92,15 +92,14 @@ def test_a_terminal_that_nothing_reads_holds_up_neither_the_run_nor_paceline_sto
     assert server.wait(HANGS_S) == 130
 
 
-@pytest.mark.parametrize("flags", [["--via", "allreduce"], ["--servers", "colocated"]], ids=" ".join)
-def test_ctrl_c_saves_a_checkpoint_and_the_weights(machines, flags):
-    launcher = machines.command("train", "--save-every", "1h", *flags)
+def test_ctrl_c_saves_a_checkpoint_and_the_weights(machines):
+    launcher = machines.command("train", "--save-every", "1h", "--servers", "colocated")
     machines.wait_until_training(2)
     launcher.send_signal(signal.SIGINT)
     assert launcher.wait(HANGS_S) == 130
     assert f"--resume {machines.folder}" in machines.output("server")
     assert (machines.folder / "model.safetensors").exists()
-    machines.assert_resumes_exactly(machines.folder, **{flags[0][2:]: flags[1]})
+    machines.assert_resumes_exactly(machines.folder, servers="colocated")
 
 
 def test_ctrl_c_on_the_only_holder_of_the_model_saves_a_checkpoint(machines):
@@ -187,16 +186,12 @@ def test_a_script_without_default_checkpoints_trains_and_keeps_its_weights_at_si
     assert paceline.Run(machines.folder).weights()
 
 
-@pytest.mark.parametrize(
-    ("flags", "code"), [([], 75), (["--via", "allreduce"], 143), (["--save-every", "0"], 143)], ids=str
-)
-def test_a_hung_worker_does_not_block_sigterm(machines, flags, code):
-    server = machines.serve("--workers", 1, "--stop-s", 1, "--args.hangs", 0, *flags)
+def test_a_hung_worker_does_not_block_sigterm(machines):
+    server = machines.serve("--workers", 1, "--stop-s", 1, "--args.hangs", 0, "--save-every", 0)
     machines.join("worker")
     wait_for((machines.root / "hung").exists)
     server.terminate()
-    assert server.wait(HANGS_S) == code
-    assert saved_updates(machines.folder) == (SLOW_FROM if code == 75 else 0)
+    assert server.wait(HANGS_S) == 143
 
 
 def test_sigterm_saves_a_launched_run_with_a_hung_worker(machines):

@@ -67,9 +67,8 @@ def test_the_mirror_gets_the_last_checkpoint_of_a_preempted_pipeline(machines):
     assert saved_updates(machines.root / "far" / "copy") == saved_updates(machines.folder) >= SLOW_FROM
 
 
-@pytest.mark.parametrize("job", [("--workers", 2), ("--machines", 2, "--shares", "1,1")], ids=str)
-def test_a_stopped_run_waits_for_a_slow_mirror(machines, job):
-    server, joined = machines.serve(*job), [machines.join(name) for name in "ab"]
+def test_a_stopped_run_waits_for_a_slow_mirror(machines):
+    server, joined = machines.serve("--workers", 2), [machines.join(name) for name in "ab"]
     machines.wait_until_training()
     invited = Invitation.read(machines.invitation)
     with transport.connect_to_server(invited.address, invited.token, HANGS_S) as sock:

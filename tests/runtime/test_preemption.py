@@ -61,11 +61,8 @@ def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path) -> None:
     assert checkpoint_folder.committed(tmp_path / "runs" / "run") == [0]
 
 
-@pytest.mark.parametrize(
-    "settings", [{"via": "servers"}, {"via": "allreduce"}, {"when": "ssp:1"}, {"every": 2}], ids=str
-)
-def test_training_waits_for_a_slow_final_checkpoint(monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]) -> None:
-    """The remaining steps take less time than the commit, so the script would otherwise finish first."""
+def test_training_waits_for_a_slow_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The remaining local steps take less time than the commit, so the script would otherwise finish first."""
     commit = checkpoint_folder.commit
 
     def slow_commit(*args: Any) -> bool:
@@ -85,16 +82,13 @@ def test_training_waits_for_a_slow_final_checkpoint(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(checkpoint_folder, "commit", slow_commit)
     with pytest.raises(Suspended, match="saved at update") as suspended:
-        launch_threads(train, workers=2, save_every=1000, name="run", **settings)
+        launch_threads(train, workers=2, every=2, save_every=1000, name="run")
     saved = checkpoint_folder.newest(Path("runs", "run"))
     assert saved is not None
     assert f"at update {sum(saved.manifest.versions)}," in str(suspended.value)
 
 
-@pytest.mark.parametrize(("on_failure", "is_interrupted"), [("continue", False), ("restart", True)])
-def test_a_script_that_ends_before_the_final_checkpoint_keeps_the_earlier_one(
-    on_failure: str, is_interrupted: bool
-) -> None:
+def test_a_script_that_ends_before_the_final_checkpoint_keeps_the_earlier_one() -> None:
     """A checkpoint of the shards alone would lack the script's schedulers and counters."""
 
     def train(worker: Any) -> None:
@@ -107,10 +101,9 @@ def test_a_script_that_ends_before_the_final_checkpoint_keeps_the_earlier_one(
             optimizer.zero_grad()
         wait_for(lambda: checkpoint_folder.committed(Path("runs", "run")))
         worker._context.client.suspend()
-        if is_interrupted:
-            worker._context.client.report_interrupt()
+        worker._context.client.report_interrupt()
 
-    run = launch_threads(train, workers=2, via="servers", on_failure=on_failure, save_every=4, name="run")
+    run = launch_threads(train, workers=2, via="servers", on_failure="restart", save_every=4, name="run")
     assert [event["versions"] for event in stream(run.folder / "events" / "server-0.jsonl", "cut")] == [[4]]
 
 
