@@ -11,7 +11,7 @@ PARTS = 3
 
 
 class Mirror(Process):
-    """`has` is the number of its newest checkpoint. A copy fails if the run deletes the checkpoint meanwhile."""
+    """`has` is the number of its newest checkpoint. The server keeps offered files open, so a copy never fails."""
 
     def __init__(self, host: Worker, key: int) -> None:
         super().__init__(host.clock, f"mirror {key}")
@@ -32,9 +32,9 @@ class Mirror(Process):
         self._link.send(events.MirrorAsked(self._key, self.has))
 
     def _copy(self, number: int, parts: int) -> None:
-        if number in self._folder.committed and parts:
+        if number >= 0 and parts:
             self._link.send(events.MirrorRead(self._key))
             self.after(self.clock.up_to(self._folder.write_s / PARTS), self._copy, number, parts - 1)
         else:
-            self.has = self.has if parts else number
+            self.has = max(self.has, number)
             self._ask()

@@ -55,3 +55,8 @@ def test_a_replacement_does_not_give_its_initial_weights_to_a_resumed_run():
     settings = ONE | {"via": "allreduce", "on_failure": "restart"}
     for world in play(settings, Fault("sigterm"), Fault("kill a worker", "resume"), is_served=False, seeds=2):
         assert world.codes == [75, 0]
+
+
+def test_a_run_does_not_finish_without_weights_if_a_replacement_returns_before_prepare():
+    faults = Fault("kill a worker"), Fault("return early", "leave")
+    assert first_codes(play(ONE | {"on_failure": "restart"}, *faults, is_served=False, seeds=2)) == {3}

@@ -61,6 +61,9 @@ class Departures:
             return [*self.remove_optional(rank, incarnation, reason, now_s), self._goodbye(rank)]
         out = [] if rank in run.registered else [self._warn_unprepared(rank, has_others)]
         out += [*run.remove(rank, incarnation, "finished"), self._goodbye(rank)]
+        if not (has_others or run.standby) and run.phase == "running" and any(run.versions):
+            what = f"no worker is left to save the weights; the last, worker {rank}: {UNPREPARED}"
+            return out + self.shutdown.end_without_workers(what, f"see {run.logs.of(('worker', rank))}")
         if not has_others:
             return out + (self.shutdown.start_save(min(run.standby)) if run.standby else self.shutdown.end())
         return out + self.startup.set_up_if_ready()
