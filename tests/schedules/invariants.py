@@ -120,7 +120,8 @@ class Invariants:
         if not is_cut_short:
             self._check_examples("a finished run", chain(*primary.updates))
         if not struck:
-            late = [each for each in self.world.joined if each.is_alive and each.script.is_prepared]
+            newest = {each.script.rank: each for each in self.world.joined}  # The summary has one row for each rank.
+            late = [each for each in newest.values() if each.is_alive and each.script.is_prepared]
             assert not late, f"the summary is written before the last events of a worker: {late}"
 
     def _check_suspended(self) -> None:
