@@ -2,6 +2,9 @@
 
 import pytest
 
+from paceline.protocol import messages as m
+from paceline.protocol.worker.machines import StepReports
+from paceline.protocol.worker.requests import Await, WorkerProtocol
 from tests.schedules.scenario import Fault, Scenario
 from tests.schedules.world import world_of
 
@@ -60,3 +63,10 @@ def test_a_replacement_does_not_give_its_initial_weights_to_a_resumed_run():
 def test_a_run_does_not_finish_without_weights_if_a_replacement_returns_before_prepare():
     faults = Fault("kill a worker"), Fault("return early", "leave")
     assert first_codes(play(ONE | {"on_failure": "restart"}, *faults, is_served=False, seeds=2)) == {3}
+
+
+def test_a_stopped_leader_does_not_step_past_its_capture():
+    reports = StepReports(WorkerProtocol(), runs_ahead=True, versions=[0], has_captured=True, is_stopped=True)
+    step = reports.report(0, 0, 1.0, ())
+    assert isinstance(next(step).message, m.Announce)
+    assert next(step, None) == Await((m.Release,))

@@ -50,10 +50,11 @@ class StepReports:
         self._unconfirmed, self._updates = self._unconfirmed + 1, self._updates + is_update
         is_saved = self.has_captured or (self.saves_every and self._updates % self.saves_every == 0)
         needs_receipt = is_saved or self.protocol.has_asked_to_stop or not is_update or not self.runs_ahead
-        self.has_captured = False
+        # After a capture, even a stopped leader waits. It would otherwise capture again, over the files being saved.
+        must_wait, self.has_captured = self.has_captured, False
         while (receipt := self.protocol.poll((m.Release,))) is not None:
             self.on_release(receipt)
-        while self._unconfirmed > (0 if needs_receipt else MAX_UNCONFIRMED) and not self.is_stopped:
+        while self._unconfirmed > (0 if needs_receipt else MAX_UNCONFIRMED) and (must_wait or not self.is_stopped):
             self.on_release((yield Await((m.Release,))))
         self.versions[optimizer_index] += is_update
 
