@@ -17,10 +17,10 @@ import pytest
 import paceline
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.comm import transport
-from paceline.errors import AuthError, ServerLost, WorkerLost
+from paceline.errors import AuthError, LeftOffline, ServerLost, WorkerLost
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.interrupts import Interrupts
-from paceline.exchange.client.reconnection import RankTaken, RestartRequired
+from paceline.exchange.client.reconnection import RankTaken, Reconnector, RestartRequired, left_offline
 from paceline.protocol import messages as m
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.runtime.api.serve import Serving
@@ -233,6 +233,15 @@ def test_peers_are_not_told_a_loopback_link_s_address(
     client = Client(0, 0, [], b"", 10.0, LogLocations(), Interrupts())
     client._local_host, client.accepts_other_hosts = "127.0.0.1", accepts_other_hosts
     assert client.own_host == expected
+
+
+def test_a_leader_stops_reconnecting_once_its_worker_has_ended(tmp_path: Path) -> None:
+    """It would otherwise be ended by force, without writing its weights."""
+    client = Client(0, 0, [], b"", 10.0, LogLocations(), Interrupts())
+    client.reconnector = Reconnector(paceline.Job(reconnect_s=1), client.interrupts)
+    client.abort(left_offline("machine 1", is_sigterm=True))
+    with pytest.raises(LeftOffline, match="machine 1"):
+        client.reconnector.dial(f"unix:{tmp_path}/gone", b"", m.Rejoin("", 0, 1))
 
 
 def test_a_link_that_drops_before_the_greeting_is_not_a_server_restart(tmp_path: Path) -> None:

@@ -60,7 +60,7 @@ class Link:
         self.peer: Any = None
         self.bytes_in = self.bytes_out = self.pending_bytes = 0
         self.last_received = loop.network.now_s
-        self.closed = False
+        self.closed = self.is_tunnelled = False
         self.loop = loop
         self._end = end
         self._decoder = decoder

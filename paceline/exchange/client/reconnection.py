@@ -16,6 +16,7 @@ from paceline.errors import (
     FrameError,
     InterruptedOffline,
     LeftOffline,
+    PacelineError,
     ServerLost,
     TimedOut,
     WorkerLost,
@@ -83,8 +84,8 @@ class Reconnector:
     def __init__(self, job: Job, interrupts: Interrupts) -> None:
         self.limit_s = job.reconnect_s
         self.reason = ""
-        self.is_terminated = False
-        """Set after SIGTERM, when the worker must exit instead of waiting."""
+        self.error: PacelineError | None = None
+        """Is raised instead of a further attempt, after SIGTERM or once another rank has ended the worker."""
         self.has_peers = job.exchange.kind in ("allreduce", "gossip")
         self.can_resume = any(job.saves)
         self._interrupts = interrupts
@@ -115,8 +116,8 @@ class Reconnector:
                 raise ServerLost(f"the run has ended: {self.reason}", "see its outcome on the serving machine")
 
     def _wait_for_attempt(self) -> None:
-        if self.is_terminated:
-            raise left_offline("this worker", is_sigterm=True)
+        if self.error is not None:
+            raise self.error
         if self._backoff is None:
             self._backoff = Backoff(self.limit_s)
             if self.reason:

@@ -260,6 +260,8 @@ class ServerLinks:
     def abort(self, error: PacelineError) -> None:
         """Make the current wait and all later ones raise `error`. Any thread may call this."""
         self.aborted = True
+        if self.reconnector is not None:
+            self.reconnector.error = error
         self._loop.call(self._set_error, error)
 
     def is_local(self, server: int) -> bool:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from paceline import signals
 from paceline.errors import Interrupted
 from paceline.exchange.client.interrupts import Interrupts
+from paceline.exchange.client.reconnection import left_offline
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.machine import RESEND_S, SAVING, Action, Event, Lifecycle, Role, Situation
 from paceline.train.data.loader_signals import protecting_helpers
@@ -199,7 +200,7 @@ class LifecycleDriver:
                 client.suspend()
             case Action.ASK_TO_LEAVE if client is not None:
                 if client.reconnector is not None:  # The link may have dropped unnoticed.
-                    client.reconnector.is_terminated = True
+                    client.reconnector.error = left_offline("this worker", is_sigterm=True)
                 client.send(m.Suspend(alone=True))
             case Action.PASS_ON_SIGTERM:
                 self.pass_on_sigterm()
