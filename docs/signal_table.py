@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from paceline.protocol.lifecycle import machine, supervision
-from paceline.protocol.lifecycle.machine import Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle import state_machine, supervision
+from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 
 TRAINING, OFFLINE, IDLE = Situation(is_training=True), Situation(is_offline=True), Situation(is_idle=True)
 SIGNALS = {Event.CTRL_C: "Ctrl-C", Event.SIGTERM: "SIGTERM", Event.STOP_COMMAND: "`paceline stop`"}
@@ -50,7 +50,7 @@ def outcome(case: Case) -> tuple[list[Action], int]:
     for event in case.earlier:
         lifecycle.handle(event, case.seen, 0.0)
     actions = lifecycle.handle(case.event, case.seen, 0.0)
-    actions += lifecycle.handle(Event.CHECKPOINT_DONE, case.seen, machine.LEAVE_DELAY_S)
+    actions += lifecycle.handle(Event.CHECKPOINT_DONE, case.seen, state_machine.LEAVE_DELAY_S)
     return list(dict.fromkeys(actions)), lifecycle.exit_code
 
 
@@ -66,6 +66,10 @@ def page(table: Callable[[Sequence[str], Iterable[Sequence[object]]], str]) -> I
         "`serve` does by default. A closed terminal (SIGHUP) counts as one SIGTERM, except under `nohup`."
     )
     yield table(["Process", "Signal", "Outcome", "Exit code"], map(row, cases()))
+    yield (
+        "If Ctrl-C ends the only worker that has the weights, as with `machines`, it saves them and the run ends. The "
+        "server then warns that the model is partly trained, and exits with 0. `--resume` continues the run."
+    )
     yield "## When the checkpoint cannot be saved"
     yield (
         "SIGTERM saves nothing new while a run is starting. The exit code is then 75 if an earlier checkpoint exists, "
@@ -76,7 +80,7 @@ def page(table: Callable[[Sequence[str], Iterable[Sequence[object]]], str]) -> I
     yield (
         f"After Ctrl-C, launched workers are killed once all have been idle for {supervision.IDLE_S:g} s. After "
         "SIGTERM in a run without checkpoints, the scripts have `stop_s` seconds to end. A joined worker that has left "
-        f"its run after SIGTERM exits within {machine.UNWIND_S:g} s, even if its script hangs."
+        f"its run after SIGTERM exits within {state_machine.UNWIND_S:g} s, even if its script hangs."
     )
     yield "## Other processes"
     yield (

@@ -1,4 +1,4 @@
-"""The only module that sets signal handlers. `protocol/lifecycle/machine.py` decides what a signal does to a run.
+"""The only module that sets signal handlers. `protocol/lifecycle/state_machine.py` decides what a signal does.
 
 Python runs a handler between any two bytecodes of the main thread, perhaps while that holds a lock. The handlers of an
 `EventQueue` therefore only queue the signal. Python runs no handler at all while the main thread waits in C++, as it

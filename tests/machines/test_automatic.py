@@ -64,6 +64,22 @@ def test_an_idle_machine_returns_when_the_leader_is_replaced(tmp_path, alone):
         assert [process.wait(60) for process in processes.values()] == [0, 0]
 
 
+def test_an_idle_machine_returns_after_sigterm_on_the_leader(tmp_path, alone):
+    with Pool(tmp_path, holds=[7]) as pool:
+        pool.serve({"tour": "ALONE"}, automatic=True, save_every=3)
+        processes = {disk: pool.join(disk) for disk in "ab"}
+        (leader,) = pool.wait_at(7, machines=1)
+        leading, idle = sorted(processes, key=lambda disk: processes[disk].pid != leader)
+        (tmp_path / "slow").touch()
+        processes[leading].terminate()
+        pool.release(7)
+        assert processes[leading].wait(60) == 75
+        (tmp_path / "slow").unlink()
+        processes[leading] = pool.join(leading)
+        assert_weights(pool.serving.wait().weights(), alone, 1e-10)
+        assert processes[idle].wait(60) == 0
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_preempted_idle_machine_joins_again_without_disturbing_the_run(tmp_path, alone, restarts):
     with Pool(tmp_path, holds=[7]) as pool:

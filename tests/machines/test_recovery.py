@@ -13,7 +13,7 @@ from paceline.artifacts.export import export
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import Interrupted, NoPlace, Suspended, WorkerLost
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.machine import Event
+from paceline.protocol.lifecycle.state_machine import Event
 from tests.machines import script
 from tests.machines.pool import TARGET, Pool, assert_weights, launch
 from tests.support.deployment import in_background, wait_for

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from paceline.errors import Interrupted, ServerLost
-from paceline.protocol.lifecycle import machine, supervision
-from paceline.protocol.lifecycle.machine import Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle import state_machine, supervision
+from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.lifecycle.supervision import EndAll, Kill, Order, Replace, Report, Settings, Supervision, Tell
 
 TRAINING = Situation(is_training=True)
@@ -24,7 +24,8 @@ def test_events_in_any_order_repeat_no_action_and_never_go_back(role):
             seen = Situation(*(rng.random() < chance for chance in (0.7, 0.9, 0.05, 0.3, 0.1, 0.03)))
             actions += lifecycle.handle(rng.choice(list(Event)), seen, now_s)
             assert states.index(before) <= states.index(lifecycle.state)
-        once = [each for each in actions if each not in (Action.SUSPEND_RUN, Action.PASS_ON_SIGTERM)]
+        repeatable = Action.SUSPEND_RUN, Action.PASS_ON_SIGTERM, Action.END_AT_ONCE
+        once = [each for each in actions if each not in repeatable]
         assert len(once) == len(set(once)), seed
         assert lifecycle.exit_code in (0, 75, 130, 143)
 
@@ -53,12 +54,25 @@ def test_a_machine_remembers_sigterm_when_it_becomes_idle():
     )
 
 
+def test_ctrl_c_still_interrupts_a_program_whose_machine_has_left():
+    lifecycle, offline = Lifecycle(Role.MACHINE, saves=True), Situation(is_offline=True)
+    lifecycle.handle(Event.CTRL_C, offline, 0)
+    assert lifecycle.handle(Event.TICK, offline, state_machine.LEAVE_DELAY_S) == [Action.LEAVE_OFFLINE]
+    assert lifecycle.handle(Event.CTRL_C, Situation(), 60) == [Action.END_AT_ONCE]
+
+
+def test_an_idle_machine_rejoins_after_sigterm_on_its_leader():
+    lifecycle = Lifecycle(Role.MACHINE, saves=True)
+    assert lifecycle.handle(Event.PEER_SIGTERM, Situation(is_idle=True), 0) == []
+    assert lifecycle.rejoins
+
+
 def test_a_preempted_worker_exits_only_after_a_long_time_out_of_its_run():
     lifecycle, stranded = Lifecycle(Role.JOINED, saves=True), Situation(is_stranded=True)
     lifecycle.handle(Event.SIGTERM, TRAINING, 0)
     assert lifecycle.handle(Event.TICK, stranded, 1) == [Action.ASK_TO_LEAVE]
     assert lifecycle.handle(Event.TICK, TRAINING, 2) == lifecycle.handle(Event.TICK, stranded, 100) == []
-    assert lifecycle.handle(Event.TICK, stranded, 101 + machine.UNWIND_S) == [Action.EXIT_HUNG]
+    assert lifecycle.handle(Event.TICK, stranded, 101 + state_machine.UNWIND_S) == [Action.EXIT_HUNG]
 
 
 def launched(saves=True, has_begun=True):

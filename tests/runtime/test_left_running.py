@@ -108,6 +108,7 @@ def test_ctrl_c_on_the_only_holder_of_the_model_saves_a_checkpoint(machines):
     worker.send_signal(signal.SIGINT)
     assert [worker.wait(HANGS_S), server.wait(HANGS_S)] == [130, 0]
     assert "checkpoint 0 was saved" in machines.output("worker")
+    assert "has ended the run early" in machines.output("server")
     assert saved_updates(machines.folder) >= SLOW_FROM
 
 

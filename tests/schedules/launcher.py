@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, TrainError
 from paceline.protocol.lifecycle import supervision as sv
-from paceline.protocol.lifecycle.machine import Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.leases import Member
 from paceline.runtime.launch.launcher import settings_of
 from tests.schedules.machines import Hub

@@ -12,7 +12,7 @@ from paceline.errors import PacelineError
 from paceline.protocol import actions as act
 from paceline.protocol import messages as m
 from paceline.protocol.completion import events
-from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.state_machine import Role
 from paceline.protocol.manifest import stage_file
 from paceline.protocol.worker.machines import StepReports
 from paceline.protocol.worker.requests import Await, Coroutine

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from paceline.errors import Interrupted, PacelineError, ServerLost, WorkerLost, by_name
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.machine import Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.lifecycle.supervision import Order, Report
 from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS

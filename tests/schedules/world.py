@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from paceline.errors import NoPlace, TrainError
-from paceline.protocol.lifecycle.machine import Event
+from paceline.protocol.lifecycle.state_machine import Event
 from paceline.protocol.membership.admission import Admission
 from tests.schedules.folder import Example, Folder, ModelSlice
 from tests.schedules.invariants import Invariants

@@ -53,9 +53,9 @@ def _dawdle(worker, model, place):
 if __name__ == "__main__":
     from paceline import cli
     from paceline.comm import transport
-    from paceline.protocol.lifecycle import machine
+    from paceline.protocol.lifecycle import state_machine
 
-    machine.UNWIND_S = 1.0 if "QUICK_UNWIND" in os.environ else machine.UNWIND_S
+    state_machine.UNWIND_S = 1.0 if "QUICK_UNWIND" in os.environ else state_machine.UNWIND_S
     if not os.environ.get("SAME_HOST"):  # Otherwise machines reach each other only through the server.
         transport.host = lambda: f"far away at {os.getcwd()}"
     cli.main(["join", *sys.argv[1:]])

@@ -1,6 +1,6 @@
 """How processes stop and restart. Read the modules in this order:
 
-1. `machine.py` says what Ctrl-C, SIGTERM and `paceline stop` do to a process of each role.
+1. `state_machine.py` says what Ctrl-C, SIGTERM and `paceline stop` do to a process of each role.
 2. `supervision.py` adds the launcher's child processes: whom it tells, replaces or kills, and when the run restarts.
 3. `closing.py` decides when a server may exit after its run has ended.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, Suspended
-from paceline.protocol.lifecycle.machine import Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.status import Status
 
@@ -189,8 +189,10 @@ class Supervision:
         """What the launcher is doing about a signal, if anything."""
         if self.lifecycle.state in ("stopping", "ended"):
             return Status("stopping", "the scripts end, and the weights are saved")
-        if self.lifecycle.state == "saving" or (self.lifecycle.is_suspending and self.has_begun):
-            return Status("saving", "a checkpoint, after which the run stops")
+        if self.lifecycle.state == "saving":
+            return Status("saving", "a checkpoint, and then the weights")
+        if self.lifecycle.is_suspending and self.has_begun:
+            return Status("saving", "a checkpoint, after which the run ends")
         return None
 
     @property

@@ -18,7 +18,7 @@ from paceline import signals
 from paceline.artifacts.run import Run
 from paceline.errors import JobError, ScriptError
 from paceline.job import Job
-from paceline.protocol.lifecycle.machine import Event
+from paceline.protocol.lifecycle.state_machine import Event
 from paceline.runtime.cluster.invitation import VARIABLE
 from paceline.runtime.launch.launcher import Launcher
 from paceline.runtime.script.loading import Script, parse, stop_loading

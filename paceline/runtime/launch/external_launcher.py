@@ -22,7 +22,7 @@ from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.job import Job
 from paceline.log import notice
-from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.state_machine import Role
 from paceline.runtime.cluster import invitation, rendezvous, requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.cluster.rendezvous import Rendezvous, ServedRun
@@ -130,7 +130,7 @@ class ExternalRun:
         """
         use_exit_codes()
         lifecycle = None if self.joined is None else self.joined.lifecycle
-        if lifecycle is not None and lifecycle.machine.role is Role.CLUSTER:  # A follower is listening already.
+        if lifecycle is not None and lifecycle.decisions.role is Role.CLUSTER:  # A follower is listening already.
             self._signals.callback(lifecycle.close)
             if any(job.saves) and not (self._place.restarts and self._rendezvous is None):
                 lifecycle.listen(signals.SIGTERM)

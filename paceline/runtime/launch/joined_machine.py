@@ -13,7 +13,7 @@ from paceline.exchange.client.join_handshake import holding_slot
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.exchange.client.run_files import RunFolder, StageFolder
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.state_machine import Role
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.launch.joined_ranks import share_spec
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot, has_run_folder
@@ -69,7 +69,7 @@ def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> J
     try:
         group.gather()
         if group.mesh.is_leader:
-            lifecycle.machine.role = Role.LEADING_MACHINE
+            lifecycle.decisions.role = Role.LEADING_MACHINE
         group.mesh.memory_bytes = options.memory_bytes
         slot = _lead(group, invited, job.backend.uses_tunnel) if group.mesh.is_leader else _follow(group, run.token)
     except BaseException as error:

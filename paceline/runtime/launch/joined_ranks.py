@@ -27,7 +27,7 @@ from paceline.exchange.client.run_files import RunFolder
 from paceline.job import Job
 from paceline.parallel.failure import RankLost
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.state_machine import Role
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.cluster.launcher_environment import RankInfo
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot

@@ -28,7 +28,7 @@ from paceline.comm import transport
 from paceline.config.cpu_count import cores
 from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.job import Job
-from paceline.protocol.lifecycle.machine import SAVING, Event
+from paceline.protocol.lifecycle.state_machine import SAVING, Event
 from paceline.protocol.lifecycle.supervision import Settings, Supervision
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.status import Status
@@ -122,6 +122,7 @@ class Launcher:
             if self.job.network:
                 way = "interfaces" if self._hosts.places else "connections"
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
+            self._log.flush()  # Displays would otherwise show the status with which a resumed run had ended.
             status, error = "failed", None
             self._progress = Progress(folder, self._console, self._stderr.catch_up)
             self._supervision = Supervision(settings_of(self.job), int(Path(checkpoint).name) if checkpoint else -1)

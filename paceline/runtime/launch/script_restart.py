@@ -117,7 +117,7 @@ class RestartableJoin:
 
     def _restart_reason(self, error: BaseException | None) -> RestartRequired | None:
         lifecycle = self.joined.lifecycle
-        if lifecycle is not None and lifecycle.machine.rejoins and isinstance(error, Suspended | Interrupted):
+        if lifecycle is not None and lifecycle.decisions.rejoins and isinstance(error, Suspended | Interrupted):
             error = RestartRequired("another machine has left after SIGTERM")
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
             return None

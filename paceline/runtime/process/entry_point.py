@@ -25,7 +25,7 @@ from paceline.comm.emulation import namespaces
 from paceline.errors import PacelineError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.parallel.failure import RankLost
-from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.state_machine import Role
 from paceline.protocol.lifecycle.supervision import Order, Report
 from paceline.runtime.process import control_socket
 from paceline.runtime.process.interpreter import THREADS

@@ -18,7 +18,7 @@ from paceline.errors import Interrupted
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import left_offline
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.machine import RESEND_S, SAVING, Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle.state_machine import RESEND_S, SAVING, Action, Event, Lifecycle, Role, Situation
 from paceline.train.data.loader_signals import protecting_helpers
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ CATCH_UP_S = 1.0
 
 
 class LifecycleDriver:
-    """Passes a process's signals to its `machine`. The thread starts with the first listener or event.
+    """Passes a process's signals to the state machine `decisions`. The thread starts with the first listener or event.
 
     A driver that is never closed keeps its handlers, so that a late SIGTERM does not change the exit code.
 
@@ -44,7 +44,7 @@ class LifecycleDriver:
     """
 
     def __init__(self, role: Role, saves: bool) -> None:
-        self.machine = Lifecycle(role, saves)
+        self.decisions = Lifecycle(role, saves)
         self.pass_on_sigterm: Callable[[], object] = lambda: None
         self.suspend_servers: Callable[[], object] | None = None
         self.on_script_end: Callable[[], object] = lambda: None
@@ -60,7 +60,7 @@ class LifecycleDriver:
     def attach_session(self, client: Client) -> None:
         """Act through the worker's connection, which has started."""
         self._client, self._interrupts = client, client.interrupts
-        if self.machine.role is Role.LEADING_MACHINE and self.machine.state == "stopping":
+        if self.decisions.role is Role.LEADING_MACHINE and self.decisions.state == "stopping":
             self._interrupts.receive()
 
     def detach_session(self) -> None:
@@ -73,7 +73,7 @@ class LifecycleDriver:
 
     def listen(self, number: int) -> None:
         """Handle SIGINT or SIGTERM until `close`."""
-        if number == signals.SIGTERM and self.machine.saves:
+        if number == signals.SIGTERM and self.decisions.saves:
             self._handlers.enter_context(protecting_helpers())
         self._handlers.enter_context(self._listening(number))
 
@@ -117,7 +117,7 @@ class LifecycleDriver:
         may_raise = self._is_in_script and interrupts.may_raise_in(frame)
         if os.getpid() != self._owner:  # A forked helper has no part in the run.
             interrupts.receive()
-        elif may_raise or self.machine.role is Role.MACHINE:
+        elif may_raise or self.decisions.role is Role.MACHINE:
             self._catch_up()
         if self._must_raise:
             raise KeyboardInterrupt
@@ -161,7 +161,7 @@ class LifecycleDriver:
                 event()
                 continue
             tick_s, client = RESEND_S, self._client
-            for action in self.machine.handle(event, self._situation(client), time.monotonic()):
+            for action in self.decisions.handle(event, self._situation(client), time.monotonic()):
                 try:
                     self._carry_out(action, client)
                 except Exception:  # Later signals must still be answered.
@@ -206,12 +206,13 @@ class LifecycleDriver:
                 self.pass_on_sigterm()
             case Action.PASS_ON_CTRL_C if group is not None:
                 group.pass_on(Event.PEER_CTRL_C)
+                logger.info("stopping: machine 0 ends the worker; press Ctrl-C again to leave without saving")
             case Action.LEAVE_OFFLINE if group is not None:
-                group.leave_offline(self.machine.is_preempted)
+                group.leave_offline(self.decisions.is_preempted)
             case Action.LEAVE_IDLE if group is not None:
-                group.idle_exit_code = self.machine.exit_code
+                group.idle_exit_code = self.decisions.exit_code
             case Action.EXIT:
-                os._exit(self.machine.exit_code)
+                os._exit(self.decisions.exit_code)
             case Action.EXIT_HUNG if client is not None:
                 error = client.error or Interrupted("this worker was ended by SIGTERM while it was disconnected")
                 with contextlib.suppress(OSError):

@@ -29,7 +29,7 @@ from paceline.exchange.client.interrupts import Interrupts, runs_script
 from paceline.exchange.client.reconnection import Reconnector
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange, JoinResult
-from paceline.protocol.lifecycle.machine import Role
+from paceline.protocol.lifecycle.state_machine import Role
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.runtime.cluster import launcher_environment

@@ -24,7 +24,7 @@ from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, r
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.machine import Event
+from paceline.protocol.lifecycle.state_machine import Event
 from paceline.split_worker.machines.links import POLL_S, MachineLinks
 from paceline.split_worker.machines.speed import measure_flops
 from paceline.split_worker.ranks.lifetime import GroupLifetime
