@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from paceline.protocol.completion import mirrors
 from paceline.protocol.lifecycle import state_machine, supervision
 from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 
@@ -80,7 +81,9 @@ def page(table: Callable[[Sequence[str], Iterable[Sequence[object]]], str]) -> I
     yield (
         f"After Ctrl-C, launched workers are killed once all have been idle for {supervision.IDLE_S:g} s. After "
         "SIGTERM in a run without checkpoints, the scripts have `stop_s` seconds to end. A joined worker that has left "
-        f"its run after SIGTERM exits within {state_machine.UNWIND_S:g} s, even if its script hangs."
+        f"its run after SIGTERM exits within {state_machine.UNWIND_S:g} s, even if its script hangs. With `machines`, "
+        "the wait for the server's copy of the checkpoint ends once no part of it (256 KiB) has arrived for `stop_s`, "
+        f"and at least {mirrors.STALLED_S:g} s. The exit code is still 75, and a resume needs the machines' disks."
     )
     yield "## Other processes"
     yield (

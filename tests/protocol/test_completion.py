@@ -1,18 +1,24 @@
 """A checkpoint after which processes exit counts as saved only once their machines and mirrors are done with it."""
 
+import zlib
+
+import msgspec
 import pytest
 
+from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.protocol import messages as m
 from paceline.protocol.actions import (
     CompleteCheckpoint,
     DiscardCheckpoint,
     EndRun,
+    LogEvent,
     OfferCheckpoint,
     RequestStage,
     SetAsideCheckpoint,
 )
 from paceline.protocol.completion import events
 from paceline.protocol.completion.mirrors import IDLE_REPLY_S, STALLED_S
+from paceline.runtime.server.stage_copies import StageCopies
 from tests.protocol.test_checkpoint_timing import Served
 from tests.protocol.test_several_optimizers import sent
 
@@ -81,6 +87,45 @@ def test_the_final_checkpoint_overtakes_a_copy_and_waits_for_a_mirror(mirror):
     assert not endings(out)
     last = {"copies": events.MirrorAsked(5, 1), "cannot read": events.MirrorAsked(5), "leaves": events.MirrorLeft(5)}
     assert endings(run.event(last[mirror]) if mirror in last else run.tick(1)) == ["Suspended"]
+
+
+def notices(out):
+    return [each.fields["text"] for each in out if isinstance(each, LogEvent) and each.kind == "notice"]
+
+
+@pytest.mark.parametrize("alone", [False, True])
+def test_sigterm_waits_for_a_slow_copy_and_leaves_a_stalled_one_pending(alone):
+    run = Pooled()
+    limit_s = run.state.checkpoints.stop_s
+    run.tick(10 * limit_s)
+    out = run.write(m.Suspend(alone))
+    for _ in range(100):
+        out += run.tick(limit_s - 1) + run.event(events.StageAdvanced())
+    out += run.event(events.MirrorAsked(5), limit_s - 1)
+    assert not sent(out, m.Abort) + notices(out)
+    out = run.tick(1)
+    assert {abort.error for abort in sent(out, m.Abort)} == {"Suspended"}
+    out += run.event(events.MachinesDismissed(has_finished=False)) + run.tick(limit_s)
+    [line] = notices(out)
+    assert "checkpoint 0, whose copy from machine 1 has stalled for 60 s" in line
+    assert not any(isinstance(each, DiscardCheckpoint | SetAsideCheckpoint) for each in out)
+
+
+def test_a_copy_that_has_arrived_does_not_stall_while_it_is_completed():
+    run = Pooled()
+    run.write(m.Suspend())
+    assert not endings(run.event(events.StageReceived(0, 1)) + run.tick(1000))
+
+
+def test_each_stored_part_of_a_stage_file_counts_as_progress(tmp_path):
+    heard, data = [], b"0123456789"
+    owner = FolderOwner(tmp_path, 1, lambda call: call())
+    copies = StageCopies(owner, None, heard.append, lambda _: None)
+    for start in 0, 5:
+        write = m.WriteFile(f"cuts/0/{STAGE.file}", start, len(data), zlib.crc32(data))
+        copies.receive(1, msgspec.msgpack.encode((write, data[start : start + 5])), lambda _: None)
+    owner.close(60)
+    assert heard == [events.StageAdvanced(), events.StageReceived(0, 1)]
 
 
 def test_a_waiting_mirror_hears_from_the_server():

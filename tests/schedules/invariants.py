@@ -126,7 +126,8 @@ class Invariants:
 
     def _check_suspended(self) -> None:
         final = self.folder.newest
-        assert final.number in self.folder.committed, "the final checkpoint is still on the machines' disks"
+        is_stalled = "stall an upload" in self.world.struck
+        assert final.number in self.folder.committed or is_stalled, "the final checkpoint is still pending"
         discarded = len(self.world.launcher.primary.updates) - final.versions[0]
         assert discarded <= self.job.workers, f"training went on during the final checkpoint: {discarded} updates"
         assert f"at update {final.versions[0]}," in self.world.launcher.primary.error.what, "it names another update"

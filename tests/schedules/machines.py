@@ -65,6 +65,8 @@ class Machines(JoinedWorker):
     """Uploads the stage files that server 0 asks for, and deletes those that it no longer needs."""
 
     role = Role.LEADING_MACHINE
+    stalled_rank = -1
+    """The machine whose uploads hang, while its link stays alive."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -80,7 +82,7 @@ class Machines(JoinedWorker):
                 disk = self.world.disks[rank]
                 for old in [each for each in disk if each not in keep and each < max(keep, default=0)]:
                     del disk[old]
-                if 0 <= number != self._requested.get(rank):
+                if 0 <= number != self._requested.get(rank) and rank != self.stalled_rank:
                     self._upload(rank, number)
                 self._requested[rank] = number
             case _:

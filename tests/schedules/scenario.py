@@ -93,6 +93,7 @@ def _draw_faults(rng: random.Random, settings: dict[str, Any], is_served: bool) 
     if is_served:
         own_loss = "lose a machine's disk" if "machines" in settings else "drop a link"
         kinds += [*JOINED_SIGNALS * 2, own_loss, own_loss, "stall a mirror"]
+        kinds += ["stall an upload"] * 3 if "machines" in settings else []
     faults = [Fault("sigterm")] if rng.random() < 0.25 else []
     likely = "resume" if faults else "update"
     for _ in range(rng.randint(1, 5)):

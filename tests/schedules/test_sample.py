@@ -101,3 +101,13 @@ def test_machines_resume_from_the_last_whole_copy_after_losing_a_disk():
     world = world_of(0, scenario).play()
     assert world.codes == [0]
     assert world.seen.keys() >= {"set aside", "resume"}
+
+
+@pytest.mark.parametrize(("signal", "codes"), [("sigterm", [75, 0]), ("sigterm to a joined worker", [0])])
+def test_machines_resume_from_their_disks_after_an_upload_has_stalled(signal, codes):
+    faults = Fault("stall an upload"), Fault(signal, "fault")
+    settings = {"workers": 1, "machines": 2, "save_every": 1000}
+    world = world_of(0, Scenario(settings, faults, is_served=True, has_mirror=True, examples=200)).play()
+    assert world.codes == codes
+    assert world.seen.keys() >= {"notice", "resume"}
+    assert "set aside" not in world.seen

@@ -141,6 +141,7 @@ class World:
             "return early": (workers, lambda each: setattr(each, "raises", SystemExit())),
             "refuse checkpoints": (workers, lambda each: setattr(each, "can_capture", False)),
             "stall a mirror": (self.mirrors, lambda each: each.freeze(2 * LIMIT_S)),
+            "stall an upload": (joined if is_pooled else [], self._stall_upload),
         }
 
     def _terminate_all(self, launcher: Launcher) -> None:
@@ -152,6 +153,9 @@ class World:
     def _lose_disk(self, machines: Machines) -> None:
         self.rng.choice(self.disks).clear()
         machines.exit(KILLED)
+
+    def _stall_upload(self, machines: Machines) -> None:
+        machines.stalled_rank = self.rng.randrange(len(self.disks))
 
     def _fill_disk(self, seconds: float) -> None:
         self.folder.is_full = True

@@ -32,6 +32,11 @@ class ManifestWritten:
 
 
 @dataclass(frozen=True, slots=True)
+class StageAdvanced:
+    """A further part of a stage file is in the run folder."""
+
+
+@dataclass(frozen=True, slots=True)
 class StageReceived:
     """The file that `RequestStage` asked for is in the run folder, or cannot be copied."""
 
@@ -93,6 +98,6 @@ class MirrorLeft:
 
 
 CheckpointEvent = (
-    FolderOpened | ManifestWritten | StageReceived | CheckpointCompleted | MachinesFormed | DisksLost
+    FolderOpened | ManifestWritten | StageAdvanced | StageReceived | CheckpointCompleted | MachinesFormed | DisksLost
     | MachinesDismissed | MirrorAsked | MirrorRead | MirrorLeft
 )  # fmt: skip

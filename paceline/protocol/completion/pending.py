@@ -37,6 +37,8 @@ class PendingCheckpoints:
         self._copying: int | None = None
         self._began_s, self._next_s = 0.0, -math.inf
         self._requested: dict[int, m.CopyStage] = {}
+        self._urgent: int | None = None
+        self._advanced_s = 0.0
 
     def __contains__(self, number: int) -> bool:
         return number in self._missing
@@ -48,8 +50,13 @@ class PendingCheckpoints:
     def add(self, number: int, missing: Stages) -> None:
         self._missing[number] = dict(missing)
 
-    def on_received(self, number: int, rank: int) -> None:
+    def on_advanced(self, now_s: float) -> None:
+        """Record progress of any upload, since the urgent one may be queued behind it."""
+        self._advanced_s = now_s
+
+    def on_received(self, number: int, rank: int, now_s: float) -> None:
         del self._missing[number][rank]
+        self.on_advanced(now_s)
 
     def on_complete(self, number: int, now_s: float) -> None:
         """Record a complete checkpoint. Its commit has pruned the earlier pending ones."""
@@ -74,6 +81,13 @@ class PendingCheckpoints:
         target = urgent if urgent is not None else max(self._missing, default=None) if is_free else self._copying
         if self.machines and target != self._copying:
             self._copying, self._began_s = target, now_s
+        if urgent != self._urgent:
+            self._urgent, self._advanced_s = urgent, now_s
+
+    def stalled(self, number: int, limit_s: float, now_s: float) -> list[int]:
+        """List the machines that owe files of an urgent checkpoint, if nothing has arrived for `limit_s`."""
+        is_stalled = self.machines and number == self._urgent and now_s - self._advanced_s >= limit_s
+        return sorted(self._missing.get(number, ())) if is_stalled else []
 
     def unused(self, kept: int) -> list[int]:
         """List the checkpoints that are not being copied or completed, apart from the `kept` newest of all."""

@@ -2,18 +2,22 @@
 
 That is normally as soon as its manifest is written, even if it is only pending. If processes will exit after it, the
 machines must first send their stage files, and the mirrors, which run inside workers, must receive the whole.
+Neither is awaited once it has stopped making progress.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from paceline.protocol.actions import Action, DiscardCheckpoint, SetAsideCheckpoint
+from paceline.protocol.actions import Action, DiscardCheckpoint, SetAsideCheckpoint, notice
 from paceline.protocol.completion import events
-from paceline.protocol.completion.mirrors import Mirrors
+from paceline.protocol.completion.mirrors import STALLED_S, Mirrors
 from paceline.protocol.completion.pending import KEPT_PENDING, PendingCheckpoints
 from paceline.protocol.coordinator.checkpoints import CheckpointTracker
 from paceline.protocol.coordinator.preemption import Preemption
+
+STALLED = "the run stops waiting for checkpoint {number}, whose copy from {machines} has stalled for {limit_s:g} s"
+STALLED_FIX = "; to resume from it, join again from the same folders"
 
 
 class Completion:
@@ -39,8 +43,10 @@ class Completion:
                     pending.add(number, missing)
             case events.ManifestWritten():
                 self._on_written(event, now_s)
+            case events.StageAdvanced():
+                pending.on_advanced(now_s)
             case events.StageReceived(number, rank, "") if pending.lacks(number, rank):
-                pending.on_received(number, rank)
+                pending.on_received(number, rank, now_s)
             case events.StageReceived(number, rank, problem) if pending.lacks(number, rank):
                 out = self._on_copy_failed(number, problem, now_s)
             case events.CheckpointCompleted(number, ""):
@@ -67,7 +73,11 @@ class Completion:
     def advance(self, now_s: float) -> list[Action]:
         """Do what the last event, or the passing of time, has made possible."""
         pending, reports = self.pending, list[Action]()
-        while (oldest := min(self._unreported, default=None)) is not None and not self._is_held(oldest, now_s):
+        while (oldest := min(self._unreported, default=None)) is not None:
+            if self._is_held(oldest, now_s):
+                if not (warning := self._stall_warning(oldest, now_s)):
+                    break
+                reports.append(notice(warning))
             self._tracker.now_s = now_s  # The commit's time is part of its cost.
             reports += self._report(oldest, self._unreported.pop(oldest))
         urgent = oldest if oldest is not None and oldest in pending else None
@@ -78,11 +88,21 @@ class Completion:
 
     def _is_held(self, number: int, now_s: float) -> bool:
         """Return whether a checkpoint has yet to travel before it counts as saved."""
-        is_exit = number == self._tracker.last or self._preemption.awaits(number)
         is_mirrors_last = bool(self._mirrors) and self._preemption.is_requested(number)
-        if self._unreported[number] or not (is_exit or is_mirrors_last):
+        if self._unreported[number] or not (self._is_exit(number) or is_mirrors_last):
             return False
         return number in self.pending or self._mirrors.lack(number, now_s)
+
+    def _is_exit(self, number: int) -> bool:
+        return number == self._tracker.last or self._preemption.awaits(number)
+
+    def _stall_warning(self, number: int, now_s: float) -> str:
+        """Return why a held checkpoint counts as saved while it is still pending, or "" if its copy may yet finish."""
+        limit_s = max(STALLED_S, self._tracker.stop_s)
+        if not (ranks := self.pending.stalled(number, limit_s, now_s)):
+            return ""
+        machines = " and ".join(f"machine {rank}" for rank in ranks)
+        return STALLED.format(number=number, machines=machines, limit_s=limit_s) + STALLED_FIX * self._is_exit(number)
 
     def _useless(self) -> list[int]:
         """List the pending checkpoints to delete. Until machines have joined, any may be the only one they hold."""

@@ -75,5 +75,7 @@ class StageCopies:
             answer(msgspec.msgpack.encode(written))
             if written.problem or written.size == write.size:
                 self._report(events.StageReceived(number, rank, written.problem))
+            else:
+                self._report(events.StageAdvanced())
 
         self._owner.receive((rank, 0), write, data, on_written)
