@@ -114,6 +114,9 @@ def test_sigterm_on_one_machine_saves_and_the_other_waits_for_a_replacement(tmp_
         new = pool.join("new")
         assert_weights(pool.serving.wait().weights(), uninterrupted)
         assert [near.wait(60), new.wait(60)] == [0, 0]
+        assert "machine 1 left after SIGTERM" in pool.output("far")
+        assert "machine 1 has left after SIGTERM" in pool.output("near")
+        assert any("machine 1 left after SIGTERM" in mark.text for mark in Monitor(pool.folder).complete().timeline)
 
 
 def test_a_suspended_run_exports_and_resumes_under_any_split(tmp_path):
@@ -163,6 +166,7 @@ def test_ctrl_c_on_any_machine_saves_the_weights_of_a_whole_step(tmp_path):
         with contextlib.suppress(Interrupted):
             pool.serving.wait()
     run = paceline.Run(pool.folder)
+    assert any("Ctrl-C on machine 1 has ended" in mark.text for mark in Monitor(pool.folder).complete().timeline)
     assert 2 <= run.metrics["updates"] < script.STEPS
     assert_weights(run.weights(), script.train(steps=run.metrics["updates"]).state_dict(), 1e-10)
 

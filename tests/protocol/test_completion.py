@@ -144,6 +144,14 @@ def test_a_second_sigterm_during_a_copy_still_releases_the_worker():
     assert [abort.error for abort in sent(out, m.Abort)] == ["Suspended"]
 
 
+@pytest.mark.parametrize(("machine", "name"), [(-1, "worker 0"), (0, "machine 0"), (1, "machine 1")])
+def test_the_farewell_names_the_machine_that_got_sigterm(machine, name):
+    run = Pooled()
+    run.write(m.Suspend(alone=True, machine=machine))
+    [abort] = sent(run.copy(0), m.Abort)
+    assert abort.what.startswith(f"{name} left after SIGTERM")
+
+
 def test_a_failed_copy_is_discarded_and_a_final_one_is_taken_again():
     run = Pooled()
     run.write(m.RequestCheckpoint())

@@ -185,7 +185,7 @@ class Client(ServerLinks):
         if self.is_connected:
             self.send(m.Suspend())
 
-    def request_checkpoint(self, done: Callable[[], object]) -> None:
+    def request_checkpoint(self, done: Callable[[], object], machine: int = -1) -> None:
         """Ask the coordinator for a checkpoint. Call `done` when it has answered, or when the link is replaced."""
 
         def on_done(_: int, message: m.CheckpointDone, __: memoryview) -> None:
@@ -197,7 +197,7 @@ class Client(ServerLinks):
             done()
             return
         self.call(self.route, m.CheckpointDone, on_done, done)
-        self.send(m.RequestCheckpoint())
+        self.send(m.RequestCheckpoint(machine))
 
     def refuse_checkpoints(self, reason: str) -> None:
         """Turn the run's automatic checkpoints off. A server that exits is then gone for good."""

@@ -136,10 +136,13 @@ class Coordinator:
                         out += self.preemption.release_workers(message.cut, message.problem)
                     return out
                 case m.Suspend(alone=True) if role == "worker":
+                    run.sigterm_on[index] = run.name_machine(index, message.machine)
                     return self.preemption.suspend_worker(index, incarnation)
                 case m.Suspend():
                     return self.preemption.suspend_run()
                 case m.RequestCheckpoint():
+                    if role == "worker":
+                        run.ctrl_c_on[index] = run.name_machine(index, message.machine)
                     return self.preemption.request(member)
                 case m.CannotCheckpoint(reason):
                     return self.preemption.refuse(reason)

@@ -17,7 +17,7 @@ from paceline.protocol.membership.leases import Member
 LARGE_UPLOAD_BYTES = 256_000
 
 ENDED_EARLY = (
-    "Ctrl-C on a joined machine has ended the run early, so the saved model is partly trained. If the run has a "
+    "Ctrl-C on {machine} has ended the run early, so the saved model is partly trained. If the run has a "
     "checkpoint, continue it with --resume"
 )
 NEVER_PREPARED = (
@@ -55,7 +55,8 @@ class Departures:
                 run.standby.add(rank)
                 # The first worker may have changed buffers after its last step, as when it alone calibrates.
                 nearest = min(run.standby - run.remote or run.standby)
-                out = [notice(ENDED_EARLY)] if early and not (run.interrupted or self._has_any_finished) else []
+                warning = ENDED_EARLY.format(machine=run.ctrl_c_on.get(rank) or "a joined machine")
+                out = [notice(warning)] if early and not (run.interrupted or self._has_any_finished) else []
                 return out + run.retire(rank, "finished") + self.shutdown.start_save(backend.choose_saver(nearest))
             is_backup = not is_optional and (run.interrupted or run.on_loss != "stop")
             if must_stay or (not run.standby and (is_backup or self._spares_upload(rank))):

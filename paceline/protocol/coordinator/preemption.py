@@ -49,7 +49,7 @@ class Preemption:
         if run.phase == "saving" or checkpoints.last is not None:
             return []  # It leaves when the run ends.
         if run.training is None or rank not in run.training.updates.workers or checkpoints.is_refused:
-            return [SendTo(("worker", rank), m.Abort("Interrupted", f"worker {rank} was ended by SIGTERM", ""))]
+            return [SendTo(("worker", rank), m.Abort("Interrupted", f"{self._name(rank)} was ended by SIGTERM", ""))]
         self._leaving[rank, incarnation] = checkpoints.number
         return self._make_due()
 
@@ -110,6 +110,9 @@ class Preemption:
             return self._end_hung(problem)
         return self._release(checkpoints.number, f"no checkpoint was saved, because {problem}", "Interrupted")
 
+    def _name(self, rank: int) -> str:
+        return self.run.sigterm_on.get(rank) or f"worker {rank}"
+
     def _is_training(self) -> bool:
         run = self.run
         return run.phase == "running" and run.training is not None and bool(run.training.updates.workers)
@@ -131,8 +134,9 @@ class Preemption:
             member = run.training.updates.workers.get(rank) if run.training is not None else None
             if member is not None and member.incarnation == incarnation:
                 run.reconnect_s[rank] = 0.0  # Its replica will not come back.
-                what = f"worker {rank} left after SIGTERM or SIGHUP, and {outcome}"
-                out.append(SendTo(("worker", rank), m.Abort(error, what, "start the worker again to rejoin")))
+                what = f"{self._name(rank)} left after SIGTERM or SIGHUP, and {outcome}"
+                fix = f"start {'that machine' if run.sigterm_on.get(rank) else 'the worker'} again to rejoin"
+                out.append(SendTo(("worker", rank), m.Abort(error, what, fix)))
         return out
 
     def _end_with_weights(self) -> list[Action]:

@@ -68,6 +68,8 @@ class RunState:
     empty_since_s: float | None = None  # when the last training worker failed
     named_loading: set[int] = field(default_factory=set)  # workers whose slow start the user has been told of
     interrupted: bool = False
+    sigterm_on: dict[int, str] = field(default_factory=dict)  # by worker, the name of its machine that got the signal
+    ctrl_c_on: dict[int, str] = field(default_factory=dict)
     has_lost_rank_zero: bool = False  # whether it left during training, and no replacement has finished
     failure: m.Failed | None = None  # a script's error, held back while its worker saves the weights
 
@@ -168,6 +170,12 @@ class RunState:
             return []
         return self.missing.review(self.training, self.on_loss == "restart" and not self.interrupted)
 
+    def name_machine(self, rank: int, machine: int) -> str:
+        """Return what the user calls a machine of worker `rank`, or "" for machine -1."""
+        if machine < 0:
+            return ""
+        return f"machine {machine}" + (f" of worker {rank}" if rank or self.workers > 1 else "")
+
     def retire(self, rank: int, reason: str) -> list[Action]:
         """Take a worker out of training, but keep it connected."""
         if rank == 0 and rank in self.registered and reason == "finished":
@@ -183,6 +191,8 @@ class RunState:
         """Take a worker out of the run entirely."""
         leases.step(self.membership, leases.Depart(("worker", rank), incarnation, reason))
         self.standby.discard(rank)
+        self.sigterm_on.pop(rank, None)
+        self.ctrl_c_on.pop(rank, None)
         is_unfinished = self.phase != "saving" and (rank in self.expected or rank in self.registered)
         if is_unfinished and reason not in ("finished", UNPREPARED):
             self.missing.reasons[rank] = reason

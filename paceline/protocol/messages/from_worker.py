@@ -206,6 +206,9 @@ class CannotCheckpoint(Message, frozen=True, tag="CannotCut"):
 class RequestCheckpoint(Message, frozen=True, tag="CutNow"):
     """Take a checkpoint now, because the user has pressed Ctrl-C. The reply is `CheckpointDone`."""
 
+    machine: int = -1
+    """Which of the worker's machines got the signal, if it has several."""
+
 
 class Halted(Message, frozen=True, tag="Halted"):
     """The reply to `Halt`: the worker has reported all its steps and has stopped writing to the shared model."""
@@ -222,6 +225,8 @@ class Suspend(Message, frozen=True, tag="Suspend"):
     """The run is being preempted: write a checkpoint and exit. With `alone`, only the sender exits."""
 
     alone: bool = False
+    machine: int = -1
+    """Which of the worker's machines got the signal, if it has several."""
 
 
 class Finished(Message, frozen=True, tag="Finished"):

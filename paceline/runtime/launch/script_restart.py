@@ -20,6 +20,7 @@ from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, Suspe
 from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.state_machine import Event
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import detach, joined_ranks
 from paceline.runtime.launch.follower_processes import FollowerProcesses, follow_parent, runs_from_file
@@ -118,7 +119,7 @@ class RestartableJoin:
     def _restart_reason(self, error: BaseException | None) -> RestartRequired | None:
         lifecycle = self.joined.lifecycle
         if lifecycle is not None and lifecycle.decisions.rejoins and isinstance(error, Suspended | Interrupted):
-            error = RestartRequired("another machine has left after SIGTERM")
+            error = RestartRequired(f"machine {lifecycle.signalled_machine(Event.PEER_SIGTERM)} has left after SIGTERM")
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
             return None
         if isinstance(error, RankTaken) and self._has_fixed_rank:

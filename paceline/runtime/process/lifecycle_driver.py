@@ -96,6 +96,12 @@ class LifecycleDriver:
         self._start()
         self._events.put(event)
 
+    def signalled_machine(self, event: Event) -> int:
+        """Return the machine that has passed on `event`, or else this one. Return -1 in a worker without machines."""
+        if self._group is None or (roster := self._group.links.roster) is None:
+            return -1
+        return self._group.signalled.get(event, roster.rank)
+
     def close(self) -> None:
         """Restore the earlier handlers, and end the thread."""
         self._handlers.close()
@@ -188,7 +194,8 @@ class LifecycleDriver:
         match action:
             case Action.REQUEST_CHECKPOINT if client is not None:
                 logger.info(SAVING)
-                client.request_checkpoint(functools.partial(self.post, Event.CHECKPOINT_DONE))
+                done = functools.partial(self.post, Event.CHECKPOINT_DONE)
+                client.request_checkpoint(done, self.signalled_machine(Event.PEER_CTRL_C))
             case Action.INTERRUPT_SCRIPT:
                 self._interrupts.receive()
             case Action.END_AT_ONCE:
@@ -201,7 +208,7 @@ class LifecycleDriver:
             case Action.ASK_TO_LEAVE if client is not None:
                 if client.reconnector is not None:  # The link may have dropped unnoticed.
                     client.reconnector.error = left_offline("this worker", is_sigterm=True)
-                client.send(m.Suspend(alone=True))
+                client.send(m.Suspend(alone=True, machine=self.signalled_machine(Event.PEER_SIGTERM)))
             case Action.PASS_ON_SIGTERM:
                 self.pass_on_sigterm()
             case Action.PASS_ON_CTRL_C if group is not None:

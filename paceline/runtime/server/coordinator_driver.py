@@ -130,6 +130,11 @@ class CoordinatorDriver:
         return self._coordinator.run.phase == "ended"
 
     @property
+    def preempted_machine(self) -> str:
+        """The name of the machine whose SIGTERM makes the run's only worker leave. It is empty if there is none."""
+        return next(iter(self._coordinator.run.sigterm_on.values()), "")
+
+    @property
     def joined_ranks(self) -> list[int]:
         """The workers that no launcher of this run has started, from their `prepare()` until their end or the run's."""
         run = self._coordinator.run

@@ -147,7 +147,9 @@ class MachineHub:
         """Start again if the run's only worker has left early, because no other process has its weights."""
         leaders = [each for each in self._machines.values() if each.tunnel is not None]
         if leaders and self._farewell is None:
-            self._dissolve(leaders[0].group, "the worker has left")
+            machine = self._coordinator.preempted_machine
+            why = f"{machine} left after SIGTERM or SIGHUP" if machine else "the worker has left"
+            self._dissolve(leaders[0].group, why)
 
     def stop(self, error: PacelineError | None) -> None:
         """Tell all machines that the run has ended."""

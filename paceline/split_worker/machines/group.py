@@ -57,6 +57,7 @@ class MachineGroup(GroupLifetime):
     Attributes:
         on_files: Receives server 0's messages about checkpoint files, in the links' thread.
         on_peer_signal: Receives another machine's Ctrl-C or SIGTERM, in the links' thread.
+        signalled: The first machine that has passed on each of those signals.
         idling: Is entered while the run trains without this machine.
         idle_exit_code: Setting it ends the process of an idle machine.
         has_finished: Whether server 0 has reported that the run has ended without an error.
@@ -81,6 +82,7 @@ class MachineGroup(GroupLifetime):
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
         self.on_peer_signal: Callable[[Event], object] = lambda _: None
+        self.signalled: dict[Event, int] = {}
         self.idling: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.idle_exit_code: int | None = None
         self.has_finished = False
@@ -232,9 +234,11 @@ class MachineGroup(GroupLifetime):
             failed = msgspec.msgpack.decode(payload, type=m.Failed)
             self._fail(failed.error, failed.what, failed.fix)
         elif topic == PREEMPTED:
+            self.signalled.setdefault(Event.PEER_SIGTERM, peer)
             self.on_peer_signal(Event.PEER_SIGTERM)
         elif topic == INTERRUPTED:
             if self.failure.error is None:  # Otherwise the signal could cut short the writing of the weights.
+                self.signalled.setdefault(Event.PEER_CTRL_C, peer)
                 self.on_peer_signal(Event.PEER_CTRL_C)
         elif topic == LEAVING:
             self._left.add(peer)
