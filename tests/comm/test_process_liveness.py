@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+import types
 from collections.abc import Iterator
 
 import msgspec
@@ -16,6 +17,7 @@ import pytest
 
 from paceline.comm import transport
 from paceline.comm.transport import process_liveness
+from tests.support.models import wait_for
 
 pytestmark = pytest.mark.skipif(not process_liveness.host(), reason="this system does not say what its processes do")
 
@@ -72,6 +74,42 @@ def test_a_process_of_another_host_or_none_is_not_seen() -> None:
         transport.LivenessProbe(os.getpid(), ""),
     ):
         assert nobody.seen_s(3.0) == 3.0
+
+
+@pytest.mark.parametrize(
+    ("states", "main_share", "process_share", "works"),
+    [
+        pytest.param("SSRSS", 0.002, 0.02, False, id="timers on a busy host"),
+        pytest.param("S", 0.03, 0.03, True, id="an upload"),
+        pytest.param("S", 0.0, 0.1, True, id="another thread computes"),
+        pytest.param("R", 0.005, 0.005, True, id="it hardly gets a core"),
+        pytest.param("D", 0.0, 0.0, True, id="a slow disk"),
+        pytest.param("T", 0.0, 0.0, False, id="suspended"),
+    ],
+)
+def test_heartbeats_are_no_work(monkeypatch, states, main_share, process_share, works) -> None:
+    tick = 0
+
+    def stat(path):
+        spent = int(tick / 10 * (main_share if "task" in path else process_share) * process_liveness.TICKS_PER_S)
+        return [states[tick % len(states)], *["0"] * 10, str(spent), "0"]
+
+    monkeypatch.setattr(process_liveness, "_stat", stat)
+    monkeypatch.setattr(process_liveness, "time", types.SimpleNamespace(monotonic=lambda: tick / 10))
+    probe = transport.WorkProbe(1)
+    while (tick := tick + 1) < 200:
+        worked_s = probe.worked_s()
+    assert worked_s >= 17.0 if works else worked_s == 0.0
+
+
+def test_the_work_of_a_real_process_is_seen(process: subprocess.Popen[bytes], monkeypatch) -> None:
+    monkeypatch.setattr(process_liveness, "WORK_WINDOW_S", 0.0)
+    tell(process, b"off\n")
+    probe = transport.WorkProbe(process.pid)
+    wait_for(lambda: probe.worked_s() == probe.worked_s())
+    asleep_s = probe.worked_s()
+    tell(process, b"on\n")
+    assert probe.worked_s() > asleep_s
 
 
 class Note(msgspec.Struct, tag=True):

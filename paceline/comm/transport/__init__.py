@@ -10,7 +10,7 @@ from paceline.comm.transport.event_loop import EventLoop
 from paceline.comm.transport.frames import FrameReader, encode_head
 from paceline.comm.transport.interfaces import own_address
 from paceline.comm.transport.link import Link
-from paceline.comm.transport.process_liveness import LivenessProbe, host, is_foreign_loopback
+from paceline.comm.transport.process_liveness import LivenessProbe, WorkProbe, host, is_foreign_loopback
 from paceline.comm.transport.request import ask, await_reply, send_request
 from paceline.comm.transport.shared_memory import Segment, aligned_offsets
 from paceline.comm.transport.tls import Identity, identity_of, listener
@@ -24,6 +24,7 @@ __all__ = [
     "Link",
     "LivenessProbe",
     "Segment",
+    "WorkProbe",
     "aligned_offsets",
     "as_reached",
     "ask",

@@ -1,5 +1,7 @@
-"""Check through /proc whether a local process is alive. A busy process can miss heartbeats, because a library that
-parses or sorts much data may hold the GIL."""
+"""Check through /proc whether a local process is alive, and whether it works.
+
+A busy process can miss heartbeats, because a library that parses or sorts much data may hold the GIL.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +19,10 @@ ACTIVE_STATES = "RDt"
 
 MIN_CPU_SHARE = 0.2
 """A process that uses less of a core than this is only polling."""
+
+WORK_WINDOW_S = 2.0
+MAIN_THREAD_SHARE, PROCESS_SHARE = 0.01, 0.05
+"""Heartbeats and timers use less of a core than this, and an upload in the main thread uses more."""
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
@@ -70,7 +76,7 @@ class LivenessProbe:
     def _sample(self) -> tuple[str, str, float]:
         """Return the process's state, start time and CPU time."""
         fields = _stat(self._path)
-        return (fields[0], fields[19], (int(fields[11]) + int(fields[12])) / TICKS_PER_S) if fields else ("", "", 0.0)
+        return (fields[0], fields[19], _cpu_s(fields)) if fields else ("", "", 0.0)
 
     def _has_busy_thread(self) -> bool:
         try:
@@ -78,6 +84,35 @@ class LivenessProbe:
         except OSError:
             return False
         return any((_stat(f"{self._path}/task/{thread}") or " ")[0] in ACTIVE_STATES for thread in threads)
+
+
+class WorkProbe:
+    """Watches whether the local process `pid` does more than stay alive. Call `worked_s` several times a second.
+
+    It judges whole windows of time, because on a busy host one look often finds a heartbeat waiting for a core.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._paths = f"/proc/{pid}/task/{pid}", f"/proc/{pid}"
+        self._worked_s = self._began_s = time.monotonic()
+        self._spent_s = [_cpu_s(_stat(path)) for path in self._paths]
+        self._has_slept = False
+
+    def worked_s(self) -> float:
+        """Return the `time.monotonic` of the last window in which it used the CPU, or its main thread never slept."""
+        main, now_s = _stat(self._paths[0]), time.monotonic()
+        self._has_slept |= not main or main[0] not in ACTIVE_STATES
+        if (window_s := now_s - self._began_s) >= WORK_WINDOW_S:
+            spent_s = [_cpu_s(main), _cpu_s(_stat(self._paths[1]))]
+            of_main, of_all = ((now - before) / window_s for now, before in zip(spent_s, self._spent_s, strict=True))
+            if of_main > MAIN_THREAD_SHARE or of_all > PROCESS_SHARE or not self._has_slept:
+                self._worked_s = now_s
+            self._began_s, self._spent_s, self._has_slept = now_s, spent_s, False
+        return self._worked_s
+
+
+def _cpu_s(fields: list[str]) -> float:
+    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S if fields else 0.0
 
 
 def _stat(path: str) -> list[str]:

@@ -50,7 +50,7 @@ class Children:
         self._supervision, self._progress, self._log = supervision, progress, log
         self._fork_servers: dict[str, list[ForkServer]] = {"worker": [], "server": []}
         """Each role's fork servers, best first."""
-        self._probes: dict[Process, transport.LivenessProbe] = {}
+        self._probes: dict[Process, transport.WorkProbe] = {}
 
     def wait_for_fork_servers(self, meanwhile: Callable[[], None]) -> None:
         """Workers prefer a fork server that has imported the script's libraries. `meanwhile` may raise."""
@@ -119,8 +119,8 @@ class Children:
         if self._supervision.lifecycle.state != "stopping":
             return -math.inf
         for process in set(self._leaders(self._supervision.workers)) - self._probes.keys():
-            self._probes[process] = transport.LivenessProbe(process.child.pid, transport.host())
-        return max((probe.seen_s(-math.inf) for probe in self._probes.values()), default=-math.inf)
+            self._probes[process] = transport.WorkProbe(process.child.pid)
+        return max((probe.worked_s() for probe in self._probes.values()), default=-math.inf)
 
     def _spawn(
         self, role: Any, index: int, incarnation: int, checkpoint: str = "", listener: socket.socket | None = None
