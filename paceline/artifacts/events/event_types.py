@@ -281,7 +281,7 @@ class Code(_Tagged):
 
 
 class MachineTraffic(_Tagged):
-    """The bytes that all `machines` have sent to each other since server 0 started."""
+    """The bytes that all `machines` have sent to each other. A resume continues from its checkpoint's count."""
 
     nbytes: int = 0
 

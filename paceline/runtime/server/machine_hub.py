@@ -61,7 +61,10 @@ class Machine(PoolMember):
 
 
 class MachineHub:
-    """Runs on the server's event loop. `accept` treats a socket as a worker's new connection."""
+    """Runs on the server's event loop. `accept` treats a socket as a worker's new connection.
+
+    `traffic_bytes` is what the machines had sent to each other at the checkpoint that the run resumes.
+    """
 
     def __init__(
         self,
@@ -72,6 +75,7 @@ class MachineHub:
         copies: StageCopies,
         accept: Callable[[socket.socket], object],
         notices: RelayNotices,
+        traffic_bytes: int,
     ) -> None:
         self._job, self._loop, self._log, self._accept = job, loop, log, accept
         self._coordinator, self._copies, self._notices = coordinator, copies, notices
@@ -80,7 +84,7 @@ class MachineHub:
             job.machines, job.max_workers, job.reconnect_s, transport.host(), survives_loss, job.when.kind == "bsp"
         )
         self._machines = self._pool.members
-        self._traffic_bytes = 0
+        self._traffic_bytes = traffic_bytes
         self._by_link: dict[Link, Machine] = {}
         self._farewell: m.Message | None = None
         """The answer to every machine once the run has ended."""
