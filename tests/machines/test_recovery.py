@@ -171,6 +171,27 @@ def test_ctrl_c_on_any_machine_saves_the_weights_of_a_whole_step(tmp_path):
     assert_weights(run.weights(), script.train(steps=run.metrics["updates"]).state_dict(), 1e-10)
 
 
+def test_a_checkpoint_of_ctrl_c_resumes_before_it_has_reached_the_server(tmp_path, uninterrupted):
+    with Pool(tmp_path, holds=[2]) as pool:
+        pool.serve(RANDOM, save_every=100)
+        machines = [pool.join(disk) for disk in "ab"]
+        pool.wait_at(2)
+        for path in "slow", f"a/{script.NO_UPLOADS}", f"b/{script.NO_UPLOADS}":
+            (tmp_path / path).touch()
+        pool.serving._launcher.events.put(Event.CTRL_C)
+        pool.release(2)
+        with pytest.raises(KeyboardInterrupt):
+            pool.serving.wait()
+        assert [process.wait(60) for process in machines] == [0, 0]
+        assert pool.saved_steps(is_complete=True) == 0 < pool.saved_steps(is_complete=False) < script.STEPS
+    (tmp_path / "slow").unlink()
+    with Pool(tmp_path) as pool, paceline.serve(resume=pool.folder, progress=False) as serving:
+        machines = [pool.join(disk, invitation=serving.invitation) for disk in "ba"]
+        assert_weights(serving.wait().weights(), uninterrupted)
+        assert [process.wait(60) for process in machines] == [0, 0]
+        assert not list(tmp_path.glob("*/runs/.stages/*"))
+
+
 def test_launched_machines_restart_from_a_checkpoint_when_one_is_killed(tmp_path, uninterrupted):
     (tmp_path / "hold-5").touch()
     pool, args = Pool(tmp_path), RANDOM | {"gates": str(tmp_path)}

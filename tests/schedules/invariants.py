@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from tests.schedules.world import World
 
 SIGTERMS = {"sigterm", "sigterm to a child", "sigterm to all"}
+STOPS = {"ctrl-c", "stop", "ctrl-c to a joined worker"}
 DEPARTURES = {*LOSSES, *JOINED_SIGNALS, "raise", "return early"}
 
 CAUSES = {
@@ -41,6 +42,7 @@ class Invariants:
         self.world, self.scenario, self.folder, self.job = world, world.scenario, world.folder, world.scenario.job
         self.saved_weights: dict[int, Weights] = {}
         self.updates_before_fault = 0
+        self._announced = -1
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -75,10 +77,16 @@ class Invariants:
 
     def check_answer(self, outcome: str) -> None:
         """A checkpoint that the launcher has asked for, and is told of, is in the folder and on the mirror."""
-        if saved := re.fullmatch(r"checkpoint (\d+) was saved", outcome):
-            assert self.folder.newest.number >= int(saved[1]), "a checkpoint is announced before it is saved"
-            self._check_mirror(int(saved[1]))
+        if self.on_announced(outcome):
+            assert self.folder.newest.number >= self._announced, "a checkpoint is announced before it is saved"
+            self._check_mirror(self._announced)
             self.world.reach("saved on request")
+
+    def on_announced(self, outcome: str) -> bool:
+        """Note what a user is told of a requested checkpoint. Return whether it was saved."""
+        if saved := re.fullmatch(r"checkpoint (\d+) was saved", outcome):
+            self._announced = int(saved[1])
+        return bool(saved)
 
     def _remaining(self, data: DataPosition) -> list[Example]:
         """List the examples that a run would train on from this position."""
@@ -111,6 +119,15 @@ class Invariants:
             self._check_suspended()
         if self.updates_before_fault and struck:
             self._check_signal(struck)
+        self._check_resumable(struck)
+
+    def _check_resumable(self, struck: set[str]) -> None:
+        """The checkpoint of a Ctrl-C outlasts the run that it ends, even if it is still pending."""
+        announced, self._announced = self._announced, -1
+        is_unfinished = set(self._from(0)) - set(chain(*self.world.launcher.primary.updates))
+        if announced >= 0 and is_unfinished and struck <= {*STOPS, "stall an upload"}:
+            kept = self.folder.newest.number if self.folder.newest else -1
+            assert kept >= announced, "a stopped run has lost its checkpoint"
 
     def _check_finished(self, struck: set[str]) -> None:
         primary = self.world.launcher.primary

@@ -70,3 +70,9 @@ def test_a_stopped_leader_does_not_step_past_its_capture():
     step = reports.report(0, 0, 1.0, ())
     assert isinstance(next(step).message, m.Announce)
     assert next(step, None) == Await((m.Release,))
+
+
+@pytest.mark.parametrize(("kind", "code"), [("ctrl-c", 130), ("stop", 130), ("ctrl-c to a joined worker", 0)])
+def test_a_stopped_run_keeps_a_checkpoint_that_is_only_on_its_machines(kind, code):
+    worlds = play(ONE | {"machines": 2}, Fault("stall an upload", "join"), Fault(kind), examples=40, seeds=3)
+    assert first_codes(worlds) == {code}

@@ -249,6 +249,7 @@ class JoinedWorker(Worker):
 
     def receive(self, link: Link, message: Any) -> None:
         if isinstance(message, m.CheckpointDone):
+            self.world.invariants.on_announced(message.outcome)
             self._handle(Event.CHECKPOINT_DONE)
         else:
             super().receive(link, message)

@@ -56,7 +56,8 @@ class Departures:
                 # The first worker may have changed buffers after its last step, as when it alone calibrates.
                 nearest = min(run.standby - run.remote or run.standby)
                 warning = ENDED_EARLY.format(machine=run.ctrl_c_on.get(rank) or "a joined machine")
-                out = [notice(warning)] if early and not (run.interrupted or self._has_any_finished) else []
+                run.has_ended_early = early and not (run.interrupted or self._has_any_finished)
+                out = [notice(warning)] if run.has_ended_early else []
                 return out + run.retire(rank, "finished") + self.shutdown.start_save(backend.choose_saver(nearest))
             is_backup = not is_optional and (run.interrupted or run.on_loss != "stop")
             if must_stay or (not run.standby and (is_backup or self._spares_upload(rank))):

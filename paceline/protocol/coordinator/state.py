@@ -68,6 +68,7 @@ class RunState:
     empty_since_s: float | None = None  # when the last training worker failed
     named_loading: set[int] = field(default_factory=set)  # workers whose slow start the user has been told of
     interrupted: bool = False
+    has_ended_early: bool = False  # whether Ctrl-C on the last joined worker has ended the run
     sigterm_on: dict[int, str] = field(default_factory=dict)  # by worker, the name of its machine that got the signal
     ctrl_c_on: dict[int, str] = field(default_factory=dict)
     has_lost_rank_zero: bool = False  # whether it left during training, and no replacement has finished
@@ -169,6 +170,11 @@ class RunState:
         if self.training is None or self.phase != "running":
             return []
         return self.missing.review(self.training, self.on_loss == "restart" and not self.interrupted)
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the user has stopped the run, so that it may be resumed although it has saved its weights."""
+        return self.interrupted or self.has_ended_early
 
     def name_machine(self, rank: int, machine: int) -> str:
         """Return what the user calls a machine of worker `rank`, or "" for machine -1."""

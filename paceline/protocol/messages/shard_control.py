@@ -168,3 +168,6 @@ class GraceExpired(Message, frozen=True, tag="Due"):
 
 class Shutdown(Message, frozen=True, tag="Close"):
     """The run is over. A server passes this on over the data links that it is about to close."""
+
+    keeps_stages: bool = False
+    """For a machine: the run was stopped early, so a resume may need its stage files."""

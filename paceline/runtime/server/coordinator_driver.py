@@ -130,6 +130,11 @@ class CoordinatorDriver:
         return self._coordinator.run.phase == "ended"
 
     @property
+    def is_cut_short(self) -> bool:
+        """Whether the user has stopped the run."""
+        return self._coordinator.run.is_cut_short
+
+    @property
     def preempted_machine(self) -> str:
         """The name of the machine whose SIGTERM makes the run's only worker leave. It is empty if there is none."""
         return next(iter(self._coordinator.run.sigterm_on.values()), "")
