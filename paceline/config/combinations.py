@@ -249,7 +249,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "network emulation": {
         "elastic joining": _ONE_HOST,
-        "served runs": _ONE_HOST,
+        "served runs": ("only launched processes can be emulated", "use `paceline train`, or remove `network`"),
         "remote servers": _ONE_HOST,
         "throttling": ("both limit the bandwidth", "set only one"),
     },
