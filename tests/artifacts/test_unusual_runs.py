@@ -19,6 +19,7 @@ from paceline.artifacts.report.comparison import Comparison, Row, compare
 from paceline.artifacts.report.comparison_verdict import conclusion
 from paceline.artifacts.report.loss_curves import curve
 from paceline.artifacts.report.summary import summarise
+from paceline.artifacts.watch.monitor import Monitor
 from tests.artifacts.test_reports import log, run, step
 from tests.support.raw_events import read
 
@@ -111,6 +112,24 @@ def test_a_killed_server_has_no_numbers_and_a_failed_one_its_message(tmp_path: P
     text = printed(lambda console: summary_tables.show(summary, console), 100)
     assert "server 1 did not finish" in text
     assert "server 2 failed: out of [memory]" in text
+
+
+def test_a_run_that_ended_early_is_not_shown_as_complete_until_it_is_resumed(tmp_path: Path) -> None:
+    run(tmp_path)
+    log(tmp_path, "server-0", (108, "ended_early", {}))
+    text = printed(lambda console: summary_tables.show(summarise(tmp_path), console), 140)
+    assert "partly trained" in text
+    assert "complete epochs" not in text
+    assert Monitor(tmp_path).complete().status == "interrupted"
+    log(tmp_path, "server-0", (109, "resume", {}))
+    assert not summarise(tmp_path).has_ended_early
+    assert Monitor(tmp_path).complete().status == "finished"
+
+
+def test_a_suspended_worker_has_not_failed(tmp_path: Path) -> None:
+    run(tmp_path)
+    log(tmp_path, "worker-0", (108, "error", {"type": "Suspended", "message": "the run was saved", "fix": ""}))
+    assert Monitor(tmp_path).complete().workers[0].status == "suspended"
 
 
 def test_an_epoch_with_skipped_examples_was_not_used_whole(tmp_path: Path) -> None:

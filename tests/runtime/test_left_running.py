@@ -12,6 +12,7 @@ import pytest
 import paceline
 from paceline import cli
 from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import JobError
 from paceline.runtime.api.serve import server_launcher
 from tests.scripts.left_running import SLOW_FROM
@@ -109,6 +110,8 @@ def test_ctrl_c_on_the_only_holder_of_the_model_saves_a_checkpoint(machines):
     assert [worker.wait(HANGS_S), server.wait(HANGS_S)] == [130, 0]
     assert "checkpoint 0 was saved" in machines.output("worker")
     assert "has ended the run early" in machines.output("server")
+    assert "partly trained" in machines.output("server").partition("examples in")[2], "the summary says so too"
+    assert Monitor(machines.folder).complete().detail == "interrupted"
     assert saved_updates(machines.folder) >= SLOW_FROM
 
 

@@ -59,6 +59,11 @@ class Error(_Tagged):
     message: str = ""
     fix: Any = ""  # A script's own exception may have an attribute of this name.
 
+    @property
+    def outcome(self) -> str:
+        """What displays say of the process. One that has left with a checkpoint after SIGTERM has not failed."""
+        return "suspended" if self.type == "Suspended" else "failed"
+
 
 class End(Traffic):
     """The launcher writes the first four fields, and a server the others. A worker also has `peak_bytes`."""
@@ -349,6 +354,10 @@ class MissingData(_Tagged):
     worker: int = 0
 
 
+class EndedEarly(_Tagged):
+    """Ctrl-C on the last joined worker has ended the run, whose launcher still ends with the status "ok"."""
+
+
 class Backend(_Tagged):
     """The backend that a job without `via` has chosen, if that is not the servers."""
 
@@ -505,7 +514,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend | Memory | Progress | Slot | Status | MachineTraffic | Code),
+    | (TrainingStage | Backend | Memory | Progress | Slot | Status | MachineTraffic | Code | EndedEarly),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

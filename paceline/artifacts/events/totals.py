@@ -11,7 +11,7 @@ from paceline.artifacts.events.time_left import LoopClock
 
 RECENT_S = 10.0
 STALLED_S = 5.0
-DEPARTED = ("finished", "failed", "lost", "absent")
+DEPARTED = ("finished", "suspended", "failed", "lost", "absent")
 """The states of a worker that is no longer in the run."""
 
 
@@ -111,7 +111,7 @@ class ProcessTotals:
                 self.doing, self.since_s = "finished", event.t
             case ev.Error():
                 self.error = self.error or event.message
-                self.doing, self.since_s = "failed", event.t
+                self.doing, self.since_s = event.outcome, event.t
 
 
 class RunTotals:
@@ -139,6 +139,7 @@ class RunTotals:
         self.left: dict[int, str] = {}
         self.epochs: list[ev.Epoch] = []
         self.missing_data: set[int] = set()
+        self.has_ended_early = False
         self._used = defaultdict[int, defaultdict[int, float]](lambda: defaultdict(float))
         self._weights = defaultdict[int, defaultdict[int, float]](lambda: defaultdict(float))
 
@@ -170,6 +171,9 @@ class RunTotals:
                 self.epochs.append(event)
             case ev.MissingData():
                 self.missing_data.add(event.worker)
+            case ev.EndedEarly() | ev.Resume() if name == "server-0":
+                self.has_ended_early = isinstance(event, ev.EndedEarly)
+                self.processes[name].add(event)
             case ev.TrainingStage():
                 self.earlier_updates, self.versions = self.earlier_updates + sum(self.versions.values()), {}
             case ev.MachineTraffic():

@@ -21,6 +21,7 @@ from paceline.atomic_files import atomic_write
 SUMMARISED = (
     *(ev.Job, ev.Hosts, ev.End, ev.Error, ev.Step, ev.Log, ev.Pipeline),
     *(ev.Update, ev.Discard, ev.Leave, ev.Epoch, ev.Plan, ev.MissingData, ev.MachineTraffic),
+    *(ev.EndedEarly, ev.Resume),
 )
 
 
@@ -103,7 +104,9 @@ class Summary(Struct):
     weight_per_s: float | None = None
     machines: int = 1
     machine_bytes: int = 0
-    """The bytes that the machines have sent to each other since the run last started."""
+    """The bytes that the machines have sent to each other."""
+    has_ended_early: bool = False
+    """Whether Ctrl-C on the last joined worker has ended the run before its script was done."""
 
 
 def summarise(folder: Path) -> Summary:
@@ -140,6 +143,7 @@ def summarise(folder: Path) -> Summary:
         has_local_steps=str((totals.plan or totals.job).every) != "1" or bool(totals.plan and totals.plan.stays_local),
         machines=totals.job.machines,
         machine_bytes=totals.machine_bytes,
+        has_ended_early=totals.has_ended_early,
         stolen=end.stolen,
         network=totals.network,
         calibration=calibrate(files),

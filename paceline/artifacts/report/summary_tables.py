@@ -162,7 +162,7 @@ def show(summary: Summary, console: Console) -> None:
     skipped = sum(epoch.skipped for epoch in summary.epochs)
     epochs = sum(1 for epoch in summary.epochs if epoch.examples)
     whole = sum(1 for epoch in summary.epochs if epoch.used == epoch.examples > 0)
-    used = f"; complete epochs: {whole} of {epochs}" if epochs else ""
+    used = f"; complete epochs: {whole} of {epochs}" if epochs and not summary.has_ended_early else ""
     method = f"{summary.machines} machines" if is_one_model else summary.policy
     unused = f"; discarded gradients: {discarded or 'none'}" if discarded or not is_one_model else ""
     totals = (
@@ -171,6 +171,8 @@ def show(summary: Summary, console: Console) -> None:
         + (f", {skipped} examples skipped" if skipped else "")
     )
     console.print(Text(totals))
+    if summary.has_ended_early:
+        print_text(console, "Ctrl-C has ended this run early, so its model is partly trained.", style="yellow")
 
 
 def show_weights(folder: Path, console: Console) -> None:

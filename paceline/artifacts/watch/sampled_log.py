@@ -19,7 +19,7 @@ RARE = pattern(
     *(ev.Job, ev.Start, ev.End, ev.Resume, ev.Again, ev.Error, ev.Join, ev.Leave, ev.Cut, ev.CutFailed, ev.Notice),
     *(ev.Pipeline, ev.Round, ev.Evaluation, ev.Finish, ev.Dropout, ev.Rejected, ev.Revoked, ev.Backend),
     *(ev.Progress, ev.Arrangement, ev.Initial, ev.Check, ev.Statistics, ev.RefusedMetric),
-    *(ev.Status, ev.MachineTraffic),
+    *(ev.Status, ev.MachineTraffic, ev.EndedEarly),
 )
 SERIAL = re.compile(rb'\n\{"t":[^,]*, ?"kind": ?"(?:log|memory)".*')
 NUMBER = re.compile(rb'":(?<!"memory","rank":) ?[-\d][-+.\de]*')

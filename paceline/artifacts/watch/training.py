@@ -45,6 +45,8 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     newest_s = max((log.tail[-1].t for log in logs.values() if log.tail), default=now_s)
     if isinstance(end := launcher.last(ev.Job, ev.Resume, ev.End), ev.End):
         run.status, run.error = "finished" if end.status == "ok" else end.status, end.error or ""
+        if end.status == "ok" and coordinator.current(ev.EndedEarly):
+            run.status = "interrupted"
     elif now_s - newest_s > max(WINDOW_S, 3 * (job.lease_s or 0)):
         run.status = "silent"
     elif coordinator.last(ev.Status) or launcher.last(ev.Status):
@@ -158,8 +160,8 @@ def _departure(rank: int, coordinator: SampledLog) -> str:
 def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) -> str:
     if log.tail and isinstance(log.tail[-1], ev.Resume):
         return "absent"
-    if isinstance(log.last(ev.Start, ev.Error), ev.Error):
-        return "failed"
+    if isinstance(error := log.last(ev.Start, ev.Error), ev.Error):
+        return error.outcome
     if isinstance(log.last(ev.Start, ev.End), ev.End):
         return "finished"
     if reason := _departure(rank, coordinator):

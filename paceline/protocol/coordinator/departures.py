@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from paceline.errors import PacelineError, WorkerLost
 from paceline.protocol import messages as m
-from paceline.protocol.actions import LEFT_ON_REQUEST, Action, SendTo, notice
+from paceline.protocol.actions import LEFT_ON_REQUEST, Action, LogEvent, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import UNPREPARED, RunState
@@ -57,7 +57,7 @@ class Departures:
                 nearest = min(run.standby - run.remote or run.standby)
                 warning = ENDED_EARLY.format(machine=run.ctrl_c_on.get(rank) or "a joined machine")
                 run.has_ended_early = early and not (run.interrupted or self._has_any_finished)
-                out = [notice(warning)] if run.has_ended_early else []
+                out = [notice(warning), LogEvent("ended_early", {})] if run.has_ended_early else []
                 return out + run.retire(rank, "finished") + self.shutdown.start_save(backend.choose_saver(nearest))
             is_backup = not is_optional and (run.interrupted or run.on_loss != "stop")
             if must_stay or (not run.standby and (is_backup or self._spares_upload(rank))):

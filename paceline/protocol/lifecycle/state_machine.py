@@ -30,7 +30,7 @@ RESEND_S = 0.1
 UNWIND_S = 20.0
 """After SIGTERM, a script has this long to notice that its worker is out of the run."""
 
-SAVING = "saving a checkpoint before stopping; press Ctrl-C again to skip it"
+SAVING, SKIP_HINT = "saving a checkpoint before stopping", "; press Ctrl-C again to skip it"
 
 State = Literal["running", "saving", "stopping", "ended"]
 

@@ -28,7 +28,7 @@ from paceline.comm import transport
 from paceline.config.cpu_count import cores
 from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.job import Job
-from paceline.protocol.lifecycle.state_machine import SAVING, Event
+from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
 from paceline.protocol.lifecycle.supervision import Settings, Supervision
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.status import Status
@@ -226,7 +226,7 @@ class Launcher:
         if (status := supervision.status) is not None and status != self._shown:
             self._show(status)
             if supervision.lifecycle.state == "saving":
-                self.say(SAVING)
+                self.say(SAVING + SKIP_HINT * (supervision.lifecycle.cause is Event.CTRL_C))
             elif supervision.lifecycle.state == "running":
                 self._progress.print_line("launcher", "SIGTERM: saving a checkpoint and stopping")
 

@@ -18,7 +18,16 @@ from paceline.errors import Interrupted
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import left_offline
 from paceline.protocol import messages as m
-from paceline.protocol.lifecycle.state_machine import RESEND_S, SAVING, Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.lifecycle.state_machine import (
+    RESEND_S,
+    SAVING,
+    SKIP_HINT,
+    Action,
+    Event,
+    Lifecycle,
+    Role,
+    Situation,
+)
 from paceline.train.data.loader_signals import protecting_helpers
 
 if TYPE_CHECKING:
@@ -193,7 +202,7 @@ class LifecycleDriver:
         group = self._group
         match action:
             case Action.REQUEST_CHECKPOINT if client is not None:
-                logger.info(SAVING)
+                logger.info(SAVING + SKIP_HINT * (self.decisions.cause is Event.CTRL_C))
                 done = functools.partial(self.post, Event.CHECKPOINT_DONE)
                 client.request_checkpoint(done, self.signalled_machine(Event.PEER_CTRL_C))
             case Action.INTERRUPT_SCRIPT:
