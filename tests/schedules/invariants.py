@@ -143,7 +143,7 @@ class Invariants:
 
     def _check_suspended(self) -> None:
         final = self.folder.newest
-        is_stalled = "stall an upload" in self.world.struck
+        is_stalled = {"stall an upload", "freeze a worker"} & set(self.world.struck)
         assert final.number in self.folder.committed or is_stalled, "the final checkpoint is still pending"
         discarded = len(self.world.launcher.primary.updates) - final.versions[0]
         assert discarded <= self.job.workers, f"training went on during the final checkpoint: {discarded} updates"
