@@ -105,7 +105,7 @@ def test_sigterm_waits_for_a_slow_copy_and_leaves_a_stalled_one_pending(alone):
     assert not sent(out, m.Abort) + notices(out)
     out = run.tick(1)
     assert {abort.error for abort in sent(out, m.Abort)} == {"Suspended"}
-    out += run.event(events.MachinesDismissed(has_finished=False)) + run.tick(limit_s)
+    out += run.event(events.MachinesDismissed(keeps_stages=True)) + run.tick(limit_s)
     [line] = notices(out)
     assert "checkpoint 0, whose copy from machine 1 has stalled for 60 s" in line
     assert not any(isinstance(each, DiscardCheckpoint | SetAsideCheckpoint) for each in out)
@@ -176,4 +176,4 @@ def test_a_finished_run_discards_pending_checkpoints_unless_they_have_arrived(ha
     run.write(m.RequestCheckpoint())
     run.write(m.RequestCheckpoint())
     run.event(events.StageReceived(0, 1))
-    assert run.event(events.MachinesDismissed(has_finished)) == [DiscardCheckpoint(1, "")] * has_finished
+    assert run.event(events.MachinesDismissed(not has_finished)) == [DiscardCheckpoint(1, "")] * has_finished

@@ -119,7 +119,7 @@ class Hub(Primary):
         super().on_closed(link)
 
     def _stop(self, error: PacelineError | None) -> None:
-        self.checkpoint_event(events.MachinesDismissed(has_finished=error is None and not self.run.is_cut_short))
+        self.checkpoint_event(events.MachinesDismissed(keeps_stages=error is not None or self.run.is_cut_short))
         super()._stop(error)
 
     def _carry_out(self, action: act.Action) -> None:

@@ -70,9 +70,9 @@ class DisksLost:
 
 @dataclass(frozen=True, slots=True)
 class MachinesDismissed:
-    """The machines were told that the run has ended. If it `has_finished`, they delete their stage files."""
+    """The machines were told that the run has ended. With `keeps_stages`, a resume may need their stage files."""
 
-    has_finished: bool
+    keeps_stages: bool
 
 
 @dataclass(frozen=True, slots=True)

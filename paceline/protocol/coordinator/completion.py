@@ -32,7 +32,7 @@ class Completion:
         self._tracker, self._preemption, self._report = tracker, preemption, report
         self._unreported: dict[int, str] = {}
         self._written_s: dict[int, float] = {}
-        self._has_finished = False
+        self._keeps_stages = True
 
     def handle(self, event: events.CheckpointEvent, now_s: float) -> list[Action]:
         pending, out = self.pending, list[Action]()
@@ -60,7 +60,7 @@ class Completion:
                 out = [SetAsideCheckpoint(self._drop(each, now_s)) for each in pending.unreachable(arrivals, survivors)]
             case events.MachinesDismissed():
                 pending.set_machines(0)
-                self._has_finished = event.has_finished
+                self._keeps_stages = event.keeps_stages
             case events.MirrorAsked(mirror, has):
                 if self._mirrors.on_asked(mirror, has, now_s):
                     self._count_copy(has, now_s)
@@ -106,7 +106,7 @@ class Completion:
 
     def _useless(self) -> list[int]:
         """List the pending checkpoints to delete. Until machines have joined, any may be the only one they hold."""
-        if self._has_finished:
+        if not self._keeps_stages:
             return self.pending.unused(kept=0)
         superseded = self.pending.unused(KEPT_PENDING) if self.pending.machines else []
         return [number for number in superseded if number != self._tracker.last]

@@ -157,7 +157,7 @@ class MachineHub:
 
     def stop(self, error: PacelineError | None) -> None:
         """Tell all machines that the run has ended. They keep their stage files unless its training is complete."""
-        is_complete = error is None and not self._coordinator.is_cut_short
+        keeps_stages = error is not None or self._coordinator.is_cut_short
         self._farewell = m.Abort("NoPlace", "the run has ended", SEE_OUTCOME)
         if error is not None:
             self._farewell = m.Abort(type(error).__name__, error.what, error.fix)
@@ -167,8 +167,8 @@ class MachineHub:
                 continue
             if error is None and machine.is_idle:
                 machine.send(m.RunStatus("done", f"the run has ended; {SEE_OUTCOME}"))
-            machine.send(m.Shutdown(keeps_stages=not is_complete) if error is None else self._farewell)
-        self._copies.stop(has_finished=is_complete)
+            machine.send(m.Shutdown(keeps_stages) if error is None else self._farewell)
+        self._copies.stop(keeps_stages)
 
     def _notice(self, text: str) -> None:
         self._log.write("notice", text=text)

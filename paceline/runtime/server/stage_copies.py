@@ -46,8 +46,8 @@ class StageCopies:
         """Set aside the pending checkpoints that need a disk which neither these machines nor these ranks have."""
         self._report(events.DisksLost(holdings, survivors))
 
-    def stop(self, has_finished: bool) -> None:
-        self._report(events.MachinesDismissed(has_finished))
+    def stop(self, keeps_stages: bool) -> None:
+        self._report(events.MachinesDismissed(keeps_stages))
 
     def request(self, action: RequestStage) -> None:
         self._machines[action.rank](msgspec.msgpack.encode(action.request))

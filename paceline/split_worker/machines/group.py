@@ -61,7 +61,7 @@ class MachineGroup(GroupLifetime):
         idling: Is entered while the run trains without this machine.
         idle_exit_code: Setting it ends the process of an idle machine.
         has_finished: Whether server 0 has reported that the run has ended without an error.
-        may_delete_stages: Whether that run has trained to its end, so that no resume needs the stage files.
+        keeps_stages: Whether a resume may need the stage files. That holds until the run has trained to its end.
     """
 
     mesh: LinkMesh
@@ -86,7 +86,7 @@ class MachineGroup(GroupLifetime):
         self.signalled: dict[Event, int] = {}
         self.idling: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.idle_exit_code: int | None = None
-        self.has_finished = self.may_delete_stages = False
+        self.has_finished, self.keeps_stages = False, True
         self._job, self._is_launched = job, rank >= 0
         self._early: list[tuple[int, str, bytes]] = []
         self._early_files: list[bytes] = []
@@ -252,7 +252,7 @@ class MachineGroup(GroupLifetime):
             self._left.update(self.links.streams.keys() - {m.SERVER})  # They are told the same.
             self._fail(message.error, message.what, message.fix)
         if isinstance(message, m.Shutdown):
-            self.may_delete_stages, self.has_finished = not message.keeps_stages, True
+            self.keeps_stages, self.has_finished = message.keeps_stages, True
         self._is_idle |= isinstance(message, m.StandBy)
 
     def _fail(self, name: str, what: str, fix: str) -> None:

@@ -53,7 +53,7 @@ class StageStore(StageFolder):
         self._requests: queue.SimpleQueue[m.CopyStage] = queue.SimpleQueue()
         self._replies: queue.SimpleQueue[m.FileWritten] = queue.SimpleQueue()
         group.route_files(self._on_message)
-        group.cleanup.callback(lambda: self._delete(keep=()) if group.may_delete_stages else None)
+        group.cleanup.callback(lambda: None if group.keeps_stages else self._delete(keep=()))
         threading.Thread(target=self._serve, name="paceline-stages", daemon=True).start()
 
     def fetch(self, number: int, part: m.CheckpointFile) -> tuple[Path, bool]:
@@ -84,10 +84,11 @@ class StageStore(StageFolder):
         for path in list(self.folder.glob(f"[0-9]*/{self._file}*")):  # This includes unfinished downloads.
             with contextlib.suppress(OSError, ValueError):
                 number = int(path.parent.name)
-                if self._group.may_delete_stages or (number not in keep and number < max(keep, default=0)):
+                if not self._group.keeps_stages or (number not in keep and number < max(keep, default=0)):
                     path.unlink()
                     path.parent.rmdir()
-                    self.folder.rmdir() if self._group.may_delete_stages else None
+                    if not self._group.keeps_stages:
+                        self.folder.rmdir()
 
     def _serve(self) -> None:
         for request in iter(self._requests.get, None):
