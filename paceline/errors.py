@@ -167,6 +167,20 @@ class SettingWarning(UserWarning):
     """A setting has no effect, because another one overrides it."""
 
 
+def exit_message(error: PacelineError) -> str:
+    """Return what a process prints before it exits with this error. An orderly stop is not called an error.
+
+    >>> print(exit_message(Suspended("the run was saved", "resume it")))
+    paceline: the run was saved; resume it
+    >>> print(exit_message(SaveError("the disk is full", "free some space")))
+    error: the disk is full
+      fix: free some space
+    """
+    if isinstance(error, Suspended | StopRequested | SiteStopped):
+        return f"paceline: {error}"
+    return f"error: {error.what}" + (f"\n  fix: {error.fix}" if error.fix else "")
+
+
 def by_name(name: str) -> type[PacelineError]:
     """Return the error class of this name, or TrainError. Errors cross the wire under their public class names.
 

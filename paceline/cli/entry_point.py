@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.text import Text
 
 from paceline.cli.commands import app
-from paceline.errors import JobError, PacelineError, SettingWarning, SiteStopped, StopRequested, Suspended
+from paceline.errors import JobError, PacelineError, SettingWarning, exit_message
 from paceline.user_input import canonical
 
 OWN_FLAGS = {
@@ -67,16 +67,13 @@ def run(argv: Sequence[str]) -> int:
 
             Console().print(settings_help.shown())
         return result if isinstance(result, int) else 0
-    except (Suspended, StopRequested, SiteStopped) as saved:
-        Console(stderr=True).print(Text(f"paceline: {saved}"), soft_wrap=True)
-        return saved.exit_code
     except PacelineError as error:
-        _print_error(error.what, error.fix)
+        _print_error(error)
         return error.exit_code
     except CycloptsError as error:
         command = " ".join(["paceline", *(error.command_chain or ())])
         shows = "shows its options" if error.command_chain else "lists the commands"
-        _print_error(str(error), f"{command} --help {shows}")
+        _print_error(JobError(str(error), f"{command} --help {shows}"))
         return 2
     except KeyboardInterrupt as interrupted:
         kept = f"; {interrupted}" if interrupted.args else ""
@@ -151,8 +148,10 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
     return out
 
 
-def _print_error(what: str, fix: str) -> None:
-    text = Text.assemble(("error: ", "bold red"), what, ("\n  fix: " if fix else "", "bold"), fix)
+def _print_error(error: PacelineError) -> None:
+    text = Text(exit_message(error))
+    text.highlight_regex("^error: ", "bold red")
+    text.highlight_regex("\n  fix: ", "bold")
     Console(stderr=True).print(text, soft_wrap=True)
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
-from paceline.errors import JobError, PacelineError, Suspended
+from paceline.errors import JobError, PacelineError, Suspended, exit_message
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.join_handshake import download_checkpoint, request_slot
 from paceline.exchange.client.run_files import RemoteRunFolder, RunFolder
@@ -208,5 +208,5 @@ class _ScriptLifetime:
             self.leave(getattr(sys, "last_value", None))
         except PacelineError as ended:
             self._on_exit_error(ended)
-            print(f"error: {ended.what}\n  fix: {ended.fix}", file=sys.stderr, flush=True)
+            print(exit_message(ended), file=sys.stderr, flush=True)
             os._exit(ended.exit_code)

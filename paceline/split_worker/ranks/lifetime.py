@@ -9,7 +9,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from paceline.errors import PacelineError, Suspended
+from paceline.errors import PacelineError, exit_message
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.mesh import RankMesh
 
@@ -63,7 +63,7 @@ class GroupLifetime(ABC):
             return
         try:
             self.before_exit(error)
-            print(f"{'paceline' if isinstance(error, Suspended) else 'error'}: {error}", file=sys.stderr, flush=True)
+            print(exit_message(error), file=sys.stderr, flush=True)
             self.cleanup.close()
         finally:
             os._exit(error.exit_code)
