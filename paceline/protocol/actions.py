@@ -13,6 +13,9 @@ from paceline.protocol.membership.leases import Member
 LEFT_ON_REQUEST = "it was stopped on its machine"
 """The reason in the `leave` event of a worker whose user ended it, which is no failure."""
 
+LEFT_WITH_CHECKPOINT = "it got SIGTERM or SIGHUP, and the run saved a checkpoint"
+"""The reason in the `leave` event of a suspended worker, which is no failure either."""
+
 
 @dataclass(frozen=True, slots=True)
 class SendTo:

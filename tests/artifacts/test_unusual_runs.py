@@ -130,6 +130,7 @@ def test_a_suspended_worker_has_not_failed(tmp_path: Path) -> None:
     run(tmp_path)
     log(tmp_path, "worker-0", (108, "error", {"type": "Suspended", "message": "the run was saved", "fix": ""}))
     assert Monitor(tmp_path).complete().workers[0].status == "suspended"
+    assert summarise(tmp_path).workers[0].status == "suspended: the run was saved"
 
 
 def test_an_epoch_with_skipped_examples_was_not_used_whole(tmp_path: Path) -> None:

@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 import paceline
 from paceline import job as jobs
 from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.report.summary import summarise
+from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import JobError, Suspended
 from paceline.runtime.cluster import requeue
 from paceline.runtime.cluster.launcher_environment import RankInfo
@@ -124,6 +126,10 @@ def test_a_joined_worker_saves_and_leaves_the_run_running(tmp_path: Path) -> Non
         with pytest.raises(Suspended, match="no workers"):
             served.wait()
     assert not callable(signal.getsignal(signal.SIGTERM))
+    watched, summary = Monitor(served.folder).complete(), summarise(served.folder)
+    assert (watched.status, watched.workers[0].status, watched.figures["failures"]) == ("suspended", "suspended", 0)
+    assert summary.workers[0].status.startswith("suspended: ")
+    assert summary.servers[0].status.startswith("interrupted: ")
 
 
 def count_down(worker: Any) -> None:

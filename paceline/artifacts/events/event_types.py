@@ -15,6 +15,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from paceline.protocol.actions import LEFT_WITH_CHECKPOINT
+
 ACTIVITIES = {"computing": "compute_s", "sending": "send_s", "waiting": "wait_s", "no data": "idle_s"}
 """Maps each activity to the field of `Step` that holds its duration."""
 
@@ -61,8 +63,8 @@ class Error(_Tagged):
 
     @property
     def outcome(self) -> str:
-        """What displays say of the process. One that has left with a checkpoint after SIGTERM has not failed."""
-        return "suspended" if self.type == "Suspended" else "failed"
+        """What displays say of the process. One that a signal has ended has not failed."""
+        return {"Suspended": "suspended", "Interrupted": "interrupted"}.get(self.type, "failed")
 
 
 class End(Traffic):
@@ -343,6 +345,11 @@ class Join(_Tagged):
 class Leave(_Tagged):
     worker: int = 0
     reason: str = ""
+
+    @property
+    def outcome(self) -> str:
+        """What displays say of the worker, unless its own log records how it ended."""
+        return {"finished": "finished", LEFT_WITH_CHECKPOINT: "suspended"}.get(self.reason, "lost")
 
 
 class Discard(_Tagged):

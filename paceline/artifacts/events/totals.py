@@ -11,7 +11,7 @@ from paceline.artifacts.events.time_left import LoopClock
 
 RECENT_S = 10.0
 STALLED_S = 5.0
-DEPARTED = ("finished", "suspended", "failed", "lost", "absent")
+DEPARTED = ("finished", "suspended", "interrupted", "failed", "lost", "absent")
 """The states of a worker that is no longer in the run."""
 
 
@@ -65,7 +65,7 @@ class ProcessTotals:
         throughput: The examples that were not discarded, on a clock that runs only during steps.
         loss: The last logged loss, or None if it was not finite. `not_finite` counts such losses.
         doing: The current activity, which began at the Unix time `since_s`.
-        error: The message of the first error.
+        error: The first error.
     """
 
     steps: int = 0
@@ -79,7 +79,7 @@ class ProcessTotals:
     since_s: float = 0.0
     pipeline: ev.Pipeline | None = None
     ends: list[ev.End] = field(default_factory=list)
-    error: str | None = None
+    error: ev.Error | None = None
 
     @property
     def has_left(self) -> bool:
@@ -110,7 +110,7 @@ class ProcessTotals:
                 self.ends.append(event)
                 self.doing, self.since_s = "finished", event.t
             case ev.Error():
-                self.error = self.error or event.message
+                self.error = self.error or event
                 self.doing, self.since_s = event.outcome, event.t
 
 
@@ -123,7 +123,7 @@ class RunTotals:
         versions: The latest version of each optimizer group.
         earlier_updates: The sum of the versions with which earlier training stages ended.
         discards: The number of unused contributions by worker. `discarded` has them by reason.
-        left: Each worker's last reason for leaving.
+        left: Each worker's last departure.
     """
 
     def __init__(self, start_s: float = 0.0) -> None:
@@ -136,7 +136,7 @@ class RunTotals:
         self.versions: dict[int, int] = {}
         self.earlier_updates = 0
         self.staleness, self.discards, self.discarded = Counter[int](), Counter[int](), Counter[str]()
-        self.left: dict[int, str] = {}
+        self.left: dict[int, ev.Leave] = {}
         self.epochs: list[ev.Epoch] = []
         self.missing_data: set[int] = set()
         self.has_ended_early = False
@@ -164,9 +164,9 @@ class RunTotals:
                 self.discarded[event.reason] += 1
                 self.discards[event.worker] += 1
             case ev.Leave():
-                self.left[event.worker] = event.reason
+                self.left[event.worker] = event
                 if event.reason != "finished":
-                    self.processes[f"worker-{event.worker}"].add(ev.Now(event.t, "lost"))
+                    self.processes[f"worker-{event.worker}"].add(ev.Now(event.t, event.outcome))
             case ev.Epoch():
                 self.epochs.append(event)
             case ev.MissingData():

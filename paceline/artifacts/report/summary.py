@@ -192,10 +192,12 @@ def _last_end(process: ProcessTotals) -> ev.End:
     return process.ends[-1] if process.ends else ev.End(0.0)
 
 
-def _status(process: ProcessTotals, left: str = "finished") -> str:
+def _status(process: ProcessTotals, left: ev.Leave | None = None) -> str:
     if process.error is not None:
-        return f"failed: {process.error}"
-    return "finished" if process.ends else "did not finish" if left == "finished" else f"lost: {left}"
+        return f"{process.error.outcome}: {process.error.message}"
+    if process.ends:
+        return "finished"
+    return "did not finish" if left is None or left.outcome == "finished" else f"{left.outcome}: {left.reason}"
 
 
 def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
@@ -203,7 +205,7 @@ def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
     spent_s: dict[str, Any] = {key: round(time_s, 6) for key, time_s in worker.spent_s.items()}
     row = WorkerRow(
         worker=rank,
-        status=_status(worker, totals.left.get(rank, "finished")),
+        status=_status(worker, totals.left.get(rank)),
         steps=worker.steps,
         examples=examples,
         examples_per_s=round(per_second(examples, sum(spent_s.values())), 1),

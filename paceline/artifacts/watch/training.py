@@ -19,7 +19,6 @@ from paceline.artifacts.watch.curves import Axes, averaged, slopes
 from paceline.artifacts.watch.diagnosis import diagnose
 from paceline.artifacts.watch.sampled_log import SampledLog
 from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, Mark, Points, ServerState, Snapshot, WorkerState
-from paceline.errors import Suspended
 from paceline.protocol.actions import LEFT_ON_REQUEST
 
 WINDOW_S = 60.0
@@ -151,10 +150,10 @@ def _recent_steps(log: SampledLog) -> list[ev.Step]:
 
 
 def _departure(rank: int, coordinator: SampledLog) -> str:
-    """Return why a worker has left, or "" if it is in the run."""
+    """Return how a worker has left, or "" if it is in the run."""
     changes: list[ev.Join | ev.Leave] = [*coordinator.rare(ev.Join), *coordinator.rare(ev.Leave)]
     last = max((e for e in changes if e.worker == rank), key=lambda e: e.t, default=None)
-    return last.reason if isinstance(last, ev.Leave) else ""
+    return last.outcome if isinstance(last, ev.Leave) else ""
 
 
 def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) -> str:
@@ -164,8 +163,8 @@ def _status(rank: int, log: SampledLog, coordinator: SampledLog, run: Snapshot) 
         return error.outcome
     if isinstance(log.last(ev.Start, ev.End), ev.End):
         return "finished"
-    if reason := _departure(rank, coordinator):
-        return "finished" if reason == "finished" else "lost"
+    if outcome := _departure(rank, coordinator):
+        return outcome
     if run.is_over or run.status == "silent":
         return "stopped" if run.is_over else "silent"
     if run.state in ("paused", "restarting"):
@@ -249,12 +248,11 @@ def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
     yield from (Mark(clock(e.t), "info", "The run resumed") for e in rare(ev.Resume))
     yield from (Mark(clock(e.t), "info", f"Worker {e.worker} joined") for e in rare(ev.Join) if clock(e.t) > 0)
     for e in rare(ev.Leave):
-        if e.reason == LEFT_ON_REQUEST:
+        if e.reason == LEFT_ON_REQUEST or e.outcome == "suspended":
             yield Mark(clock(e.t), "info", f"Worker {e.worker} left: {e.reason}")
         elif e.reason != "finished":
             yield Mark(clock(e.t), "failure", f"Worker {e.worker} left: {e.reason}")
     for name, log in logs.items():
         for error in log.rare(ev.Error):
-            is_orderly = error.type == Suspended.__name__
-            yield Mark(clock(error.t), "info" if is_orderly else "failure", f"{name}: {error.message}")
+            yield Mark(clock(error.t), "failure" if error.outcome == "failed" else "info", f"{name}: {error.message}")
         yield from (Mark(clock(e.t), "failure", f"{e.lost}; restarting {e.how}") for e in log.rare(ev.Again))

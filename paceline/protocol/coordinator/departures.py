@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from paceline.errors import PacelineError, WorkerLost
 from paceline.protocol import messages as m
-from paceline.protocol.actions import LEFT_ON_REQUEST, Action, LogEvent, SendTo, notice
+from paceline.protocol.actions import LEFT_ON_REQUEST, LEFT_WITH_CHECKPOINT, Action, LogEvent, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import UNPREPARED, RunState
@@ -181,6 +181,8 @@ class Departures:
             return []
         if role == "server":
             return run.abort("ServerLost", f"server {index} was lost: {reason}", f"{see_log}; start the run again")
+        if index in run.suspended:
+            reason = LEFT_WITH_CHECKPOINT
         if ended := self._end_lockstep(index, reason) or self._restart_only_holder(index, reason, now_s):
             return ended
         if run.is_optional(index):

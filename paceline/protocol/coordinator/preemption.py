@@ -134,6 +134,8 @@ class Preemption:
             member = run.training.updates.workers.get(rank) if run.training is not None else None
             if member is not None and member.incarnation == incarnation:
                 run.reconnect_s[rank] = 0.0  # Its replica will not come back.
+                if error == "Suspended":
+                    run.suspended.add(rank)
                 what = f"{self._name(rank)} left after SIGTERM or SIGHUP, and {outcome}"
                 fix = f"start {'that machine' if run.sigterm_on.get(rank) else 'the worker'} again to rejoin"
                 out.append(SendTo(("worker", rank), m.Abort(error, what, fix)))

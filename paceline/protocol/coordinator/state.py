@@ -71,6 +71,7 @@ class RunState:
     has_ended_early: bool = False  # whether Ctrl-C on the last joined worker has ended the run
     sigterm_on: dict[int, str] = field(default_factory=dict)  # by worker, the name of its machine that got the signal
     ctrl_c_on: dict[int, str] = field(default_factory=dict)
+    suspended: set[int] = field(default_factory=set)  # workers that may exit, because their checkpoint is saved
     has_lost_rank_zero: bool = False  # whether it left during training, and no replacement has finished
     failure: m.Failed | None = None  # a script's error, held back while its worker saves the weights
 
@@ -197,6 +198,7 @@ class RunState:
         """Take a worker out of the run entirely."""
         leases.step(self.membership, leases.Depart(("worker", rank), incarnation, reason))
         self.standby.discard(rank)
+        self.suspended.discard(rank)
         self.sigterm_on.pop(rank, None)
         self.ctrl_c_on.pop(rank, None)
         is_unfinished = self.phase != "saving" and (rank in self.expected or rank in self.registered)
