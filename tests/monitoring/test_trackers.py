@@ -136,6 +136,17 @@ def test_a_failed_run_is_marked() -> None:
     assert (run.info.status, run.data.metrics["loss/worker-0"]) == ("FAILED", 1)
 
 
+@pytest.mark.parametrize(("kinds", "status"), [(["ended_early"], "KILLED"), (["ended_early", "resume"], "FINISHED")])
+def test_a_run_that_ctrl_c_on_a_worker_has_ended_is_not_finished(tmp_path: Path, kinds: list[str], status: str) -> None:
+    for name in "events", "trackers":
+        (tmp_path / name).mkdir()
+    (tmp_path / "job.toml").touch()
+    (tmp_path / "events/server-0.jsonl").write_text("".join(f'{{"t":1,"kind":"{kind}"}}\n' for kind in kinds))
+    with process.tracking("mlflow", tmp_path / "job.toml"):
+        pass
+    assert mlflow_run()[1].info.status == status
+
+
 def test_a_served_run() -> None:
     with paceline.serve(workers=1, log_with="tensorboard", progress=False) as served:
         environment = os.environ | {"PACELINE_INVITATION": served.invitation}

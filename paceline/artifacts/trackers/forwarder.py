@@ -78,7 +78,8 @@ class Forwarder:
                 break
             if is_idle:
                 self._ended.wait(POLL_S)
-        tracker.close("failed" if any(reader.has_failure for reader in readers.values()) else self._status)
+        outcomes = {self._status, *(reader.outcome for reader in readers.values())}
+        tracker.close(next((worst for worst in ("failed", "interrupted") if worst in outcomes), self._status))
 
     def _save(self) -> None:
         with atomic_write(self._file, False) as temporary:
