@@ -71,6 +71,10 @@ def page(table: Callable[[Sequence[str], Iterable[Sequence[object]]], str]) -> I
         "If Ctrl-C ends the only worker that has the weights, as with `machines`, it saves them and the run ends. The "
         "server then warns that the model is partly trained, and exits with 0. `--resume` continues the run."
     )
+    yield (
+        "The script gets `KeyboardInterrupt` on every machine of that worker. A script that calls `paceline.join()` "
+        "and does not catch it ends as any Python program does, with a traceback and 130, also where the table says 0."
+    )
     yield "## When the checkpoint cannot be saved"
     yield (
         "SIGTERM saves nothing new while a run is starting. The exit code is then 75 if an earlier checkpoint exists, "

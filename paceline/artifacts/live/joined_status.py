@@ -31,12 +31,14 @@ class JoinedStatus:
             self._shown = None if status.state == "done" else status
             logger.info("%s", status)
 
-    def finish(self, run_name: str, is_early: bool) -> None:
+    def finish(self, run_name: str, is_interrupted: bool, is_stopped: bool) -> None:
         """Print the last line of a process whose script has ended."""
         weights = f"The final weights go to {run_name}/model.safetensors in the server's runs folder"
-        self.show(
-            Status("done", f"{'this process has left the run' if is_early else 'the script has ended'}. {weights}")
-        )
+        if is_interrupted:
+            ending = "Ctrl-C or `paceline stop` has ended this worker early"
+        else:
+            ending = "training was stopped, and the script has ended" if is_stopped else "the script has ended"
+        self.show(Status("done", f"{ending}. {weights}"))
 
 
 joined_status = JoinedStatus()

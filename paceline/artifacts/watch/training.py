@@ -245,7 +245,10 @@ def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
     yield from (Mark(clock(e.t), "checkpoint", f"Checkpoint {e.cut}") for e in rare(ev.Cut) if e.cut not in failed)
     yield from (Mark(clock(e.t), "failure", e.text) for e in rare(ev.CutFailed))
     yield from (Mark(clock(e.t), "info", e.text) for e in rare(ev.Notice))
-    yield from (Mark(clock(e.t), "info", "The run resumed") for e in rare(ev.Resume))
+    # A restart logs a resume just before its own event, whose mark says more.
+    resumes = [e.t for e in logs["launcher"].rare(ev.Resume)]
+    restarts = {max((t for t in resumes if t <= e.t), default=None) for e in logs["launcher"].rare(ev.Again)}
+    yield from (Mark(clock(e.t), "info", "The run resumed") for e in rare(ev.Resume) if e.t not in restarts)
     yield from (Mark(clock(e.t), "info", f"Worker {e.worker} joined") for e in rare(ev.Join) if clock(e.t) > 0)
     for e in rare(ev.Leave):
         if e.reason == LEFT_ON_REQUEST or e.outcome == "suspended":

@@ -301,7 +301,7 @@ class Training:
             if problem:
                 raise SaveError(what, "free some disk space; an earlier checkpoint may still be usable")
             what = f"the run was saved at update {self.checkpoints.saved_updates}, and ended"
-            raise Suspended(what, "continue it with --resume and its folder, or repeat the launcher's command")
+            raise Suspended(what, "continue it with --resume on its server and join again, or requeue the cluster job")
         self.checkpoints.on_ended(number)
         return [*([DiscardCheckpoint(number, what)] if problem else []), *self._unblock_updates()]
 

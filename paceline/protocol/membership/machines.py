@@ -188,7 +188,7 @@ class MachinePool(Generic[M]):
             return None
         first = min(gone, key=lambda each: each.since_s)
         if newcomers := [each for each in self._free if not each.is_spare and each.since_s >= first.since_s]:
-            return Dissolve(group, f"machine {first.rank} was lost, and another has joined", newcomers)
+            return Dissolve(group, f"machine {first.rank} was lost, and a new process has joined", newcomers)
         missing = [each for each in gone if each.is_missing]  # The others may simply have finished.
         spares = self._free[: len(missing)]
         # After an outage of the server's own link, a spare machine may be the first to reconnect.

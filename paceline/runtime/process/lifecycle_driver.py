@@ -202,9 +202,12 @@ class LifecycleDriver:
         group = self._group
         match action:
             case Action.REQUEST_CHECKPOINT if client is not None:
+                machine = self.signalled_machine(Event.PEER_CTRL_C)
+                if self.decisions.cause is Event.PEER_CTRL_C:
+                    logger.info("machine %d got Ctrl-C", machine)
                 logger.info(SAVING + SKIP_HINT * (self.decisions.cause is Event.CTRL_C))
                 done = functools.partial(self.post, Event.CHECKPOINT_DONE)
-                client.request_checkpoint(done, self.signalled_machine(Event.PEER_CTRL_C))
+                client.request_checkpoint(done, machine)
             case Action.INTERRUPT_SCRIPT:
                 self._interrupts.receive()
             case Action.END_AT_ONCE:

@@ -166,8 +166,12 @@ class Session:
         if self._expects_same_data:
             self.worker._expect_same_data()
 
-    def finish(self, early: bool = False) -> None:
-        """Leave the run; the last worker saves the final weights. After an `early` exit, others train on."""
+    def finish(self, early: bool = False, is_interrupted: bool = False) -> None:
+        """Leave the run; the last worker saves the final weights. After an `early` exit, others train on.
+
+        `is_interrupted` is whether the script has ended with KeyboardInterrupt, perhaps for another rank's Ctrl-C.
+        """
+        is_stopped = self.worker.stopped
         if self.worker.finish(early=early):
             self.worker.save(self._folder)
         self._log_memory(MemorySampler())
@@ -175,7 +179,7 @@ class Session:
         totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
         self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
         if self._is_guest_rank:
-            joined_status.finish(self._run_name, early)
+            joined_status.finish(self._run_name, early or is_interrupted, is_stopped)
 
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""
@@ -275,8 +279,8 @@ def run_worker(
     try:
         session.begin(in_script)
         with session.lifecycle.running_script():
-            _run(find, session)
-        session.finish(early=session.is_guest and session.interrupts.was_received)
+            is_interrupted = _run(find, session)
+        session.finish(session.is_guest and session.interrupts.was_received, is_interrupted)
     except KeyboardInterrupt:
         raise  # A second Ctrl-C skips the orderly exit.
     except BaseException as error:
@@ -289,15 +293,18 @@ def run_worker(
 
 
 @runs_script
-def _run(find: Callable[[], Callable[[Any], Any]], session: Session) -> None:
-    """Run the train function. Ctrl-C, `sys.exit(0)` and a stopped run all count as a normal return."""
+def _run(find: Callable[[], Callable[[Any], Any]], session: Session) -> bool:
+    """Run the train function, and return whether Ctrl-C has ended it. `sys.exit(0)` and a stopped run are no errors."""
     train = None
     try:
         train = find()
         session.before_script()
         train(session.worker)
-    except (Stopped, KeyboardInterrupt):
+    except KeyboardInterrupt:
+        return True
+    except Stopped:
         pass
     except SystemExit as leaving:
         if train is None or (leaving.code and not session.interrupts.was_received):
             raise
+    return False
