@@ -1,6 +1,5 @@
 """Whatever happens to a machine or its link, a pooled run ends with the bits of the uninterrupted one."""
 
-import contextlib
 import os
 import shutil
 import signal
@@ -11,7 +10,7 @@ from safetensors.torch import load_file
 import paceline
 from paceline.artifacts.export import export
 from paceline.artifacts.watch.monitor import Monitor
-from paceline.errors import Interrupted, NoPlace, Suspended, WorkerLost
+from paceline.errors import NoPlace, Suspended, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.state_machine import Event
 from tests.machines import script
@@ -116,7 +115,9 @@ def test_sigterm_on_one_machine_saves_and_the_other_waits_for_a_replacement(tmp_
         assert [near.wait(60), new.wait(60)] == [0, 0]
         assert "machine 1 left after SIGTERM" in pool.output("far")
         assert "machine 1 has left after SIGTERM" in pool.output("near")
-        assert any("machine 1 left after SIGTERM" in mark.text for mark in Monitor(pool.folder).complete().timeline)
+        marks = [mark.text for mark in Monitor(pool.folder).complete().timeline]
+        assert any("machine 1 left after SIGTERM" in text for text in marks)
+        assert "The run resumed" not in marks
 
 
 def test_a_suspended_run_exports_and_resumes_under_any_split(tmp_path):
@@ -157,18 +158,27 @@ def test_losing_a_machine_without_checkpoints_says_how_to_survive_it(tmp_path):
 def test_ctrl_c_on_any_machine_saves_the_weights_of_a_whole_step(tmp_path):
     with Pool(tmp_path, holds=[2]) as pool:
         pool.serve()
-        pool.join("near", is_far=False)
+        near = pool.join("near", is_far=False)
         far = pool.join("far")
         pool.wait_at(2)
         (tmp_path / "slow").touch()
         far.send_signal(signal.SIGINT)
         pool.release(2)
-        with contextlib.suppress(Interrupted):
-            pool.serving.wait()
-    run = paceline.Run(pool.folder)
+        run = pool.serving.wait()
+        assert [near.wait(60), far.wait(60)] == [130, 0]
+    assert "machine 1 got Ctrl-C" in pool.output("near")
+    assert all("has ended this worker early" in pool.output(disk) for disk in ("near", "far"))
     assert any("Ctrl-C on machine 1 has ended" in mark.text for mark in Monitor(pool.folder).complete().timeline)
     assert 2 <= run.metrics["updates"] < script.STEPS
     assert_weights(run.weights(), script.train(steps=run.metrics["updates"]).state_dict(), 1e-10)
+
+    (tmp_path / "slow").unlink()
+    with Pool(tmp_path) as again, paceline.serve(resume=pool.folder, progress=False) as serving:
+        assert serving.invitation == pool.invitation
+        for disk in "near", "far":
+            again.join(disk, is_far=disk == "far", invitation=pool.invitation)
+        assert_weights(serving.wait().weights(), script.train().state_dict(), 1e-10)
+    assert not (pool.folder / "credentials").exists()
 
 
 def test_a_checkpoint_of_ctrl_c_resumes_before_it_has_reached_the_server(tmp_path, uninterrupted):
@@ -183,6 +193,7 @@ def test_a_checkpoint_of_ctrl_c_resumes_before_it_has_reached_the_server(tmp_pat
         with pytest.raises(KeyboardInterrupt):
             pool.serving.wait()
         assert [process.wait(60) for process in machines] == [0, 0]
+        assert all("done: training was stopped" in pool.output(disk) for disk in "ab")
         assert pool.saved_steps(is_complete=True) == 0 < pool.saved_steps(is_complete=False) < script.STEPS
     (tmp_path / "slow").unlink()
     with Pool(tmp_path) as pool, paceline.serve(resume=pool.folder, progress=False) as serving:
