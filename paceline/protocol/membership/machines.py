@@ -118,10 +118,13 @@ class MachinePool(Generic[M]):
     def reconnect(self, machine: M, now_s: float) -> None:
         machine.is_connected, machine.since_s = True, now_s
 
-    def disconnect(self, machine: M, now_s: float) -> None:
-        """Keep the machine's place, unless it has none or its whole worker has left."""
+    def disconnect(self, machine: M, now_s: float, holds_model: bool = False) -> None:
+        """Keep the machine's place, unless it has none or its whole worker has left.
+
+        A worker that alone `holds_model` keeps its places even then, because no other could continue without a restart.
+        """
         machine.is_connected, machine.since_s = False, now_s
-        if all(each.has_left or each.is_idle for each in machine.group):
+        if not holds_model and all(each.has_left or each.is_idle for each in machine.group):
             self.remove(machine.group or [machine])
 
     def form(self, group: list[M]) -> None:

@@ -144,16 +144,16 @@ class MachineHub:
         if (machine := self._by_link.pop(link, None)) is None or machine.link is not link:
             return
         machine.link = None
-        self._pool.disconnect(machine, time.monotonic())
+        if machine.has_left and machine.tunnel is not None:
+            machine.tunnel.deliver(b"")  # `on_worker_gone` follows once the coordinator has read the rest.
+        self._pool.disconnect(machine, time.monotonic(), self._holds_model(machine.group))
         self._decide()
 
     def on_worker_gone(self) -> None:
         """Start again if the run's only worker has left early, because no other process has its weights."""
         leaders = [each for each in self._machines.values() if each.tunnel is not None]
         if leaders and self._farewell is None:
-            machine = self._coordinator.preempted_machine
-            why = f"{machine} left after SIGTERM or SIGHUP" if machine else "the worker has left"
-            self._dissolve(leaders[0].group, why)
+            self._dissolve(leaders[0].group, "the worker has left")
 
     def stop(self, error: PacelineError | None) -> None:
         """Tell all machines that the run has ended. They keep their stage files unless its training is complete."""
@@ -242,10 +242,16 @@ class MachineHub:
             assert machine.roster is not None
             machine.send(machine.roster)
 
+    def _holds_model(self, group: list[Machine]) -> bool:
+        """Return whether these machines are the run's only worker, and have begun to train."""
+        return bool(group) and group[0].tunnel is not None and not self._coordinator.is_gathering
+
     def _dissolve(self, group: list[Machine], why: str) -> None:
         """End a group. If it was the only worker and has trained, the whole run restarts from a checkpoint."""
         tunnel = group[0].tunnel
-        if tunnel is not None and not self._coordinator.is_gathering:
+        if tunnel is not None and (preempted := self._coordinator.preempted_machine):
+            why = f"{preempted} left after SIGTERM or SIGHUP"  # Its replacement may join before the leader has left.
+        if self._holds_model(group):
             if not self._job.restarts_servers:
                 fix = 'set save_every, as in "60s", and leave on_failure at "auto", so that the run can continue'
                 self._coordinator.abort("WorkerLost", f"{why}, and no other process has its weights", fix)

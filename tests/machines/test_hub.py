@@ -1,0 +1,74 @@
+"""Server 0 hears of a worker's exit on each machine's link and through the leader's tunnel, in any order."""
+
+import itertools
+from unittest.mock import Mock
+
+import pytest
+
+from paceline import job as jobs
+from paceline.comm import transport
+from paceline.protocol import messages as m
+from paceline.runtime.server.machine_hub import MachineHub
+
+
+class Served:
+    """A hub whose two machines train. It records how it ends the run, and the tunnels that it opens."""
+
+    def __init__(self, loop):
+        self.endings, self.tunnels = [], []
+        self.run = Mock(has_ended=False, is_gathering=True, preempted_machine="", abort=self._abort)
+        job, copies = jobs.job(machines=2, workers=1, save_every=1, on_failure="restart"), Mock(order=lambda _: [0, 1])
+        self.hub = MachineHub(job, loop, Mock(), self.run, copies, self.tunnels.append, Mock(), 0)
+        self.links = [self.join(name) for name in "ab"]
+        self.run.is_gathering = False
+
+    def _abort(self, error, what, fix):
+        if not self.run.has_ended:
+            self.run.has_ended = True
+            self.endings.append((error, what))
+
+    def join(self, name):
+        self.hub.receive(link := Mock(), m.MachineHello(name, "far", "", (), "", -1, 0.0), memoryview(b""))
+        return link
+
+    def leave(self, rank):
+        self.hub.receive(self.links[rank], m.Shutdown(), memoryview(b""))
+        self.hub.on_closed(self.links[rank])
+
+
+@pytest.fixture
+def served():
+    loop = transport.EventLoop()
+    yield (served := Served(loop))
+    for tunnel in served.tunnels:
+        tunnel.close()
+    loop.stop()
+    loop.run()
+
+
+EVENTS = {
+    "leader": lambda served: served.leave(0),
+    "follower": lambda served: served.leave(1),
+    "tunnel": lambda served: served.hub.on_worker_gone(),
+    "newcomers": lambda served: [served.join(name) for name in "cd"],
+}
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(EVENTS)), ids="-".join)
+def test_sigterm_on_a_machine_restarts_the_run_before_another_worker_forms(served, order):
+    served.run.preempted_machine = "machine 1"
+    for event in order:
+        EVENTS[event](served)
+    assert served.endings == [("ServerLost", "machine 1 left after SIGTERM or SIGHUP")]
+    assert len(served.tunnels) == 1, "a new worker would lack the weights"
+
+
+def test_the_tunnel_outlasts_a_dropped_link_but_not_its_leader(served):
+    (tunnel,) = served.tunnels
+    tunnel.setblocking(False)
+    served.hub.on_closed(served.links[0])
+    with pytest.raises(BlockingIOError):
+        tunnel.recv(1)
+    served.links[0] = served.join("a")
+    served.leave(0)
+    assert tunnel.recv(1) == b""
