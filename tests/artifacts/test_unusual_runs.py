@@ -126,11 +126,14 @@ def test_a_run_that_ended_early_is_not_shown_as_complete_until_it_is_resumed(tmp
     assert Monitor(tmp_path).complete().status == "finished"
 
 
-def test_a_suspended_worker_has_not_failed(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("error", "status", "failures"), [("Suspended", "suspended", 0), ("Interrupted", "failed", 1)])
+def test_sigterm_is_a_failure_unless_it_has_saved(tmp_path: Path, error: str, status: str, failures: int) -> None:
     run(tmp_path)
-    log(tmp_path, "worker-0", (108, "error", {"type": "Suspended", "message": "the run was saved", "fix": ""}))
-    assert Monitor(tmp_path).complete().workers[0].status == "suspended"
-    assert summarise(tmp_path).workers[0].status == "suspended: the run was saved"
+    earlier = Monitor(tmp_path).complete().figures["failures"]
+    log(tmp_path, "worker-0", (108, "error", {"type": error, "message": "got SIGTERM", "fix": ""}))
+    watched = Monitor(tmp_path).complete()
+    assert (watched.workers[0].status, watched.figures["failures"]) == (status, earlier + failures)
+    assert summarise(tmp_path).workers[0].status == f"{status}: got SIGTERM"
 
 
 def test_an_epoch_with_skipped_examples_was_not_used_whole(tmp_path: Path) -> None:

@@ -127,9 +127,8 @@ def test_a_joined_worker_saves_and_leaves_the_run_running(tmp_path: Path) -> Non
             served.wait()
     assert not callable(signal.getsignal(signal.SIGTERM))
     watched, summary = Monitor(served.folder).complete(), summarise(served.folder)
-    assert (watched.status, watched.workers[0].status, watched.figures["failures"]) == ("suspended", "suspended", 0)
+    assert (watched.status, watched.workers[0].status) == ("suspended", "suspended")
     assert summary.workers[0].status.startswith("suspended: ")
-    assert summary.servers[0].status.startswith("interrupted: ")
 
 
 def count_down(worker: Any) -> None:

@@ -63,8 +63,8 @@ class Error(_Tagged):
 
     @property
     def outcome(self) -> str:
-        """What displays say of the process. One that a signal has ended has not failed."""
-        return {"Suspended": "suspended", "Interrupted": "interrupted"}.get(self.type, "failed")
+        """What displays say of the process. One that has left with a checkpoint after SIGTERM has not failed."""
+        return "suspended" if self.type == "Suspended" else "failed"
 
 
 class End(Traffic):

@@ -11,7 +11,7 @@ from paceline.artifacts.events.time_left import LoopClock
 
 RECENT_S = 10.0
 STALLED_S = 5.0
-DEPARTED = ("finished", "suspended", "interrupted", "failed", "lost", "absent")
+DEPARTED = ("finished", "suspended", "failed", "lost", "absent")
 """The states of a worker that is no longer in the run."""
 
 
