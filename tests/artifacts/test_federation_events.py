@@ -80,4 +80,4 @@ def test_trackers_get_no_metrics_of_a_void_attempt_and_lose_a_withdrawn_epsilon(
     assert (applied["round/example_epsilon"], evaluated) == (2, {"evaluation/loss": 1})
     assert math.isnan(void.pop("round/example_epsilon"))
     assert void == {"round/attempt": 0, "round/offline": 1}
-    assert reader.outcome == "failed"
+    assert reader.has_failure

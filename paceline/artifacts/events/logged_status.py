@@ -1,10 +1,12 @@
-"""Combine the `status` events of the launcher and server 0 into the one status that displays lead with."""
+"""Read the status that displays lead with from the events of the launcher and server 0."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import cast
 
 from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import last
 from paceline.protocol.status import State, Status
 
 RELEVANT: dict[str, tuple[type[ev.TypedEvent], ...]] = {
@@ -28,6 +30,14 @@ def logged_status(launcher: ev.TypedEvent | None, server: ev.TypedEvent | None) 
     explains_wait = is_server_newer if of_launcher.state == "restarting" else of_server.state == "paused"
     details = of_launcher.detail, of_server.detail if explains_wait else ""
     return Status(of_launcher.state, "; ".join(filter(None, details)))
+
+
+def has_ended_early(folder: Path) -> bool:
+    """Return whether Ctrl-C on a joined worker has ended the run, which then has no error but may be resumed.
+
+    This searches the whole log of server 0, so a display that refreshes asks its `SampledLog` instead.
+    """
+    return isinstance(last(folder / "events" / "server-0.jsonl", ev.EndedEarly, ev.Resume), ev.EndedEarly)
 
 
 def _status(event: ev.TypedEvent | None) -> Status:

@@ -139,7 +139,6 @@ class RunTotals:
         self.left: dict[int, ev.Leave] = {}
         self.epochs: list[ev.Epoch] = []
         self.missing_data: set[int] = set()
-        self.has_ended_early = False
         self._used = defaultdict[int, defaultdict[int, float]](lambda: defaultdict(float))
         self._weights = defaultdict[int, defaultdict[int, float]](lambda: defaultdict(float))
 
@@ -171,9 +170,6 @@ class RunTotals:
                 self.epochs.append(event)
             case ev.MissingData():
                 self.missing_data.add(event.worker)
-            case ev.EndedEarly() | ev.Resume() if name == "server-0":
-                self.has_ended_early = isinstance(event, ev.EndedEarly)
-                self.processes[name].add(event)
             case ev.TrainingStage():
                 self.earlier_updates, self.versions = self.earlier_updates + sum(self.versions.values()), {}
             case ev.MachineTraffic():

@@ -12,6 +12,7 @@ from msgspec import Struct
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import best_effort, to_json
 from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.logged_status import has_ended_early
 from paceline.artifacts.events.reader import numbered, replay
 from paceline.artifacts.events.totals import ProcessTotals, RunTotals, per_second
 from paceline.artifacts.report.pipeline_timeline import Timeline, to_timeline
@@ -21,7 +22,6 @@ from paceline.atomic_files import atomic_write
 SUMMARISED = (
     *(ev.Job, ev.Hosts, ev.End, ev.Error, ev.Step, ev.Log, ev.Pipeline),
     *(ev.Update, ev.Discard, ev.Leave, ev.Epoch, ev.Plan, ev.MissingData, ev.MachineTraffic),
-    *(ev.EndedEarly, ev.Resume),
 )
 
 
@@ -143,7 +143,7 @@ def summarise(folder: Path) -> Summary:
         has_local_steps=str((totals.plan or totals.job).every) != "1" or bool(totals.plan and totals.plan.stays_local),
         machines=totals.job.machines,
         machine_bytes=totals.machine_bytes,
-        has_ended_early=totals.has_ended_early,
+        has_ended_early=has_ended_early(Path(folder)),
         stolen=end.stolen,
         network=totals.network,
         calibration=calibrate(files),

@@ -18,6 +18,7 @@ import msgspec
 
 from paceline import signals
 from paceline.artifacts.events.event_log import paths
+from paceline.artifacts.events.logged_status import has_ended_early
 from paceline.artifacts.trackers.clients import TRACKERS, TensorBoard
 from paceline.artifacts.trackers.points import PointReader
 from paceline.artifacts.trackers.process import FINISH_S, log_file
@@ -78,8 +79,10 @@ class Forwarder:
                 break
             if is_idle:
                 self._ended.wait(POLL_S)
-        outcomes = {self._status, *(reader.outcome for reader in readers.values())}
-        tracker.close(next((worst for worst in ("failed", "interrupted") if worst in outcomes), self._status))
+        if self._status == "failed" or any(reader.has_failure for reader in readers.values()):
+            tracker.close("failed")
+        else:
+            tracker.close("interrupted" if has_ended_early(self._folder) else self._status)
 
     def _save(self) -> None:
         with atomic_write(self._file, False) as temporary:

@@ -29,8 +29,8 @@ class PointReader:
 
     def __init__(self, path: Path, until_s: float = 0.0) -> None:
         self.until_s = until_s
-        self.outcome = ""
-        """Set if the run is incomplete without an error: a federation has paused, or a joined worker got Ctrl-C."""
+        self.has_failure = False
+        """Whether a federation has paused or failed."""
         self.was_rolled_back = False
         self._follower, self._is_skipping = LogFollower(path), True
         self._window: list[ev.Update] = []
@@ -61,12 +61,8 @@ class PointReader:
             case ev.End() | ev.Error() | ev.Resume():
                 yield from self._close_window()
                 self._throughput = None
-                if isinstance(event, ev.Resume):
-                    self.outcome = ""
-            case ev.EndedEarly():
-                self.outcome = "interrupted"
             case ev.Finish():
-                self.outcome = "failed" if event.failure else ""
+                self.has_failure = bool(event.failure)
             case ev.Round():
                 fields = {k: v for k, v in event.fields.items() if v is not None and k not in ("t", "round")}
                 if event.offline is not None:

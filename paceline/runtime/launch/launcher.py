@@ -16,10 +16,9 @@ from rich.console import Console
 from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.reader import last
+from paceline.artifacts.events.logged_status import has_ended_early
 from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report.summary import write_metrics
@@ -142,7 +141,7 @@ class Launcher:
             finally:
                 (folder / invitation.FILE).unlink(missing_ok=True)
                 self._children.processes.stop()
-                is_complete = status == "ok" and not _has_ended_early(folder)
+                is_complete = status == "ok" and not has_ended_early(folder)
                 if is_complete or not checkpoint_folder.any_saved(folder):
                     (folder / credentials.FILE).unlink(missing_ok=True)
                 if error is not None:
@@ -273,11 +272,6 @@ def settings_of(job: Job) -> Settings:
         is_colocated=job.servers.placement == "colocated",
         is_split=job.parallel.ranks > 1,
     )
-
-
-def _has_ended_early(folder: Path) -> bool:
-    """Return whether Ctrl-C on a joined worker has ended the run, which then has no error but may be resumed."""
-    return isinstance(last(folder / "events" / "server-0.jsonl", ev.EndedEarly, ev.Resume), ev.EndedEarly)
 
 
 def _final_status(error: BaseException | None) -> str:
