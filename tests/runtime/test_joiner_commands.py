@@ -5,8 +5,12 @@ import os
 import platform
 import signal
 
+import pytest
+
 from paceline import cli
+from paceline.errors import ScriptError
 from paceline.runtime.launch import detach
+from paceline.runtime.script import loading
 from tests.support.machines import TARGET, Machines, saved_updates
 from tests.support.models import HANGS_S, wait_for
 
@@ -31,3 +35,10 @@ def test_a_reused_process_id_is_not_taken_for_a_joiner(tmp_path):
     (log := tmp_path / "join-a.log").touch()
     log.with_suffix(".pid").write_text(f"{os.getsid(0)} {platform.node()}")
     assert detach.process_of(log) is None
+
+
+def test_a_script_that_joins_by_itself_is_told_to_run_with_python(tmp_path):
+    (script := tmp_path / "main.py").write_text("import paceline\nworker = paceline.join()\ndef train(): ...\n")
+    with pytest.raises(ScriptError, match="above the line where it starts or joins a run") as raised:
+        loading.verify(loading.parse(str(script)))
+    assert raised.value.fix.startswith("run such a script with python")

@@ -128,11 +128,10 @@ def verify(script: Script) -> None:
 @functools.cache
 def load(script: Script) -> TrainFunction:
     """Run the script and return its train function. Raises ScriptError, or any exception of the script."""
-    if script.path or script.package:
-        run_as_main(script)
+    is_whole = run_as_main(script) if script.path or script.package else True
     function: Any = pickling.loads(script.pickled) if script.pickled else None
     if script.module:
-        function = _find(script)
+        function = _find(script, is_whole)
     if script.state:
         globals_transfer.restore(script.state)
     if script.module or script.pickled:  # Otherwise only the script's classes are needed.
@@ -158,7 +157,7 @@ def check(function: Any) -> None:
         ) from None
 
 
-def _find(script: Script) -> Any:
+def _find(script: Script, is_whole: bool) -> Any:
     try:
         found: Any = importlib.import_module(script.module)
     except ModuleNotFoundError as error:
@@ -171,12 +170,16 @@ def _find(script: Script) -> Any:
         found = getattr(found, part, None)
         if found is None:
             where = script.path or script.package or script.module
-            raise ScriptError(f"no function {script.name!r} in {where}", nearest(script.name, names))
+            what, fix = f"no function {script.name!r} in {where}", nearest(script.name, names)
+            if script.module == SCRIPT_MODULE and not is_whole:
+                what += " above the line where it starts or joins a run itself"
+                fix = "run such a script with python (`paceline serve` then needs no script), or name a train function"
+            raise ScriptError(what, fix)
     return found
 
 
-def run_as_main(script: Script, source: bytes | None = None) -> None:
-    """Run the script as the main module. With `source`, its file is not read."""
+def run_as_main(script: Script, source: bytes | None = None) -> bool:
+    """Run the script as the main module, and return whether it ran to its end. With `source`, its file is not read."""
     module = ModuleType(SCRIPT_MODULE)
     if script.package:
         module.__spec__ = spec = importlib.util.find_spec(script.package)
@@ -196,16 +199,17 @@ def run_as_main(script: Script, source: bytes | None = None) -> None:
     try:
         exec(code, vars(module))
     except LaunchReached:
-        pass  # The rest runs only in the launcher.
+        return False  # The rest runs only in the launcher.
     finally:
         _loading.pop()
+    return True
 
 
 _loading: list[str] = []
 
 
 def stop_loading() -> None:
-    """Raise Launching while a script is being loaded."""
+    """Raise LaunchReached while a script is being loaded."""
     if _loading:
         raise LaunchReached
 
