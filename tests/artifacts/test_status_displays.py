@@ -56,7 +56,7 @@ def test_a_run_with_a_dead_machine_is_paused_everywhere(tmp_path):
     assert (run.workers[0].status, run.figures["examples_per_second"], run.is_over) == ("paused", 0, False)
     assert 'state="paused"} 1.0' in prometheus_metrics(run)
     line, said = logs.served()
-    assert line.endswith(" 0 examples/s; step 21 of 100, 21%; workers: 0 paused")
+    assert line.endswith(" 0 examples/s; step 21 of 100, 21%; workers: #0 paused")
     assert said == "paceline: paused: waiting for machine 1\n"
 
 

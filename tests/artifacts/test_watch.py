@@ -86,7 +86,7 @@ def test_the_loss_leaves_out_a_worker_that_left_and_a_resume_shows_who_is_absent
     write(tmp_path, "worker-0", "start", time.time())
     run, line = shown()
     assert [worker.status for worker in run.workers] == ["starting", "absent"]
-    assert line.endswith("workers: 0 starting, 1 absent")
+    assert line.endswith("workers: #0 starting, #1 absent")
 
 
 def test_a_resumed_run_does_not_announce_its_past(tmp_path):

@@ -165,7 +165,7 @@ def test_machines_keep_their_ranks_when_they_return_in_another_order(machines):
     machines.hurry()
     processes = [machines.start("server", "-m", "paceline", "serve", "--resume", machines.folder)]
     machines.read_invitation(machines.folder)
-    wait_for(lambda: "workers: 0 absent, 1 absent" in machines.output("server"))
+    wait_for(lambda: "workers: #0 absent, #1 absent" in machines.output("server"))
     assert [rank_of(machine, "second") for machine in "bc"] == [1, 0]
     assert [process.wait(HANGS_S) for process in processes] == [0, 0, 0]
     assert re.search(r"rank 0 has moved from \S+/a to \S+/c\.", machines.output("server"))

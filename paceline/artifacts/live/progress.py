@@ -187,7 +187,7 @@ class Progress:
         losses = [worker.loss for worker in present or workers.values() if worker.loss is not None]
         loss = f", loss {sum(losses) / len(losses):.4f}" if losses else ""
         rate = sum(map(self._rate, workers.values()))
-        doing = ", ".join(f"{rank} {self._activity(worker)}" for rank, worker in workers.items())
+        doing = ", ".join(f"#{rank} {self._activity(worker)}" for rank, worker in workers.items())
         return f"{self._headline(':')}, {rate:.0f} examples/s{loss}{self._progress()}; workers: {doing or 'none yet'}"
 
     def _activity(self, worker: ProcessTotals) -> str:

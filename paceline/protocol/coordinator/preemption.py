@@ -137,7 +137,8 @@ class Preemption:
                 if error == "Suspended":
                     run.suspended.add(rank)
                 what = f"{self._name(rank)} left after SIGTERM or SIGHUP, and {outcome}"
-                fix = f"start {'that machine' if run.sigterm_on.get(rank) else 'the worker'} again to rejoin"
+                who = "each exited machine" if run.sigterm_on.get(rank) else "the worker"
+                fix = f"start {who} again to rejoin"
                 out.append(SendTo(("worker", rank), m.Abort(error, what, fix)))
         return out
 
