@@ -1,6 +1,7 @@
 """Server 0 hears of a worker's exit on each machine's link and through the leader's tunnel, in any order."""
 
 import itertools
+import math
 from unittest.mock import Mock
 
 import pytest
@@ -14,12 +15,12 @@ from paceline.runtime.server.machine_hub import MachineHub
 class Served:
     """A hub whose two machines train. It records how it ends the run, and the tunnels that it opens."""
 
-    def __init__(self, loop):
+    def __init__(self, loop, ranks):
         self.endings, self.tunnels = [], []
         self.run = Mock(has_ended=False, is_gathering=True, preempted_machine="", abort=self._abort)
         job, copies = jobs.job(machines=2, workers=1, save_every=1, on_failure="restart"), Mock(order=lambda _: [0, 1])
         self.hub = MachineHub(job, loop, Mock(), self.run, copies, self.tunnels.append, Mock(), 0)
-        self.links = [self.join(name) for name in "ab"]
+        self.links = [self.join(name, rank) for name, rank in zip("ab", ranks, strict=True)]
         self.run.is_gathering = False
 
     def _abort(self, error, what, fix):
@@ -27,8 +28,8 @@ class Served:
             self.run.has_ended = True
             self.endings.append((error, what))
 
-    def join(self, name):
-        self.hub.receive(link := Mock(), m.MachineHello(name, "far", "", (), "", -1, 0.0), memoryview(b""))
+    def join(self, name, rank=-1):
+        self.hub.receive(link := Mock(), m.MachineHello(name, "far", "", (), "", rank, 0.0), memoryview(b""))
         return link
 
     def leave(self, rank):
@@ -37,9 +38,9 @@ class Served:
 
 
 @pytest.fixture
-def served():
+def served(request):
     loop = transport.EventLoop()
-    yield (served := Served(loop))
+    yield (served := Served(loop, getattr(request, "param", (-1, -1))))
     for tunnel in served.tunnels:
         tunnel.close()
     loop.stop()
@@ -72,3 +73,14 @@ def test_the_tunnel_outlasts_a_dropped_link_but_not_its_leader(served):
     served.links[0] = served.join("a")
     served.leave(0)
     assert tunnel.recv(1) == b""
+
+
+@pytest.mark.parametrize("served", [(0, 1)], indirect=True)
+def test_a_launched_machine_pauses_the_run_if_it_hangs_but_not_if_it_dies(served):
+    served.links[0].last_received, served.links[1].last_received = math.inf, -math.inf
+    served.hub._ticked_s = math.inf
+    served.hub._tick()
+    served.hub.on_closed(served.links[1])
+    assert served.hub.status().state == "paused"
+    served.hub.on_closed(served.join("b", 1))
+    assert served.hub.status() is None

@@ -38,6 +38,8 @@ class PoolMember:
     is_idle: bool = False
     """Whether its worker trains without it, or without the machine that it replaces. Only a restart needs it."""
     is_spare: bool = False
+    is_silent: bool = False
+    """Whether server 0 has closed its link, because no heartbeat came."""
 
     @property
     def rank(self: Self) -> int:
@@ -51,6 +53,11 @@ class PoolMember:
     @property
     def is_missing(self) -> bool:
         return not (self.is_connected or self.has_left or self.is_idle)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it may return. A launched machine whose link has closed is dead, and its launcher ends the worker."""
+        return self.is_missing and (self.is_joined or self.is_silent)
 
 
 M = TypeVar("M", bound=PoolMember)
@@ -116,7 +123,7 @@ class MachinePool(Generic[M]):
         self.members[machine.hello.machine] = machine
 
     def reconnect(self, machine: M, now_s: float) -> None:
-        machine.is_connected, machine.since_s = True, now_s
+        machine.is_connected, machine.is_silent, machine.since_s = True, False, now_s
 
     def disconnect(self, machine: M, now_s: float, holds_model: bool = False) -> None:
         """Keep the machine's place, unless it has none or its whole worker has left.
@@ -214,7 +221,7 @@ class MachinePool(Generic[M]):
     def status(self) -> Status | None:
         """Return what the run's machines wait for, or None if all have a place and are present."""
         groups, free = self.groups, self._free
-        if blocked := [group for group in groups if any(each.is_missing for each in group)]:
+        if blocked := [group for group in groups if any(each.is_awaited for each in group)]:
             # A worker whose leader is gone loses its lease, so the other workers do not wait for it.
             holds_others = self.is_synchronous and any(group[0].is_connected for group in blocked)
             return Status("paused" if holds_others or blocked == groups else "training", self._holdup(blocked[0]))

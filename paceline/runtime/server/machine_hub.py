@@ -303,4 +303,5 @@ class MachineHub:
                 machine.stream.acknowledge()
                 machine.flush()
             if machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:
+                machine.is_silent = True
                 machine.link.close()
