@@ -14,6 +14,9 @@ LARGE_TENSOR_BYTES = 1 << 20
 PIPELINE_TENSOR_BYTES = 32 << 20
 """A pipeline gathers no weights, and would spend a fifth of its time on faulting in each micro-batch's activations."""
 
+SLACK_BLOCKS = 16
+"""The top of the heap shrinks when it has room for so many of its largest blocks."""
+
 SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 
 
@@ -30,7 +33,15 @@ def release_freed_tensors(from_bytes: int = LARGE_TENSOR_BYTES) -> bool:
 
     Otherwise, the weights that a rank drops or gathers briefly fragment the heap, and sharding saves no memory.
     """
-    return _set_mmap_threshold(from_bytes)
+    is_tuned = _set_mmap_threshold(from_bytes)
+    trim_heap()
+    return is_tuned
+
+
+def trim_heap() -> None:
+    """Return the free pages among glibc's small blocks to the system."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)
 
 
 def _set_mmap_threshold(nbytes: int) -> bool:
@@ -39,4 +50,4 @@ def _set_mmap_threshold(nbytes: int) -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False
-    return bool(mallopt(M_TRIM_THRESHOLD, LARGEST) and mallopt(M_MMAP_THRESHOLD, nbytes))
+    return bool(mallopt(M_TRIM_THRESHOLD, min(LARGEST, SLACK_BLOCKS * nbytes)) and mallopt(M_MMAP_THRESHOLD, nbytes))

@@ -20,7 +20,7 @@ from paceline.comm.transport.tunnel import Tunnel
 from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, TimedOut, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired, left_offline
 from paceline.job import Job
-from paceline.model.allocator import PIPELINE_TENSOR_BYTES, keep_freed_memory, release_freed_tensors
+from paceline.model.allocator import keep_freed_memory, release_freed_tensors
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
@@ -123,9 +123,8 @@ class MachineGroup(GroupLifetime):
         self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
         self.mesh.on_leaving = self._on_leaving
         self.links.loop.call(self._attach_mesh)
-        if device.type == "cpu":
-            release_freed_tensors(PIPELINE_TENSOR_BYTES)
-            self.mesh.on_ample_memory = keep_freed_memory
+        release_freed_tensors()
+        self.mesh.on_ample_memory = keep_freed_memory
 
     def _attach_mesh(self) -> None:
         self._deliver = self.mesh.deliver

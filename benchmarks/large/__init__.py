@@ -1,0 +1,1 @@
+"""Models that fit on no machine, and runs on eight machines."""
