@@ -13,6 +13,9 @@ from paceline.errors import JobError, SaveError
 
 MAX_PRIVATE_BYTES = 16384
 
+BASE_KEY = "base"
+"""The metadata key under which a file names the tensors that it leaves to a pretrained model's files."""
+
 ARCHIVE = "frozen.safetensors"
 """The file with a run's initial frozen parameters and buffers."""
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Mapping
-from math import prod
 from pathlib import Path
 
 import msgspec
@@ -17,11 +17,14 @@ from paceline.artifacts.events import event_log
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import replay
 from paceline.errors import ModelError
+from paceline.model.deferred import deferred
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.huggingface import Pretrained
 from paceline.model.serialization.model_checkpoint import SavedModel
 from paceline.model.serialization.tensor_file import save_tensors
-from paceline.model.serialization.weights_file import load_weights
+from paceline.model.serialization.weights_file import deferred_weights, warn_if_incomplete
+from paceline.model.spec import BufferSpec, TensorSpec
+from paceline.model.tensor_bytes import dtype_of
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +40,7 @@ def export(run: Path, out: Path) -> str:
     there are none, ModelError for an unsupported dtype, and SaveError."""
     final = run / "model.safetensors"
     if final.exists():
-        weights, which = load_weights(final), "the final weights"
+        weights, which = deferred_weights(final), "the final weights"
         started = replay(run / "events" / "server-0.jsonl", ev.TrainingStage)
         training_stage = max((event.index for event in started), default=0)
     else:
@@ -47,6 +50,8 @@ def export(run: Path, out: Path) -> str:
     if out.suffix not in FILE_SUFFIXES and (pretrained := _find_pretrained(run, training_stage)) is not None:
         _write_pretrained(pretrained, weights, out)
         return f"{which}, for from_pretrained()"
+    if final.exists():
+        warn_if_incomplete(final)
     write_plain(weights, out)
     return which
 
@@ -60,21 +65,26 @@ def write_plain(weights: dict[str, Tensor], out: Path, metadata: dict[str, str] 
         elif value.dtype is torch.complex128:
             raise ModelError(f"{name} is complex128, which safetensors does not support", "use run.weights() in Python")
         else:
-            tensors[name] = value.clone(memory_format=torch.contiguous_format)
+            tensors[name] = value
     save_tensors(tensors, out, {"format": "pt"} | (metadata or {}))
 
 
 def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:
     saved, spec = SavedModel(checkpoint.model_files), checkpoint.manifest.spec
-    shapes = {tensor.name: tensor.shape for tensor in spec.tensors} | {b.name: b.shape for b in spec.buffers}
+    specs: list[TensorSpec | BufferSpec] = [*spec.tensors, *spec.buffers]
+
+    def read(each: TensorSpec | BufferSpec) -> Tensor:
+        return saved.values(each.name, 0, each.numel).view(each.shape).to(dtype_of(each.dtype))
+
+    tensors = {each.name: deferred(each.shape, dtype_of(each.dtype), functools.partial(read, each)) for each in specs}
     if checkpoint.workers:
         names = state_dicts.read(checkpoint.folder / checkpoint.state_file_for(0))["names"]
     else:
         logger.warning(
             "the checkpoint was saved without workers: names keep wrapper prefixes, and tied ones occur once"
         )
-        names = {name: name for name in shapes}
-    return {name: saved.values(place, 0, prod(shapes[place])).view(shapes[place]) for name, place in names.items()}
+        names = {name: name for name in tensors}
+    return {name: tensors[place] for name, place in names.items()}
 
 
 def _find_pretrained(run: Path, training_stage: int) -> Pretrained | None:
@@ -100,7 +110,7 @@ def _write_pretrained(model: Pretrained, weights: Mapping[str, Tensor], out: Pat
     if model.omitted:
         logger.warning("%s omits trained parameters outside the Hugging Face model: %s", out, ", ".join(model.omitted))
     for file, keys in model.weights.items():
-        tensors = {key: weights[name].clone(memory_format=torch.contiguous_format) for key, name in keys.items()}
+        tensors = {key: weights[name] for key, name in keys.items()}
         save_tensors(tensors, out / file, {"format": "pt"})
     for file, text in model.configs.items():
         with atomic_files.atomic_write(out / file) as path:

@@ -73,9 +73,11 @@ class Run:
             A state dict without the prefixes of wrappers such as `torch.compile`. If several models were trained, the
                 keys start with "0.", "1." and so on. `load_into` handles both cases.
         """
-        from paceline.model.serialization.weights_file import load_weights
+        from paceline.model.serialization.weights_file import load_weights, warn_if_incomplete
 
-        return load_weights(self.folder / "model.safetensors")
+        weights = load_weights(path := self.folder / "model.safetensors")
+        warn_if_incomplete(path)
+        return weights
 
     def load_into(self, *models: torch.nn.Module) -> None:
         """Load the final weights into models, which may be wrapped by `torch.compile` or `DataParallel`.
@@ -88,11 +90,22 @@ class Run:
         """
         from torch.nn import ModuleList
 
-        from paceline.model.serialization.weights_file import bare_names
+        from paceline.model.serialization.weights_file import bare_names, load_weights, omitted_digests
+        from paceline.model.tensor_hashes import digest_of
 
         model = models[0] if len(models) == 1 else ModuleList(models)
         own = {bare: name for name, bare in bare_names(model).items()}
-        model.load_state_dict({own.get(name, name): value for name, value in self.weights().items()})
+        path = self.folder / "model.safetensors"
+        weights = {own.get(name, name): value for name, value in load_weights(path).items()}
+        omitted = {own.get(name, name): digest for name, digest in omitted_digests(path).items()}
+        if omitted:
+            state = model.state_dict()
+            wrong = state.keys() ^ {*weights, *omitted}
+            if wrong := wrong or {name for name, digest in omitted.items() if digest_of(state[name]) != digest}:
+                raise RuntimeError(
+                    f"{min(wrong)} differs from the run's; build and quantize the model as the script did"
+                )
+        model.load_state_dict(weights, strict=not omitted)
 
     def table(self, name: str) -> tuple[np.ndarray, torch.Tensor]:
         """Load the rows of a sparse table that training touched.

@@ -28,6 +28,7 @@ GROUPS = {
         "on_mismatch",
         "save_every",
         "keep",
+        "copy_base",
         "stop_s",
         "replicas",
         "lease_s",

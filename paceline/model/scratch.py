@@ -65,6 +65,18 @@ def evict(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def is_whole_storage(tensor: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether a tensor can stand in for `empty(tensor.shape, dtype).copy_(tensor)`."""
+    is_dense = tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
+    return is_dense and tensor.dtype == dtype and tensor.untyped_storage().nbytes() == tensor.nbytes
+
+
+def in_own_files(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that map the user's files, so that keeping them takes neither memory nor temporary space."""
+    private = without_files(tensors) if _edges_of_mapped_files() else tensors
+    return {name: each for name, each in tensors.items() if name not in private and not _is_mapped(each)}
+
+
 def without_files(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors that take up memory of their own, because they map no file.
 

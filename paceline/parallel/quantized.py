@@ -71,6 +71,16 @@ def named_scales(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
                     yield f"{path}.{name}.{key}", scales
 
 
+def weight_names(model: nn.Module) -> list[str]:
+    """Return the names of the quantized weights."""
+    return [f"{path}.weight" for path, layer in model.named_modules() if is_quantized(_weight(layer))]
+
+
+def is_quantized(weight: Tensor | None) -> bool:
+    is_int8 = weight is not None and weight.dtype is torch.int8 and hasattr(weight, "CB")
+    return is_int8 or getattr(weight, "quant_state", None) is not None
+
+
 def move_to(model: nn.Module, device: torch.device) -> None:
     """Let the scales and second references follow parameters that have been copied to `device`."""
     for _, scales in named_scales(model):

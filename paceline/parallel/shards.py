@@ -61,6 +61,15 @@ class TensorShard:
         return prod(self.shape)
 
     @property
+    def nbytes(self) -> int:
+        return self.numel * self.dtype.itemsize
+
+    @property
+    def is_frozen(self) -> bool:
+        """True for a parameter that gets no gradients."""
+        return False
+
+    @property
     def region(self) -> Region | None:
         return self.regions[self.mesh.rank]
 
@@ -185,6 +194,10 @@ class ParameterShard(TensorShard):
     @property
     def value(self) -> Tensor:
         return to_local(self.parameter)
+
+    @property
+    def is_frozen(self) -> bool:
+        return not self.parameter.requires_grad
 
     @property
     def gradient(self) -> Tensor | None:

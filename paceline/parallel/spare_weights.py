@@ -12,6 +12,7 @@ from paceline.log import notice
 from paceline.model import scratch
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.shards import TensorShard
 
 
 class SpareWeights:
@@ -47,14 +48,34 @@ class SpareWeights:
         scratch.evict(self._tensors[name])
         return copied
 
-    def compare(self, call: str, tensors: Sequence[tuple[str, Tensor, int]]) -> list[set[int]]:
+    def view(self, name: str) -> Tensor:
+        """Return the spare itself, with a version counter of its own."""
+        return self._tensors[name].data
+
+    def equals(self, name: str, value: Tensor) -> bool:
+        """Return whether this rank has a current spare of a tensor that it holds."""
+        return name in self and self._digest(name, value, False) == digest_of(value)
+
+    def on_leader(self, call: str, shards: Sequence[TensorShard]) -> set[TensorShard]:
+        """Return those of other ranks' tensors whose current values the leader has. All ranks call this."""
+        holders = self.compare(call, [(each.name, each.value, each.holders[0]) for each in shards], [0])
+        return {shard for shard, ranks in zip(shards, holders, strict=True) if 0 in ranks}
+
+    def compare(
+        self, call: str, tensors: Sequence[tuple[str, Tensor, int]], among: Sequence[int] = ()
+    ) -> list[set[int]]:
         """Return for each tensor the ranks that have its current values. All ranks call this.
 
         Args:
             call: Identifies the call.
             tensors: Each one's name, this rank's version, which may be empty, and the rank that holds it.
+            among: The ranks whose spares count, by default all.
         """
-        own = [self._digest(name, value, holder == self._mesh.rank) for name, value, holder in tensors]
+        rank = self._mesh.rank
+        own = [
+            self._digest(name, value, holder == rank) if not among or rank in (holder, *among) else ""
+            for name, value, holder in tensors
+        ]
         by_tensor = zip(*self._mesh.all_gather(call, own), strict=True)
         return [
             {rank for rank, digest in enumerate(digests) if digest == digests[holder]}

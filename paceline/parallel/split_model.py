@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from paceline.errors import ModelError
 from paceline.job import Job
+from paceline.model import scratch
 from paceline.model.describe import describe, with_optimizers
 from paceline.model.sparse.embedding import find_embeddings
 from paceline.model.spec import FROZEN, BufferSpec, ModelSpec, TensorSpec, difference
@@ -55,6 +56,7 @@ class SplitModel:
         shards: One for each of `spec.tensors`, whether or not this rank holds any of it.
         buffers: One for each of `spec.buffers`.
         whole: Makes the script's parameter objects behave like whole tensors.
+        state_dicts: Makes state dicts and saved files mean the whole model.
         shared: Handles the script's calls into a pipeline, or into a model on joined machines.
         adaptive: Changes between the `pipeline` and the other ways of joined machines.
         averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
@@ -96,7 +98,7 @@ class SplitModel:
         self.whole = WholeParameters(model, self.shards, mesh, self._fsdp, self._tensor_splits)
         if self.shared is not None:
             self.shared.gradients.after_backward.append(self.whole.forget_gradients)
-        WholeStateDicts(model, self._by_name(), mesh, self.spares)
+        self.state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
 
     @property
     def spares(self) -> SpareWeights | None:
@@ -207,6 +209,9 @@ class SplitModel:
             self._sharded.update(*mesh.all_gather("prepare()", self._fsdp.sharded))
             if self.shared is not None:
                 self.shared.gradients.after_backward.append(self._fsdp.end_pipelined_backward)
+        if self.spares is not None:
+            frozen = {slot.name: slot.parameter.data for slot in slots if not slot.parameter.requires_grad}
+            self.spares.keep(scratch.in_own_files(frozen))
         for slot in slots:
             slot.materialize(mesh.device)
         quantized.move_to(model, mesh.device)

@@ -20,6 +20,7 @@ from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.parallel.state_stream import StateStream
 from paceline.parallel.whole.parameter import WholeParameter
 from paceline.parallel.whole.state_entry import entry_for
 
@@ -35,7 +36,8 @@ class WholeStateDicts:
     """Hooks every module, so that submodules and wrappers work too. `shards` has all names of tied tensors."""
 
     def __init__(self, model: nn.Module, shards: Shards, mesh: RankMesh, spares: SpareWeights | None) -> None:
-        self._mesh, self._spares = mesh, spares
+        self._shards, self._mesh, self._spares = shards, mesh, spares
+        self._stream: StateStream | None = None
         self._latest: dict[TensorShard, tuple[str, weakref.ref[Tensor]]] = {}
         for path, module in model.named_modules():
             prefix = f"{path}." if path else ""
@@ -46,7 +48,7 @@ class WholeStateDicts:
                 module.register_load_state_dict_pre_hook(functools.partial(self._load, own))
             save = getattr(type(module), "save_pretrained", None)
             if save is not None and "is_main_process" in inspect.signature(save).parameters:
-                vars(module)["save_pretrained"] = functools.partial(self._save_pretrained, save.__get__(module))
+                vars(module)["save_pretrained"] = functools.partial(self._save_pretrained, module, save.__get__(module))
         # Copying and pickling visit the attributes in order, so this error precedes PyTorch's obscure ones.
         model.__dict__ = {"_whole_state_dicts": self, **vars(model)}
 
@@ -56,19 +58,32 @@ class WholeStateDicts:
             COPY_FIX,
         )
 
+    def write(self, module: nn.Module, write: Callable[[dict[str, Any]], Any], keeps_spares: bool = False) -> Any:
+        """Let the leader `write` a module's state dict, whose tensors arrive as it reads them. All ranks call this."""
+        self._stream = StateStream(self._shards, self._mesh, self._spares, self._entry, keeps_spares)
+        try:
+            return self._stream.serve(functools.partial(write, module.state_dict()))
+        finally:
+            self._stream = None
+
     def _gather(self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, _: Any) -> None:
         for attribute, shard in own.items():
             key = prefix + attribute
             if key not in state or _is_open(shard) or state[key] is getattr(module, attribute):  # keep_vars=True
                 continue
+            if self._stream is not None:
+                state[key] = self._stream.entry(shard)
+                continue
             first_key, reference = self._latest.get(shard, (key, lambda: None))
             if (tied := reference()) is not None and state.get(first_key) is tied:
                 state[key] = state[first_key].detach()
                 continue
-            with torch.inference_mode(False):
-                whole = gather_whole(shard) if self._spares is None else share_whole(shard, self._spares)
-                state[key] = entry_for(shard, whole)
+            state[key] = self._entry(shard)
             self._latest[shard] = key, weakref.ref(state[key])
+
+    def _entry(self, shard: TensorShard) -> Tensor:
+        with torch.inference_mode(False):
+            return entry_for(shard, gather_whole(shard) if self._spares is None else share_whole(shard, self._spares))
 
     def _load(
         self, own: Shards, module: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *rest: Any
@@ -89,13 +104,31 @@ class WholeStateDicts:
                 errors.append(f"size mismatch for {key}: got {tuple(whole.shape)}, but the model has {shard.shape}.")
             state[key] = current  # PyTorch goes on to copy it onto itself
 
-    def _save_pretrained(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _save_pretrained(self, module: nn.Module, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Let only the leader write, and keep the other ranks from reading the files before they are complete."""
         call = inspect.signature(save).bind(*args, **kwargs)
         call.arguments["is_main_process"] = self._mesh.is_leader and call.arguments.get("is_main_process", True)
-        result = save(*call.args, **call.kwargs)
+        given = dict(call.arguments)
+        given |= given.pop("kwargs", {})
+        if _needs_only_state_dict(module, save, given):
+            with contextlib.suppress(OSError):  # The script may put files beside the model on every host.
+                os.makedirs(given["save_directory"], exist_ok=True)
+            keeps_spares = "max_shard_size" not in given  # With it, temporary files hold only one shard at a time.
+            result = self.write(module, lambda state: save(**given | {"state_dict": state}), keeps_spares)
+        else:
+            result = save(*call.args, **call.kwargs)
         self._mesh.barrier("the end of save_pretrained()")
         return result
+
+
+def _needs_only_state_dict(module: nn.Module, save: Callable[..., Any], given: Mapping[str, Any]) -> bool:
+    """Return whether the leader can make this call alone. An override or another PEFT method may use the model."""
+    if any(
+        given.get(key) for key in ("state_dict", "path_initial_model_for_weight_conversion", "distributed_checkpoint")
+    ):
+        return False
+    is_lora = all(each.peft_type == "LORA" for each in getattr(module, "peft_config", {}).values())
+    return is_lora and save.__module__ in ("transformers.modeling_utils", "peft.peft_model")
 
 
 def _is_open(shard: TensorShard) -> bool:
@@ -109,11 +142,13 @@ def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
     mesh, holder = shard.mesh, shard.holders[0]
     call = f"state_dict() of {shard.name}"
     known = set() if shard.is_replicated else spares.compare(call, [(shard.name, shard.value, holder)])[0]
-    whole = scratch.empty(shard.shape, shard.dtype)
-    if shard.is_held:
-        whole.copy_(shard.value)
-    elif mesh.rank in known:
-        whole.copy_(spares.copy(shard.name, shard.dtype, "cpu"))
+    has_spare = shard.is_frozen and spares.equals(shard.name, shard.value) if shard.is_held else mesh.rank in known
+    if has_spare and shard.is_frozen and scratch.is_whole_storage(spares.view(shard.name), shard.dtype):
+        whole = spares.view(shard.name)  # Usually, it maps the pretrained file.
+    else:
+        whole = scratch.empty(shard.shape, shard.dtype)
+        if shard.is_held or has_spare:
+            whole.copy_(shard.value if shard.is_held else spares.view(shard.name))
     for rank in sorted({*range(mesh.size)} - known - {*shard.holders}):
         for start, stop in shard.chunks():
             if (values := shard.gather(shard.value, start, stop, rank)) is not None:
@@ -125,7 +160,7 @@ def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
 
 def gather_whole(shard: TensorShard) -> Tensor:
     """Return a CPU copy of the whole tensor on every rank. The ranks of a host map one file, copy-on-write."""
-    mesh, call, size_bytes = shard.mesh, f"state_dict() of {shard.name}", shard.numel * shard.dtype.itemsize
+    mesh, call, size_bytes = shard.mesh, f"state_dict() of {shard.name}", shard.nbytes
     local = shard.value if shard.is_held else None
     whole = None
     if size_bytes < MIN_FILE_BYTES:

@@ -19,6 +19,9 @@ FORMAT = 3
 STAGES_FORMAT = 4
 """The version of a checkpoint with stage files. Other checkpoints keep the older one, which more releases can read."""
 
+BASE_FORMAT = 5
+"""The version of a checkpoint whose archive refers to the files of a pretrained model."""
+
 STAGE_PREFIX = "stage-"
 
 FILE_NAME = re.compile(r"(?:(?:server|replica|stage|worker)-[0-9]{1,9}|frozen)\.safetensors")

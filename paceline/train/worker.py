@@ -15,7 +15,7 @@ import torch
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.atomic_files import atomic_write
-from paceline.errors import DataError, JobError, ModelError, PacelineError, Stopped
+from paceline.errors import DataError, JobError, ModelError, PacelineError, SaveError, Stopped
 from paceline.exchange.client.all_gather import all_gather
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.run_files import RunFolder
@@ -382,9 +382,17 @@ def _save_final_weights(
     """Write the weights to the run folder with `write(path, archived, upload)`, and tell the coordinator."""
     client = context.client
 
-    def save() -> None:
+    def store(archived: Mapping[str, str]) -> None:
         with folder.atomic_path("model.safetensors", rejoin=False) as file:
-            write(file, folder.archived, not folder.is_local)
+            write(file, archived, not folder.is_local)
+
+    def save() -> None:
+        try:
+            store(folder.archived)
+        except SaveError:  # The server may have lost the pretrained files that its archive refers to.
+            if folder.is_local or not folder.archived:
+                raise
+            store({})
         client.send(m.WeightsSaved())
         if client.reconnect_s:
             client.wait_for(m.Goodbye)

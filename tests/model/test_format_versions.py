@@ -63,11 +63,11 @@ def test_weights_without_a_version_load(tmp_path: Path, model: nn.Module) -> Non
     torch.testing.assert_close(Run(tmp_path).weights(), model.state_dict())
 
 
-@pytest.mark.parametrize("version", ["2", "10", "next"])
+@pytest.mark.parametrize("version", ["3", "10", "next"])
 def test_newer_weights_raise(tmp_path: Path, model: nn.Module, version: str) -> None:
     replace_version(tmp_path / "model.safetensors", version)
     for read in (lambda: Run(tmp_path).load_into(model), lambda: export(tmp_path, tmp_path / "out.safetensors")):
-        with pytest.raises(SaveError, match=f"format version {version}, .* version 1; upgrade"):
+        with pytest.raises(SaveError, match=f"format version {version}, .* version 2; upgrade"):
             read()
 
 

@@ -25,7 +25,7 @@ from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.errors import FrameError, JobError, SaveError
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.protocol.manifest import Manifest
+from paceline.protocol.manifest import BASE_FORMAT, Manifest
 
 MANIFEST, PENDING = "manifest.json", "pending.json"
 UNSYNCED = "unsynced"
@@ -137,7 +137,8 @@ def commit(run: Path, manifest: Manifest, keep: int, is_synced: bool = True) -> 
             archive = _archive_part(run / ARCHIVE, (run / ARCHIVE).stat().st_mtime_ns)
         except OSError:  # The run has ended meanwhile, and has removed its own link.
             archive = m.CheckpointFile(ARCHIVE, *integrity.checksum(folder / ARCHIVE))
-        manifest = msgspec.structs.replace(manifest, parts=(*manifest.parts, archive))
+        version = BASE_FORMAT if integrity.refers_to_base(folder / ARCHIVE) else manifest.format
+        manifest = msgspec.structs.replace(manifest, parts=(*manifest.parts, archive), format=version)
     if is_synced:
         _sync(*(folder / part.file for part in manifest.parts if part not in missing), folder)
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import zlib
 from collections import defaultdict
@@ -11,10 +12,10 @@ from typing import Any
 
 import msgspec
 
-from paceline.atomic_files import ARCHIVE
+from paceline.atomic_files import ARCHIVE, BASE_KEY
 from paceline.errors import JobError, SaveError
 from paceline.protocol import messages as m
-from paceline.protocol.manifest import FILE_NAME, STAGES_FORMAT, Manifest, Range
+from paceline.protocol.manifest import BASE_FORMAT, FILE_NAME, Manifest, Range
 
 CHUNK_BYTES = 1 << 22
 
@@ -38,8 +39,8 @@ def read_manifest(path: Path) -> Manifest:
         data = path.read_bytes()
         fields = msgspec.json.decode(data, type=dict)  # A newer manifest may have another shape.
         version, crc = fields.get("format", 1), fields.pop("crc32", None)
-        if isinstance(version, int) and version > STAGES_FORMAT:
-            what = f"the checkpoint {path.parent} has format {version}, and this release reads up to {STAGES_FORMAT}"
+        if isinstance(version, int) and version > BASE_FORMAT:
+            what = f"the checkpoint {path.parent} has format {version}, and this release reads up to {BASE_FORMAT}"
             raise JobError(what, "upgrade paceline")
         if (crc is not None or version not in (1, 2)) and crc != _json_checksum(fields):
             raise SaveError(f"{path.name} has a wrong checksum", FIX)
@@ -60,7 +61,7 @@ def verify(folder: Path, manifest: Manifest) -> None:
     stored = defaultdict[tuple[str, str], list[Range]](list, {(name, ""): [] for name in numels})
     for part in manifest.parts:
         verify_file(folder, part)
-        for span in _spans(folder / part.file) if part.file != ARCHIVE else ():
+        for span in _metadata(folder / part.file, "spans") if part.file != ARCHIVE else ():
             if not span["once"] and span["field"] != "held":  # These need not cover their tensor.
                 stored[span["name"], span["field"]].append((span["start"], span["stop"]))
     for (name, field), ranges in stored.items():
@@ -93,13 +94,20 @@ def _json_checksum(fields: dict[str, Any]) -> int:
     return zlib.crc32(json.dumps(fields, sort_keys=True).encode())
 
 
-def _spans(path: Path) -> list[dict[str, Any]]:
-    """Return the index that `ModelWriter` put in a file's header. A worker state file has none."""
+def refers_to_base(archive: Path) -> bool:
+    """Return whether an archive leaves tensors to the files of a pretrained model."""
+    with contextlib.suppress(SaveError):
+        return bool(_metadata(archive, BASE_KEY))
+    return False
+
+
+def _metadata(path: Path, key: str) -> list[Any]:
+    """Return a JSON list or the keys of a JSON object in a file's header, or an empty list."""
     try:
         with path.open("rb") as file:
             if (nbytes := int.from_bytes(file.read(8), "little")) > MAX_HEADER_BYTES:
                 raise SaveError(f"{path.name} has a header of {nbytes} bytes, which safetensors cannot read", FIX)
-            return list(json.loads(json.loads(file.read(nbytes))["__metadata__"].get("spans", "[]")))
+            return list(json.loads(json.loads(file.read(nbytes))["__metadata__"].get(key, "[]")))
     except (OSError, LookupError, TypeError, ValueError) as error:
         raise SaveError(f"{path.name} cannot be read: {error}", FIX) from error
 

@@ -6,10 +6,12 @@ import contextlib
 import re
 from pathlib import Path
 
+from paceline.artifacts.checkpoints import integrity
 from paceline.artifacts.checkpoints.checkpoint_folder import MANIFEST
 from paceline.artifacts.checkpoints.transfer import MAX_CHUNK_BYTES, IncomingFile, partial_path
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import FrameError, PacelineError
+from paceline.model.serialization.base_weights import ReferringReader
 from paceline.model.serialization.weights_file import complete_weights
 from paceline.protocol import messages as m
 
@@ -90,6 +92,8 @@ class Uploads:
         if incoming.is_done and not was_done:
             others = {each: file for each, file in self._incoming.items() if each.file != part.file}
             self._incoming = others | {part: incoming}
+            if part.file == ARCHIVE and integrity.refers_to_base(path):
+                ReferringReader(path).check_files()
             if part.file == WEIGHTS:
                 try:
                     complete_weights(path, self._run / ARCHIVE, self._run / WEIGHTS)

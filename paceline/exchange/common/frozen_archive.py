@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Protocol
 
@@ -16,7 +16,9 @@ from paceline.artifacts.checkpoints.transfer import Downloader
 from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client
+from paceline.log import notice
 from paceline.model.layout import Layout
+from paceline.model.serialization.base_weights import References
 from paceline.model.serialization.frozen_archive import header_reserve, start_writeback
 from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.spec import ModelSpec
@@ -36,9 +38,15 @@ class Archivable(Protocol):
 
 
 class FrozenArchive:
-    """Compares a replica with the archive, and writes the archive when the coordinator asks for it."""
+    """Compares a replica with the archive, and writes the archive when the coordinator asks for it.
 
-    def __init__(self, client: Client, replica: Archivable) -> None:
+    `find_references` returns the tensors that the archive can leave to the pretrained model's files.
+    """
+
+    def __init__(
+        self, client: Client, replica: Archivable, find_references: Callable[[], References] = References
+    ) -> None:
+        self._find_references = find_references
         self._client = client
         self._replica = replica
         client.request_handlers[m.WriteArchive] = self._write
@@ -65,12 +73,23 @@ class FrozenArchive:
         client.retry(lambda: downloader.fetch(part, path.parent))
 
     def _write(self, _: m.WriteArchive) -> None:
-        tensors, problem = self._replica.named_tensors(), ""
+        references = self._find_references()
+        if (problem := self._try_writing(references)) and references.tensors and not self._client.folder.is_local:
+            notice(
+                f"the frozen weights are uploaded, because the server cannot read {references.bases[0]}; "
+                "download that model there too, or pass --copy-base never"
+            )
+            problem = self._try_writing(References())
+        self._client.send(m.ArchiveWritten(problem))
+
+    def _try_writing(self, references: References) -> str:
+        """Return the problem, if there is one."""
+        tensors = self._replica.named_tensors()
+        frozen = {name: tensors[name] for name in archivable(self._replica.spec) if name not in references.tensors}
         try:
             with self._client.folder.atomic_path(ARCHIVE, rejoin=False) as path:
-                frozen = {name: tensors[name] for name in archivable(self._replica.spec)}
-                write_tensors(frozen, path, header_reserve(tensors), synced=False)
-            threading.Thread(target=start_writeback, args=(path,), name="paceline-archive", daemon=True).start()
+                write_tensors(frozen, path, references.metadata or header_reserve(tensors), synced=False)
         except SaveError as error:
-            problem = error.what
-        self._client.send(m.ArchiveWritten(problem))
+            return error.what
+        threading.Thread(target=start_writeback, args=(path,), name="paceline-archive", daemon=True).start()
+        return ""

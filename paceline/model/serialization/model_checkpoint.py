@@ -27,11 +27,12 @@ from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
 from paceline.model.layout import ITEMSIZES, Chunk
 from paceline.model.serialization import tensor_writer
+from paceline.model.serialization.base_weights import ReferringReader
 from paceline.model.serialization.optimizer_state import State, is_per_element
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.tensor_writer import Item
 from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec
-from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of
+from paceline.model.tensor_bytes import as_bytes, dtype_name
 
 WORKER_COPY = "held"
 
@@ -127,17 +128,15 @@ class SavedModel:
     """Reads tensor ranges from a checkpoint's model files. Raises SaveError for missing data."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
-        from safetensors import safe_open
-
         self.download: Callable[[Path], None] | None = None
         """Fetches the archive on first use, for a worker without access to the run folder."""
         self._archive_path = archive = next((path for path in paths if path.name == ARCHIVE), None)
-        self._archive = TensorReader(archive) if archive is not None and archive.exists() else None
-        self._files = [safe_open(path, framework="pt") for path in paths if path != archive]
-        self._spans: defaultdict[tuple[str, str], list[tuple[Any, Span]]] = defaultdict(list)
+        self._archive = ReferringReader(archive) if archive is not None and archive.exists() else None
+        self._files = [TensorReader(path) for path in paths if path != archive]
+        self._spans: defaultdict[tuple[str, str], list[tuple[TensorReader, Span]]] = defaultdict(list)
         self._fields: defaultdict[str, set[str]] = defaultdict(set)
         for file in self._files:
-            for span in msgspec.convert(json.loads(file.metadata()["spans"]), list[Span]):
+            for span in msgspec.convert(json.loads(file.metadata["spans"]), list[Span]):
                 self._spans[span.name, span.field].append((file, span))
                 if span.field and span.field != WORKER_COPY:
                     self._fields[span.name].add(span.field)
@@ -150,12 +149,12 @@ class SavedModel:
     @property
     def cuts(self) -> tuple[int, ...]:
         """The pipeline's cuts, if a machine has saved its stage in these files."""
-        return tuple(json.loads(self._files[0].metadata().get("cuts", "[]"))) if self._files else ()
+        return tuple(json.loads(self._files[0].metadata.get("cuts", "[]"))) if self._files else ()
 
     @property
     def way(self) -> str:
         """The JSON of the way that the machines had chosen, or an empty string."""
-        return str(self._files[0].metadata().get("way", "")) if self._files else ""
+        return str(self._files[0].metadata.get("way", "")) if self._files else ""
 
     def values(self, name: str, start: int, stop: int) -> Tensor:
         """Elements of a flattened parameter or buffer."""
@@ -177,7 +176,7 @@ class SavedModel:
         if self._archive is None and self._archive_path is not None:
             if self.download is not None:
                 self.download(self._archive_path)
-            self._archive = TensorReader(self._archive_path)
+            self._archive = ReferringReader(self._archive_path)
         return self._archive
 
     def worker_copy(self, name: str, start: int, stop: int) -> Tensor:
@@ -192,33 +191,38 @@ class SavedModel:
             if not span.once:
                 state[field] = self._elements(name, field, start, stop)
             else:
-                state[field] = _tensor(file, span).clone() if span.key else span.value
+                state[field] = _tensor(file, span) if span.key else span.value
         return state
 
     def _elements(self, name: str, field: str, start: int, stop: int) -> Tensor:
         parts, end = [], start
         for file, span in sorted(self._spans[name, field], key=lambda each: each[1].start):
             if span.start <= end < min(span.stop, stop) or span.start == span.stop == stop:  # It may be empty.
-                here = _tensor(file, span).reshape(-1)
-                parts.append(here[end - span.start : min(span.stop, stop) - span.start])
+                parts.append(_range(file, span, end - span.start, min(span.stop, stop) - span.start))
                 end = min(span.stop, stop)
         if end < stop or (name, field) not in self._spans:
             raise SaveError(f"the checkpoint lacks {field or 'values'} of {name}", "resume from another one")
-        return torch.cat(parts) if len(parts) != 1 else parts[0].clone()
+        return torch.cat(parts) if len(parts) != 1 else parts[0]
 
     def snapshot(self, optimizer_index: int) -> memoryview | None:
         """Return the snapshot of a custom optimizer, or None if the checkpoint has none."""
         key = f"snapshots/{optimizer_index}"
-        return next((as_bytes(file.get_tensor(key)) for file in self._files if key in file.keys()), None)  # noqa: SIM118
+        return next((as_bytes(file.tensor(key)) for file in self._files if key in file.names), None)
 
     def rows(self, table: str) -> Iterator[dict[str, Tensor]]:
         """Yield a sparse table's `state_dict` from each file."""
         prefix = f"tables/{table}/"
         for file in self._files:
-            if columns := [key for key in file.keys() if key.startswith(prefix)]:  # noqa: SIM118
-                yield {key.removeprefix(prefix): file.get_tensor(key) for key in columns}
+            if columns := [key for key in file.names if key.startswith(prefix)]:
+                yield {key.removeprefix(prefix): file.tensor(key) for key in columns}
 
 
-def _tensor(file: Any, span: Span) -> Tensor:
-    found: Tensor = file.get_tensor(span.key)
-    return torch.view_as_complex(found.clone()) if dtype_of(span.dtype) is torch.complex128 else found
+def _tensor(file: TensorReader, span: Span) -> Tensor:
+    found = file.tensor(span.key)
+    return torch.view_as_complex(found) if span.dtype == "complex128" else found
+
+
+def _range(file: TensorReader, span: Span, start: int, stop: int) -> Tensor:
+    if span.dtype == "complex128":  # It is stored as pairs.
+        return torch.view_as_complex(file.values(span.key, 2 * start, 2 * stop).view(stop - start, 2))
+    return file.values(span.key, start, stop)

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import mmap
 from collections.abc import Iterator
+from math import prod
 from pathlib import Path
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from paceline.errors import SaveError
 from paceline.model.layout import ITEMSIZES
 from paceline.model.serialization.tensor_writer import CHUNK_BYTES, DTYPE_CODES
-from paceline.model.tensor_bytes import dtype_of, from_bytes
+from paceline.model.tensor_bytes import dtype_of
 
 DTYPES = {stored: name for name, stored in DTYPE_CODES.items()}
 
@@ -36,10 +40,15 @@ class TensorReader:
         self.metadata: dict[str, str] = self._header.pop("__metadata__", {})
         self.names = self._header.keys()
         self._complex = set(json.loads(self.metadata.get("complex128", "[]")))
+        if any(self._data_start + each["data_offsets"][1] > len(self._bytes) for each in self._header.values()):
+            raise SaveError(f"{path} ends after {len(self._bytes):,} bytes, before its last tensor", "copy it again")
 
     def dtype(self, name: str) -> str:
         """Return the name of a tensor's dtype."""
         return "complex128" if name in self._complex else DTYPES[self._header[name]["dtype"]]
+
+    def shape(self, name: str) -> tuple[int, ...]:
+        return tuple(self._header[name]["shape"][: -1 if name in self._complex else None])
 
     def view(self, name: str, start: int, stop: int) -> memoryview:
         """Return the bytes of elements `start` to `stop` of the flattened tensor, without a copy."""
@@ -48,7 +57,14 @@ class TensorReader:
 
     def values(self, name: str, start: int, stop: int) -> Tensor:
         """Return a copy of elements `start` to `stop` of the flattened tensor."""
-        return from_bytes(self.view(name, start, stop), dtype_of(self.dtype(name)), (stop - start,))
+        source = np.frombuffer(self.view(name, start, stop), np.uint8, (stop - start) * ITEMSIZES[self.dtype(name)])
+        values = torch.empty(stop - start, dtype=dtype_of(self.dtype(name)), device="cpu")
+        ctypes.memmove(values.data_ptr(), source.ctypes.data, source.nbytes)  # `as_bytes` would forbid resizing it.
+        return values
+
+    def tensor(self, name: str) -> Tensor:
+        """Return a copy of a whole tensor."""
+        return self.values(name, 0, prod(self.shape(name))).view(self.shape(name))
 
     def chunks(self, name: str) -> Iterator[memoryview]:
         """Yield a tensor's bytes. They bypass the mapping, whose pages would stay resident."""

@@ -77,7 +77,7 @@ def write(
         for item in waiting:
             for data in [item.data] if isinstance(item.data, memoryview) else item.data:
                 crc = _write(file, data, crc, checksum)
-            item.data, item.keep_alive = NOTHING, None
+            data, item.data, item.keep_alive = NOTHING, NOTHING, None
     return len(head) + end, crc
 
 

@@ -5,21 +5,26 @@ from __future__ import annotations
 import functools
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from paceline.model.deferred import address_of, deferred
 from paceline.model.serialization import tensor_writer
+from paceline.model.serialization.base_weights import References, ReferringReader
 from paceline.model.serialization.frozen_archive import extend_archive
 from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
-from paceline.model.tensor_bytes import dtype_name
+from paceline.model.tensor_bytes import dtype_name, dtype_of
 from paceline.model.tensor_hashes import digest_of
 
 FORMAT_VERSION = 1
+
+REFERRING_VERSION = 2
+"""The version of a file that leaves frozen tensors to the pretrained model's files."""
 
 
 def save_weights(
@@ -32,6 +37,24 @@ def save_weights(
     """
     names = bare_names(model)
     values = {names[name]: value for name, value in model.state_dict().items()}
+    write_weights(values, path, version, archived or {}, upload, lambda name: digest_of(values[name]), References())
+
+
+def write_weights(
+    values: Mapping[str, Any],
+    path: Path,
+    version: int,
+    archived: Mapping[str, str],
+    upload: bool,
+    digest: Callable[[str], str],
+    references: References,
+) -> None:
+    """Like `save_weights`, for a state dict with bare names. It reads a tensor only while it writes it.
+
+    Args:
+        digest: Hashes the tensor of this name. It may return "" for one that is not in the archive.
+        references: The tensors to leave out.
+    """
     tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
     aliases = _aliases(tensors)
     plain = {name: value for name, value in values.items() if not isinstance(value, Tensor)}
@@ -40,15 +63,18 @@ def save_weights(
         logging.getLogger(__name__).warning(f"{path.name} leaves out {name}: a {kind} is neither a tensor nor JSON")
     pairs = [name for name, tensor in tensors.items() if tensor.dtype == torch.complex128]  # the format has none
     metadata = {"version": version, "aliases": aliases, "plain": plain, "complex128": pairs}
+    tensors = {name: tensor for name, tensor in tensors.items() if name not in references.tensors}
     if upload:
-        by_digest = {digest: name for name, digest in (archived or {}).items()}
-        sources = {name: by_digest.get(digest_of(tensor)) for name, tensor in tensors.items() if name not in aliases}
+        by_digest = {each: name for name, each in archived.items()}
+        sources = {name: by_digest.get(digest(name)) for name in tensors if name not in aliases}
         metadata["contents"] = {
             name: (dtype_name(tensor.dtype), tuple(tensor.shape), sources[aliases.get(name, name)])
             for name, tensor in tensors.items()
         }
         tensors = {name: tensors[name] for name, source in sources.items() if source is None}
     header = encode_header(metadata)
+    if references.tensors:
+        header |= references.metadata | {FORMAT_KEY: str(REFERRING_VERSION)}
     if upload or not archived or not extend_archive(tensors, path, header, archived):
         save_tensors(tensors, path, header)
 
@@ -62,9 +88,9 @@ def encode_header(metadata: Mapping[str, Any]) -> dict[str, str]:
 def complete_weights(upload: Path, archive: Path, path: Path) -> None:
     """Write the full weights to `path` from a worker's `upload` and the frozen-weight archive. Raises SaveError."""
     sent = TensorReader(upload)
-    check_format(upload, sent.metadata, FORMAT_VERSION)
+    check_format(upload, sent.metadata, REFERRING_VERSION)
     contents, aliases = json.loads(sent.metadata.pop("contents")), json.loads(sent.metadata["aliases"])
-    frozen = functools.cache(lambda: TensorReader(archive))
+    frozen = functools.cache(lambda: ReferringReader(archive))
     items = []
     for name, (dtype, shape, source) in contents.items():
         data = sent.chunks(aliases.get(name, name)) if source is None else frozen().chunks(source)
@@ -76,18 +102,44 @@ def load_weights(path: Path) -> dict[str, Any]:
     """Read a state dict that this or an earlier release wrote. Raises SaveError for a newer format."""
     from safetensors import safe_open
 
-    with safe_open(path, framework="pt") as file:
-        metadata, names = file.metadata() or {}, file.keys()
-        check_format(path, metadata, FORMAT_VERSION)
-        if "complex128" in metadata:
-            aliases, plain, pairs = (json.loads(metadata[key]) for key in ("aliases", "plain", "complex128"))
-        else:  # The first release stored each tied name as a metadata key of its own.
-            aliases = {key: value for key, value in metadata.items() if key != "version" and value in names}
-            plain, pairs = {}, []
-        weights: dict[str, Any] = {name: file.get_tensor(name) for name in names if name not in aliases}
-    # Complex kernels crash on memory that is not aligned to 16 bytes, which older files do not guarantee.
-    weights |= {name: torch.view_as_complex(weights[name].clone()) for name in pairs if name in weights}
-    return weights | {name: weights[same] for name, same in aliases.items()} | dict(plain)
+    def read(file: ReferringReader, name: str) -> Tensor:
+        # Complex kernels crash on memory that is not aligned to 16 bytes, which older files do not guarantee.
+        needs_copy = name in file.references.tensors or file.dtype(name) == "complex128"
+        return file.tensor(name) if needs_copy else mapped.get_tensor(name)
+
+    with safe_open(path, framework="pt") as mapped:
+        return _state_dict(path, read)
+
+
+def deferred_weights(path: Path) -> dict[str, Any]:
+    """Like `load_weights`, but read each tensor only while it is used."""
+
+    def defer(file: ReferringReader, name: str) -> Tensor:
+        return deferred(file.shape(name), dtype_of(file.dtype(name)), lambda: file.tensor(name))
+
+    return _state_dict(path, defer)
+
+
+def omitted_digests(path: Path) -> dict[str, str]:
+    """Return by name the hashes of the quantized tensors that are neither in this file nor in the pretrained ones."""
+    return {name: each.digest for name, each in ReferringReader(path).references.tensors.items() if not each.key}
+
+
+def warn_if_incomplete(path: Path) -> None:
+    if omitted := omitted_digests(path):
+        what = f'the weights lack {len(omitted)} quantized tensors, because the run has copy_base = "never"'
+        logging.getLogger(__name__).warning(f"{what}; load them into the pretrained model with run.load_into(model)")
+
+
+def _state_dict(path: Path, read: Callable[[ReferringReader, str], Tensor]) -> dict[str, Any]:
+    check_format(path, TensorReader(path).metadata, REFERRING_VERSION)
+    file = ReferringReader(path)
+    if "complex128" in (metadata := file.metadata):
+        aliases, plain = json.loads(metadata["aliases"]), json.loads(metadata["plain"])
+    else:  # The first release stored each tied name as a metadata key of its own.
+        aliases, plain = {key: value for key, value in metadata.items() if key != "version" and value in file.names}, {}
+    weights = {name: read(file, name) for name in sorted(file.names - {*aliases, *omitted_digests(path)})}
+    return weights | {name: weights[same] for name, same in aliases.items() if same in weights} | dict(plain)
 
 
 def bare_names(model: nn.Module) -> dict[str, str]:
@@ -143,8 +195,8 @@ def _aliases(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     aliases: dict[str, str] = {}
     first: dict[Any, str] = {}
     for name, t in tensors.items():
-        view = (t.device, t.data_ptr(), t.dtype, t.shape, t.stride(), t.is_conj(), t.is_neg())
-        if t.data_ptr() and first.setdefault(view, name) != name:
+        view = (t.device, address_of(t), t.dtype, t.shape, t.stride(), t.is_conj(), t.is_neg())
+        if address_of(t) and first.setdefault(view, name) != name:
             aliases[name] = first[view]
     return aliases
 

@@ -30,9 +30,9 @@ from paceline.exchange.servers.weight_deltas import DeltaEncoder
 from paceline.job import Job
 from paceline.model import weighted_sums
 from paceline.model.layout import ITEMSIZES, Chunk, lay_out
+from paceline.model.serialization.base_weights import ReferringReader
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.serialization.table_files import save_tables
-from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.shard.radial_merge import RadialMerge
 from paceline.model.shard.store import ShardStore
 from paceline.model.tensor_bytes import as_bytes
@@ -103,7 +103,7 @@ class ShardDriver:
         )
         updates, decode = job.via == "servers", ChunkCodec(parse(job.codec), setup.spec).decode
         combine = RadialMerge(setup.spec).combine if job.merge == "radial" else weighted_sums.combine
-        archive = TensorReader(folder / ARCHIVE) if setup.has_archive else None
+        archive = ReferringReader(folder / ARCHIVE) if setup.has_archive else None
         options = self._slots.allocate, updates, decode, combine, archive, update_threads(job, setup.busy_cores)
         self._store = loop.run_blocking(ShardStore, setup.spec, self._layout, index, *options)
         self._deltas: DeltaEncoder | None = None

@@ -111,7 +111,7 @@ class WholeModel:
         if (spares := self._split.spares) is not None and not gradients:
             shards = self._copy_spares(spares, shards, tensors)
         distant = [shard for shard in shards if self._mesh.spans_hosts and self._mesh.is_leader and not shard.is_held]
-        progress = TransferProgress("collecting the weights", sum(each.numel * each.dtype.itemsize for each in distant))
+        progress = TransferProgress("collecting the weights", sum(each.nbytes for each in distant))
         for shard in shards:
             local = self.shards.parameters[self._indices[shard.name]].grad if gradients else shard.value
             _gather(shard, local, tensors.get(shard.name), progress if shard in distant else None)
@@ -120,11 +120,9 @@ class WholeModel:
         self, spares: SpareWeights, shards: list[TensorShard], tensors: Mapping[str, Tensor]
     ) -> list[TensorShard]:
         """Fill the tensors whose values the leader has as spares, and return the shards of the others."""
-        distant = [shard for shard in shards if 0 not in shard.holders]
-        holders = spares.compare("reading weights", [(each.name, each.value, each.holders[0]) for each in distant])
-        known = {shard for shard, ranks in zip(distant, holders, strict=True) if 0 in ranks}
+        known = spares.on_leader("reading weights", [shard for shard in shards if 0 not in shard.holders])
         for shard in known if self._mesh.is_leader else ():
-            scratch.evict(tensors[shard.name].detach().copy_(spares.copy(shard.name, shard.dtype, "cpu")))
+            scratch.evict(tensors[shard.name].detach().copy_(spares.view(shard.name)))
         return [shard for shard in shards if shard not in known]
 
     def receivers(self, name: str) -> list[int]:

@@ -29,7 +29,6 @@ from paceline.model.sparse.embedding import refuse_embeddings
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
-from paceline.split_worker.exchange.checkpoints import WeightsFile
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.local_sgd import ShardStepper
 from paceline.split_worker.exchange.machines import MachinesExchange
@@ -38,6 +37,7 @@ from paceline.split_worker.exchange.optimizer_placement import local_optimizers,
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.state_view import StateView
+from paceline.split_worker.exchange.weights_file import WeightsFile
 from paceline.split_worker.exchange.whole_model import WholeModel
 
 Result = TypeVar("Result")
@@ -84,7 +84,7 @@ class SplitExchange(Exchange):
         scratch.is_offloading = True
         self.spec, self._shards = split.spec, RankShards(split, custom)
         self._whole = whole = WholeModel(self._shards, commands)
-        self._view, self._file = StateView(split, commands), WeightsFile(whole, commands)
+        self._view, self._file = StateView(split, commands), WeightsFile(job, whole, commands)
         self._take_edits = commands.register("edits of state", self._on_take_edits)
         if split.pipeline is not None:
             self._share_buffers = commands.register_one_way("share buffers", split.pipeline.buffers.after_loading)
@@ -218,7 +218,7 @@ class SplitExchange(Exchange):
 
     def save_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
         """Write the whole model to the leader's `path`, like `weights_file.save_weights`."""
-        self._commands.lead(lambda: self._file.write(path, self.version, archived or {}, upload), None, "save")
+        self._commands.lead(lambda: self._file.write(path, self.version, archived, upload), None, "save")
 
     def save_own_weights(self, path: Path) -> tuple[int, int]:
         """See `WeightsFile.write_own`."""

@@ -17,6 +17,8 @@ from paceline.errors import PacelineError, ScriptError
 from paceline.exchange.client.all_gather import all_gather, check_plain
 from paceline.job import Job
 from paceline.model import trees
+from paceline.parallel.file_backed import file_backed_beyond
+from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.split_model import equalize_frozen
 from paceline.parallel.torch_mesh import TorchMesh
@@ -65,8 +67,13 @@ class SplitWorker(Worker):
             self._context.cleanup.callback(DivergenceWatchdog(self._mesh).close)
         if self._mesh.is_leader:
             self._context.cleanup.callback(self._in_flight.write_own_logs)
+        self._building = self._context.cleanup.enter_context(contextlib.ExitStack())
+        if isinstance(self._mesh, LinkMesh):
+            granted = self._mesh.memory_bytes if self.device.type == "cpu" else None
+            self._building.enter_context(file_backed_beyond((granted or free_bytes(torch.device("cpu"))) / 2))
 
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
+        self._building.close()
         return SplitPreparation(self._context, self._stepper, things, shard, per_rank, self._mesh)
 
     def _share_frozen(self, model: nn.Module) -> None:

@@ -1,0 +1,129 @@
+"""Loading, saving and exporting hold neither the whole model nor copies of what is in files already."""
+
+import weakref
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch import nn
+
+from paceline.artifacts.export import export
+from paceline.errors import SaveError
+from paceline.model import scratch
+from paceline.model.serialization.tensor_file import write_tensors
+from paceline.model.serialization.tensor_reader import TensorReader
+from paceline.model.serialization.weights_file import save_weights
+from paceline.parallel import state_stream
+from paceline.parallel.file_backed import file_backed_beyond
+from tests.machines.pool import assert_weights
+from tests.support.ways import run_way
+
+WIDTH = 256
+WEIGHT_BYTES = 4 * WIDTH**2
+
+
+def build():
+    torch.manual_seed(0)
+    return nn.Sequential(*[nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(8)])
+
+
+def watch_results(patch, owner, name):
+    """Return a list with the bytes of a function's results that are alive after each call."""
+    function, alive, sizes = getattr(owner, name), weakref.WeakSet(), [0]
+
+    def watched(*args):
+        alive.add((result := function(*args)).untyped_storage())
+        sizes.append(sum(each.nbytes() for each in alive))
+        return result
+
+    patch(owner, name, watched)
+    return sizes
+
+
+@pytest.mark.parametrize("way", ["pipeline", "pipeline on one host", "fsdp"])
+def test_a_writer_holds_one_tensor_at_a_time(way, tmp_path):
+    def rank(split):
+        state_stream.READ_AHEAD_BYTES = WEIGHT_BYTES
+        split = split(model := build())
+        model.load_state_dict({key: value + 1 for key, value in build().state_dict().items()})
+        sizes = watch_results(setattr, scratch, "empty")
+        split.state_dicts.write(model, lambda state: write_tensors(state, tmp_path / "saved"))
+        return max(sizes)
+
+    assert run_way(way, rank) == [WEIGHT_BYTES, 0]
+    assert_weights(load_file(tmp_path / "saved"), {key: value + 1 for key, value in build().state_dict().items()})
+
+
+def test_a_hook_that_changes_an_entry_reaches_the_file(tmp_path):
+    def double(module, state, *_):
+        state["7.0.weight"] = 2 * state["7.0.weight"] + module[0][0].bias
+
+    def rank(split):
+        (model := build()).register_state_dict_post_hook(double)
+        expected = {key: value.detach().clone() for key, value in model.state_dict().items()}
+        split = split(model)
+        with torch.no_grad():
+            split.state_dicts.write(model, lambda state: write_tensors(state, tmp_path / "saved"))
+        assert_weights(load_file(tmp_path / "saved"), expected)
+
+    run_way("pipeline", rank)
+
+
+@pytest.mark.parametrize("way", ["pipeline", "shares"])
+def test_a_state_dict_maps_frozen_weights_until_they_change(way, tmp_path):
+    save_file(expected := build().state_dict(), tmp_path / "base")
+
+    def rank(split):
+        model = build().requires_grad_(False)
+        model.load_state_dict(load_file(tmp_path / "base"), assign=True)
+        model[0][0].bias.requires_grad_()
+        split(model)
+        sizes = watch_results(setattr, scratch, "empty")
+        before = model.state_dict()
+        assert max(sizes) < WEIGHT_BYTES
+        model.load_state_dict(changed := {key: value + 1 for key, value in expected.items()})
+        assert_weights(model.state_dict(), changed)
+        assert_weights(before, expected)
+
+    run_way(way, rank)
+    assert_weights(load_file(tmp_path / "base"), expected)
+
+
+def test_export_reads_one_tensor_at_a_time(tmp_path, monkeypatch):
+    save_weights(build(), tmp_path / "model.safetensors", 0)
+    sizes = watch_results(monkeypatch.setattr, TensorReader, "values")
+    export(tmp_path, tmp_path / "out.safetensors")
+    assert max(sizes) == WEIGHT_BYTES
+    assert_weights(load_file(tmp_path / "out.safetensors"), build().state_dict())
+
+
+def test_export_refuses_a_file_that_was_cut_short(tmp_path):
+    save_weights(build(), path := tmp_path / "model.safetensors", 0)
+    path.write_bytes(path.read_bytes()[:-1])
+    with pytest.raises(SaveError, match="before its last tensor"):
+        export(tmp_path, tmp_path / "out.safetensors")
+
+
+def private_weights(model):
+    return len(scratch.without_files({name: each for name, each in model.named_parameters() if each.ndim == 2}))
+
+
+def test_only_a_model_beyond_the_limit_is_built_in_files():
+    with file_backed_beyond(9 * WEIGHT_BYTES):
+        build()
+        assert private_weights(build()) == 8
+    with file_backed_beyond(3 * WEIGHT_BYTES):
+        model = build()
+    assert private_weights(model) == 0
+    assert_weights(model.state_dict(), build().state_dict())
+
+
+def test_a_parameter_stays_in_memory_while_the_script_has_an_alias():
+    with file_backed_beyond(0):
+        model, values = nn.Module(), torch.zeros(WIDTH, WIDTH)
+        model.first = nn.Parameter(values)
+        values.fill_(1)
+        del values
+        model.second = nn.Parameter(torch.zeros(WIDTH, WIDTH))
+    assert model.first.eq(1).all()
+    assert private_weights(model) == 0
