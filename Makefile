@@ -90,7 +90,7 @@ corpus: $(READY)
 	$(INSTALL_FOR_TESTS) --no-deps --upgrade --target .venv/corpus diffusers sentence-transformers timm torchvision
 	$(PYTEST) tests/corpus $(if $(GIVEN),--given $(GIVEN)) --given-seed $(or $(SEED),0)
 
-## make gpu: the matrix's sample and a comparison with DDP on this host's GPUs, written to gpu-report.md
+## make gpu: the matrix's sample, `join --devices` and a comparison with DDP on this host's GPUs, written to gpu-report.md
 ## DEVICE=fake uses two test devices instead
 ON_DEVICE := $(if $(filter fake,$(DEVICE)),FAKE_DEVICES=2 PYTHONPATH=$(CURDIR)/tests/devices/site:$(CURDIR))
 gpu: $(READY)

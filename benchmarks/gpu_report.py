@@ -20,6 +20,7 @@ from benchmarks.harness import Unavailable
 
 ROOT = Path(__file__).parent.parent
 CELL_LIMIT_S = 130
+JOINED_LIMIT_S = 1800
 KEPT_LINES = 2000
 
 
@@ -48,10 +49,18 @@ def compare() -> tuple[bool, str]:
 
 def run_matrix(cells: int, seed: int) -> tuple[bool, str]:
     """Return whether a sample of the conformance matrix has passed, and pytest's output."""
-    options = ["tests/matrix", f"--cells={cells}", f"--seed={seed}", "-n2", "--tb=short", "-rf", "--color=no"]
-    command = [sys.executable, "-m", "pytest", *options]
+    return _run_tests(["tests/matrix", f"--cells={cells}", f"--seed={seed}", "-n2"], CELL_LIMIT_S * (cells + 2))
+
+
+def run_joined_devices() -> tuple[bool, str]:
+    """Return whether `join --devices` has trained as one process does, and pytest's output."""
+    return _run_tests(["tests/machines/test_joined_devices.py"], JOINED_LIMIT_S)
+
+
+def _run_tests(options: list[str], limit_s: float) -> tuple[bool, str]:
+    command = [sys.executable, "-m", "pytest", *options, "--tb=short", "-rf", "--color=no"]
     try:
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=CELL_LIMIT_S * (cells + 2))
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=limit_s)
     except subprocess.TimeoutExpired as error:
         return False, _quoted(f"{(error.stdout or b'').decode(errors='replace')}\n{error}")
     return done.returncode == 0, _quoted(done.stdout + done.stderr)
@@ -81,6 +90,8 @@ def main(argv: list[str]) -> int:
         "Comparison with one process and DDP": compare,
         "Conformance matrix": lambda: run_matrix(arguments.cells, arguments.seed),
     }
+    if torch.accelerator.device_count() > 1:
+        parts["One join for several devices"] = run_joined_devices
     text, has_passed = f"# paceline GPU report\n\n{describe_host(device)}\n", True
     for title, run in parts.items():
         print(f"{title}...", flush=True)

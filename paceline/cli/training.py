@@ -72,7 +72,10 @@ def join(
     fsdp: Annotated[int | None, Parameter(help="This worker's FSDP ranks; default: the job's.")] = None,
     pipeline: Annotated[int | None, Parameter(help="This worker's pipeline ranks; default: the job's.")] = None,
     micro_batches: Annotated[int | None, Parameter(help="This worker's micro-batches; default: the job's.")] = None,
-    memory: Annotated[str | None, Parameter(help="With machines: the memory to use, as 8GB; default: free.")] = None,
+    devices: Annotated[
+        str | None, Parameter(help="With machines: how many GPUs to offer, or all. Each counts as a machine.")
+    ] = None,
+    memory: Annotated[str | None, Parameter(help="With machines: memory per device, as 8GB; default: free.")] = None,
     stage_folder: Annotated[
         str, Parameter(help="With machines: where to save this stage; default: runs/.stages.")
     ] = "",
@@ -90,10 +93,10 @@ def join(
         from paceline.cli import background
 
         own: dict[str, object] = {"rank": rank, "memory": memory, "stage-folder": stage_folder, "mirror": mirror}
-        return background.join([word for word in (where, target, *argv) if word], own | split)
+        return background.join([word for word in (where, target, *argv) if word], own | split | {"devices": devices})
     from paceline.runtime.api import join as joining
 
-    options = joining.MachineOptions.parse(memory, stage_folder)
+    options = joining.MachineOptions.parse(memory, stage_folder, devices)
     return joining.run([word for word in (where, target, *argv) if word], rank, split, options, mirror)
 
 

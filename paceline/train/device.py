@@ -37,6 +37,12 @@ def select_device(local_rank: int) -> torch.device:
     return torch.device(found.type, index)
 
 
+def count_devices() -> int:
+    """Return the number of accelerators that `select_device` chooses from."""
+    found = None if _is_cpu_only() else torch.accelerator.current_accelerator(check_available=True)
+    return 0 if found is None else torch.accelerator.device_count()
+
+
 def assign_device(local_rank: int) -> None:
     """Let `.cuda()` and `device="cuda"` mean this process's own device. Call it before the script runs.
 

@@ -9,7 +9,7 @@ import torch
 import paceline
 from paceline.artifacts.checkpoints import checkpoint_folder
 from tests.machines import script
-from tests.support.deployment import wait_for
+from tests.support.deployment import WAIT_S, wait_for
 from tests.support.warm_python import WarmPython
 
 TARGET = f"{script.__file__}:train"
@@ -47,6 +47,10 @@ class Pool(contextlib.ExitStack):
         }
         with (folder / "output").open("ab") as output:
             process = WarmPython([*command, *flags], output, folder, env, namespace)
+        return self.watch(disk, process)
+
+    def watch(self, disk, process):
+        """End this process afterwards, and show its output."""
         self.callback(lambda: print(f"--- {disk}\n{self.output(disk)}"))
         self.callback(process.wait, 30)
         self.callback(process.kill)
@@ -55,10 +59,10 @@ class Pool(contextlib.ExitStack):
     def output(self, disk):
         return (self.root / disk / "output").read_text()
 
-    def wait_at(self, step, machines=2):
+    def wait_at(self, step, machines=2, timeout_s=WAIT_S):
         """Wait until all machines are held at this step, and return their process ids by rank."""
         files = [self.root / f"at-{step}-{rank}" for rank in range(machines)]
-        wait_for(lambda: all(file.exists() and file.read_text() for file in files))
+        wait_for(lambda: all(file.exists() and file.read_text() for file in files), timeout_s)
         return [int(file.read_text()) for file in files]
 
     def release(self, step):

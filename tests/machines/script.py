@@ -44,7 +44,8 @@ class Model(nn.Module):
         self.head.weight = self.embedding.weight
 
     def forward(self, ids):
-        logits = self.head(self.norm(self.blocks(self.embedding(ids) + self.position(torch.arange(ids.shape[1])))))
+        positions = torch.arange(ids.shape[1], device=ids.device)
+        logits = self.head(self.norm(self.blocks(self.embedding(ids) + self.position(positions))))
         return Output(F.cross_entropy(logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten(), ignore_index=0), logits)
 
 
@@ -69,7 +70,7 @@ def train(worker=None, batch_size=8, steps=STEPS, **args):
             if worker:
                 pause(worker)
                 worker.weight((ids[:, 1:] != 0).sum())
-            model(ids).loss.backward()
+            model(ids.to(worker.device) if worker else ids).loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.5)
             optimizer.step()
             optimizer.zero_grad()

@@ -147,3 +147,26 @@ def test_seeded_schedules():
         print("seed", seed)
         reasons |= run_schedule(seed)
     assert len(reasons) == 3
+
+
+def placed(size, arrivals, **fields):
+    """Let devices such as "a1" arrive, two from each host, and return them by rank. `fields` describe each host."""
+    hub = Hub(size)
+    for host, index in arrivals:
+        hub.join(host, device=m.OfferedDevice(host, int(index), 2), **fields.get(host, {}))
+    return " ".join(f"{each.join}{each.device_index}" for each in hub.pool.groups[0])
+
+
+def test_the_devices_of_a_host_are_neighbours_however_they_arrive():
+    stages = {"stages": ((4, "stage-0", 0), (4, "stage-1", 0))}
+    for arrivals in itertools.permutations(["a0", "a1", "b0", "b1"]):
+        assert placed(4, arrivals) in ("a0 a1 b0 b1", "b0 b1 a0 a1")
+        assert placed(4, arrivals, b={"flops": 1.0}) == "b0 b1 a0 a1"
+        assert placed(3, arrivals, b=stages) in ("a0 b0 b1", "b0 b1 a0")
+
+
+def test_separate_joins_of_a_host_are_neighbours_but_no_siblings():
+    hub = Hub(4)
+    machines = [hub.join(host) for host in "abab"]
+    assert [each.rank for each in machines] == [0, 2, 1, 3]
+    assert not any(each.siblings for each in machines)

@@ -11,8 +11,8 @@ from typing import Any
 WAIT_S = 90.0
 
 
-def wait_for(condition: Callable[[], object]) -> None:
-    until_s = time.monotonic() + WAIT_S
+def wait_for(condition: Callable[[], object], timeout_s: float = WAIT_S) -> None:
+    until_s = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < until_s, "timed out"
         time.sleep(0.01)

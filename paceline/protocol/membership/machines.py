@@ -51,6 +51,26 @@ class PoolMember:
         return self.hello.rank < 0
 
     @property
+    def join(self) -> str:
+        """An id that the devices of one `paceline join` share."""
+        return self.hello.device.join if self.hello.device else self.hello.machine
+
+    @property
+    def device_index(self) -> int:
+        return self.hello.device.index if self.hello.device else 0
+
+    @property
+    def siblings(self) -> dict[int, int]:
+        """See `Roster.siblings`."""
+        return {each.rank: each.device_index for each in self.group if each.join == self.join and each is not self}
+
+    @property
+    def has_stage(self) -> bool:
+        """Whether the newest checkpoint on its disk has a file for it, after one for each earlier device."""
+        numbers = [number for number, *_ in self.hello.stages]
+        return self.device_index < numbers.count(max(numbers, default=0))
+
+    @property
     def is_missing(self) -> bool:
         return not (self.is_connected or self.has_left or self.is_idle)
 
@@ -61,6 +81,19 @@ class PoolMember:
 
 
 M = TypeVar("M", bound=PoolMember)
+
+
+def in_device_order(machines: list[M]) -> list[M]:
+    """Sort the devices of each join within the places that they have. They share a disk, and so their stage files."""
+    ordered = sorted(machines, key=lambda each: each.device_index)
+    by_join = {each.join: [other for other in ordered if other.join == each.join] for each in machines}
+    return [by_join[each.join].pop(0) for each in machines]
+
+
+def _by_host(machines: list[M]) -> list[M]:
+    """Make neighbours of the machines of each host, and of each join. The first machine's come first."""
+    hosts, joins = [each.hello.host for each in machines], [each.join for each in machines]
+    return sorted(machines, key=lambda each: (hosts.index(each.hello.host), joins.index(each.join), each.device_index))
 
 
 @dataclass(frozen=True)
@@ -183,14 +216,25 @@ class MachinePool(Generic[M]):
 
     def _joined_group(self, now_s: float) -> list[M]:
         """The machine on the server's host leads, or a much faster one."""
-        ready = [each for each in self.waiting if not each.is_spare or now_s - each.since_s > RETURN_S]
+        ready = [
+            each
+            for each in in_device_order(self.waiting)
+            if (not each.is_spare and self._has_all_devices(each)) or now_s - each.since_s > RETURN_S
+        ]
         if self._is_full or len(ready) < self.size:
             return []
-        machines = sorted(ready[: self.size], key=lambda each: each.hello.host != self.host)
+        # If devices are left over, each join gets a place for its stage files, and then for its first devices.
+        placed = sorted(ready, key=lambda each: (each.is_spare, not each.has_stage, each.device_index))[: self.size]
+        machines = sorted((each for each in ready if each in placed), key=lambda each: each.hello.host != self.host)
         fastest = max(machines, key=lambda each: each.hello.flops)
         if fastest.hello.flops > LEADER_SPEED * machines[0].hello.flops:
             machines.sort(key=lambda each: each is not fastest)
-        return machines
+        return _by_host(machines)
+
+    def _has_all_devices(self, machine: M) -> bool:
+        """Return whether its whole join has arrived. Otherwise chance would decide which devices get a place."""
+        arrived = {each.device_index for each in self.members.values() if each.join == machine.join}
+        return machine.hello.device is None or len(arrived) == machine.hello.device.count
 
     def _replace(self, group: list[M], now_s: float) -> Dissolve[M] | None:
         gone = [each for each in group if each.is_joined and not (each.is_connected or each.is_idle)]
@@ -228,19 +272,22 @@ class MachinePool(Generic[M]):
         if self._is_full:
             return Status("training", f"{len(free)} spare machine{'s' * (len(free) > 1)}") if free else None
         if free or not self.members:
-            count = sum(not each.is_spare for each in self.waiting)
+            count = min(self.size, sum(not each.is_spare for each in self.waiting))
             return Status("starting", f"{count} of {self.size} machines have joined" + " another worker" * bool(groups))
         return None
 
     def status_of(self, machine: M, run: Status) -> Status:
         """Return what one machine's user should see while the run has this status."""
+        device = f"device {machine.device_index}" if machine.hello.device else ""
+        name = device or "this machine"
         if machine.is_spare and not self._is_full:
-            return Status("spare", f"this machine takes a place that is still free after {RETURN_S:g} s")
+            return Status("spare", f"{name} takes a place that is still free after {RETURN_S:g} s")
         if machine.is_spare:
             use = "takes over if one is lost" if self.survives_loss else "cannot take over without checkpoints"
-            return Status("spare", f"the run has all its {self.max_workers * self.size} machines, and this one {use}")
+            full = f"the run has all its {self.max_workers * self.size} machines"
+            return Status("spare", f"{full}, and {device or 'this one'} {use}")
         if machine.is_idle and run.state == "training":
-            return Status("training", "without this machine")
+            return Status("training", f"without {name}")
         if not (machine.group or machine.is_idle) and self.groups:
             return Status("starting", f"waiting for {self.size} machines to form a worker")
         if machine.group and any(each.is_missing for each in machine.group) and run.state == "training":

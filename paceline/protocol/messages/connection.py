@@ -7,7 +7,7 @@ from typing import Any, Literal
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 9
+PROTOCOL = 10
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import Struct, field
+
 from paceline.protocol.messages.base import Message
 from paceline.protocol.messages.shard_control import CheckpointFile
 
@@ -16,6 +18,14 @@ IDLE = "idle"
 
 StoredStage = tuple[int, str, int]
 """A stage file on a machine's own disk: its checkpoint's number, its name and its CRC-32."""
+
+
+class OfferedDevice(Struct, frozen=True):
+    """One of the `count` devices of a `paceline join --devices`, whose random id is `join`. Each is a machine."""
+
+    join: str
+    index: int
+    count: int
 
 
 class MachineHello(Message, frozen=True, tag="MachineHello"):
@@ -35,6 +45,7 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     flops: float = 0.0
     name: str = ""
     is_spare: bool = False
+    device: OfferedDevice | None = None
 
 
 class Roster(Message, frozen=True, tag="Roster"):
@@ -45,7 +56,9 @@ class Roster(Message, frozen=True, tag="Roster"):
     hosts: tuple[str, ...]
     addresses: tuple[str, ...]
     local_rank: int = -1
-    """The machine's index among the run's machines on its host. Older servers omit it."""
+    """The machine's index among the run's machines on its host. It selects the device."""
+    siblings: dict[int, int] = field(default_factory=dict)
+    """The ranks of the group's other devices from this machine's `paceline join`, each with its device's index."""
 
 
 class StandBy(Message, frozen=True, tag="StandBy"):

@@ -29,6 +29,7 @@ def join(
     where: str = "",
     *,
     rank: int = -1,
+    devices: int | str | None = None,
     memory: int | str | None = None,
     stage_folder: str = "",
     mirror: str | os.PathLike[str] = "",
@@ -44,7 +45,9 @@ def join(
         where: HOST:PORT, an invitation from `paceline invite`, or a file that holds one. A missing invitation is read
             from `PACELINE_INVITATION` or prompted for. Omit this under torchrun, srun or mpirun.
         rank: The rank to take, replacing any worker that holds it. By default, any free rank.
-        memory: With `machines`, the memory that the model may use here, such as "8GB". By default, what is free.
+        devices: With `machines`, how many of this host's GPUs to offer, or "all". Each counts as one machine. With
+            several, the script runs again for each, and this process exits with their code instead of returning.
+        memory: With `machines`, the model's memory on each device, such as "8GB". By default, what is free.
         stage_folder: With `machines`, where this machine saves its stage. The default is `runs/.stages`.
         mirror: A folder that gets a copy of each checkpoint, from which this machine can resume the run.
         **settings: Fields of `Job`, such as `when="ssp:3"`. A served run accepts only `parallel` and its keys, such as
@@ -69,11 +72,14 @@ def join(
             raise JobError(
                 "mirror was given for a run that its launcher starts", "put `runs` on shared storage instead"
             )
+        if devices is not None:
+            raise JobError(f"devices = {devices!r} for a run whose launcher starts each process", "leave it out")
         return external_launcher.join(ranks, jobs.job(**settings))
     if others := [key for key in jobs.canonical_keys(settings) if key != "parallel" and not jobs.is_parallel_key(key)]:
         what = f"join() got {', '.join(others)} for a run that is served elsewhere"
         raise JobError(what, f"pass settings to `paceline serve`, or {invitation.TORCHRUN_HINT}")
-    joining = RestartableJoin(where, rank, settings, MachineOptions.parse(memory, stage_folder), os.fspath(mirror))
+    options = MachineOptions.parse(memory, stage_folder, devices)
+    joining = RestartableJoin(where, rank, settings, options, os.fspath(mirror))
     joining.restart_at_exit()
     _announce(joining.joined.slot.spec)
     return begin(joining.joined, on_exit_error=joining.restart_after)

@@ -37,6 +37,21 @@ def runs_from_file() -> bool:
     return not hasattr(sys, "ps1") and os.path.isfile(getattr(sys.modules["__main__"], "__file__", ""))
 
 
+def repeat_command(
+    environment: Mapping[str, str], inherited: Sequence[int], stderr: int | None = None
+) -> subprocess.Popen[bytes]:
+    """Start this process's command again, without its stdin and stdout, and with these file descriptors."""
+    return subprocess.Popen(
+        [sys.executable, *sys.orig_argv[1:]],
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=stderr,
+        pass_fds=inherited,
+        start_new_session=True,  # Ctrl-C reaches only this process.
+    )
+
+
 class FollowerProcesses:
     """A leader's child processes. They share its stderr, and their stdout, which would repeat its own, is dropped.
 
@@ -56,14 +71,8 @@ class FollowerProcesses:
         atexit.register(self._stop, EXIT_S)
         group.cleanup.callback(lambda: self._stop(EXIT_AFTER_FAILURE_S) if group.links.failure.error else None)
         for rank in range(1, group.links.size):
-            self._children[rank] = subprocess.Popen(
-                [sys.executable, *sys.orig_argv[1:]],
-                env={**self._environment, FOLLOWER: f"{rank} {key} {self._invited}"},
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                pass_fds=self._inherited,
-                start_new_session=True,  # Ctrl-C reaches only the leader.
-            )
+            environment = {**self._environment, FOLLOWER: f"{rank} {key} {self._invited}"}
+            self._children[rank] = repeat_command(environment, self._inherited)
         return self._check
 
     def _check(self) -> None:

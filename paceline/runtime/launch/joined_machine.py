@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from paceline.exchange.client.run_files import RunFolder, StageFolder
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.state_machine import Role
 from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.launch.device_processes import DeviceProcess
 from paceline.runtime.launch.joined_ranks import share_spec
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot, has_run_folder
 from paceline.runtime.process.exit_codes import use_exit_codes
@@ -23,6 +25,9 @@ from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import follower_log
 from paceline.split_worker.machines.group import MachineGroup
 from paceline.split_worker.machines.stage_store import StageStore, stored_stages
+from paceline.train.device import count_devices
+
+logger = logging.getLogger(__name__)
 
 STAGE_FOLDER = "runs/.stages"
 
@@ -32,16 +37,18 @@ MIN_MEMORY_BYTES = 10_000
 
 @dataclass(frozen=True)
 class MachineOptions:
-    """What a machine decides for itself: the memory that the model may use, and where its stage is saved."""
+    """What a machine decides for itself: its devices, the model's memory on each, and where its stages are saved."""
 
     memory_bytes: int | None = None
     stage_folder: str = ""
+    devices: int | None = None
 
     @classmethod
-    def parse(cls, memory: int | str | None, stage_folder: str) -> MachineOptions:
+    def parse(cls, memory: int | str | None, stage_folder: str, devices: int | str | None = None) -> MachineOptions:
         """Read the values as a user gives them. Raises JobError."""
+        count = None if devices is None else _parse_devices(devices)
         if memory is None:
-            return cls(None, stage_folder)
+            return cls(None, stage_folder, count)
         try:
             memory_bytes = int(Bytes(memory))
         except UnitError as error:
@@ -50,10 +57,25 @@ class MachineOptions:
             raise JobError(
                 f"memory = {memory!r} is only {memory_bytes} bytes", "give a size with its unit, such as 8GB"
             )
-        return cls(memory_bytes, stage_folder)
+        return cls(memory_bytes, stage_folder, count)
 
 
-def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> JoinedRank:
+def _parse_devices(devices: int | str) -> int:
+    text, visible = str(devices).strip().lower(), count_devices()
+    if text == "all":
+        return max(1, visible)
+    if not text.isdecimal() or not int(text):
+        fix = 'give "all" or a count, such as 2, and choose among GPUs with CUDA_VISIBLE_DEVICES'
+        raise JobError(f"devices = {devices!r} is not a number of devices", fix)
+    if int(text) > max(1, visible):
+        what = f"devices = {text}, but this process sees {visible} GPU{'s' * (visible != 1)}"
+        raise JobError(what, 'give "all", or check CUDA_VISIBLE_DEVICES and PACELINE_DEVICE')
+    return int(text)
+
+
+def join_machine(
+    invited: str, welcome: m.Welcome, options: MachineOptions, process: DeviceProcess | None
+) -> JoinedRank:
     """Wait for the other machines, and return this one's part in their worker.
 
     Raises:
@@ -63,7 +85,8 @@ def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> J
     run, job = Invitation.read(invited), jobs.job(**welcome.job)
     own_folder = Path(options.stage_folder or STAGE_FOLDER, welcome.run).absolute()
     configure_process(job.threads)
-    group = MachineGroup(job, run.address, run.token, stored_stages(own_folder))
+    device, sockets = (process.device, process.folder) if process else (None, "")
+    group = MachineGroup(job, run.address, run.token, stored_stages(own_folder), device=device, socket_folder=sockets)
     lifecycle = LifecycleDriver(Role.MACHINE, any(job.saves))
     lifecycle.attach_group(group)
     try:
@@ -82,12 +105,26 @@ def join_machine(invited: str, welcome: m.Welcome, options: MachineOptions) -> J
         raise
     is_local = has_run_folder(welcome)
     slot.folder.stages = StageFolder(Path(welcome.folder, "cuts")) if is_local else StageStore(own_folder, group)
-    if not group.mesh.is_leader:
+    if process is not None:
+        process.show_output(all(group.mesh.rank < rank for rank in group.links.siblings))
+    elif options.devices is None and job.max_workers == 1:
+        _mention_unused_devices(group)
+    if 0 in group.links.siblings:  # The leader gets the same Ctrl-C.
+        signals.ignore(signals.SIGINT, in_children=False)
+    elif not group.mesh.is_leader:
         lifecycle.listen(signals.SIGINT)
     if any(job.saves) and signals.is_main_thread():
         use_exit_codes()
         lifecycle.listen(signals.SIGTERM)
     return JoinedRank(slot, group, lifecycle)
+
+
+def _mention_unused_devices(group: MachineGroup) -> None:
+    roster, visible = group.links.roster, count_devices()
+    assert roster is not None
+    if not roster.local_rank and (used := roster.hosts.count(roster.hosts[roster.rank])) < visible:
+        fix = f"serve with --machines {len(roster.hosts) + visible - used}, and join once with --devices all"
+        logger.info("the run uses %d of this host's %d GPUs. To use all, %s", used, visible, fix)
 
 
 def _lead(group: MachineGroup, invited: str, uses_tunnel: bool) -> Slot:

@@ -14,15 +14,17 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from paceline import job as jobs
+from paceline import signals
 from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
-from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, Suspended
+from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, ScriptError, Suspended
 from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.state_machine import Event
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import detach, joined_ranks
+from paceline.runtime.launch.device_processes import DeviceProcess, run_devices
 from paceline.runtime.launch.follower_processes import FollowerProcesses, follow_parent, runs_from_file
 from paceline.runtime.launch.joined_machine import MachineOptions, join_machine
 from paceline.runtime.launch.joined_worker import JoinedRank, MachinesRequired, Slot, acquire_slot
@@ -47,6 +49,7 @@ class RestartableJoin:
         self._ready = detach.ReadySignal()
         wait_s = float(os.environ.pop(REJOINING, 0))
         self._environment, self._folder, self._pid = dict(os.environ), os.getcwd(), os.getpid()
+        self._device_process = DeviceProcess.of_this_process()
         self._has_fixed_rank = rank >= 0
         self._invitation = ""
         """Stays empty in a follower that its leader starts and restarts."""
@@ -58,6 +61,8 @@ class RestartableJoin:
     def _join(self, where: str, rank: int, split: Mapping[str, Any], wait_s: float) -> JoinedRank:
         self._invitation = invited = str(invitation.find() if wait_s else invitation.find_for_this_host(where))
         joined_status.begin()
+        if self._device_process is not None:
+            return self._join_as_device(self._device_process, wait_s)
 
         def acquire(_index: int = 0) -> Slot:
             slot = wait_for_slot(invited, rank, wait_s, job.parallel.ranks if split else 0)
@@ -71,7 +76,7 @@ class RestartableJoin:
             if job.machines > 1:
                 return self._join_machine(rank, split, wait_s)
             if self._options != MachineOptions():
-                what = "memory or stage_folder for a run without `machines`, which would ignore them"
+                what = "devices, memory or stage_folder for a run without `machines`, which would ignore them"
                 raise JobError(what, "leave them out, or serve with --machines 2")
             job = joined_ranks.with_own_split(job, split)
         if place is None:
@@ -90,8 +95,12 @@ class RestartableJoin:
         if split or rank >= 0:
             what = f"{', '.join(split) or 'rank'} was given to one of several machines, which the server arranges"
             raise JobError(what, "leave it out, and give settings to `paceline serve`")
+        if self._device_process is None and (count := self._options.devices or 1) > 1:
+            self._offer_devices(count)
 
         def ask() -> m.Welcome:
+            if self._device_process is not None:
+                self._device_process.exit_if_leaving()
             link, welcome = request_slot(run.address, run.token)
             link.close()
             return welcome
@@ -102,13 +111,35 @@ class RestartableJoin:
             self._ready.send()
             began_s = time.monotonic()
             try:
-                return join_machine(self._invitation, welcome, self._options)
+                return join_machine(self._invitation, welcome, self._options, self._device_process)
             except (RestartRequired, *UNREACHABLE):
                 wait_s = welcome.job["start_s"]
                 if time.monotonic() - began_s > REFUSED_S:  # A spare machine outlasts any number of restarts.
                     backoff = None
                 if not (backoff := backoff or Backoff(wait_s)).sleep():
                     raise
+
+    def _offer_devices(self, count: int) -> NoReturn:
+        if not (runs_from_file() and signals.is_main_thread()):
+            what = f"join() runs its script again for each of {count} devices, so it needs a script file's main thread"
+            raise ScriptError(what, f"put the train function in a file: `paceline join FILE:train --devices {count}`")
+        if (place := launcher_environment.find(os.environ)) is not None and place.local_world > 1:
+            what = f"devices = {count} in each of the {place.local_world} processes of {place.launcher} on this host"
+            raise JobError(what, "leave it out, or start one process on each host")
+        logger.info("offering %d devices, each of which counts as one machine", count)
+        self._ready.send()
+        run_devices(count, self._rejoining_environment(REFUSED_S))
+
+    def _join_as_device(self, process: DeviceProcess, wait_s: float) -> JoinedRank:
+        try:
+            return self._join_machine(-1, {}, wait_s)
+        except NoPlace:
+            if process.device.index:  # Device 0 gets a place first, so it knows whether the whole host was spare.
+                os._exit(0)
+            raise
+
+    def _rejoining_environment(self, wait_s: float) -> dict[str, str]:
+        return self._environment | {REJOINING: str(wait_s), invitation.VARIABLE: self._invitation}
 
     def restart_after(self, error: BaseException | None) -> None:
         """Replace this process with a new run of its command if `error` calls for that. Otherwise return."""
@@ -131,9 +162,8 @@ class RestartableJoin:
         for child in multiprocessing.active_children():  # Loader processes would not notice an exec.
             child.terminate()
         sys.stdout.flush()
-        passed = {REJOINING: str(wait_s), invitation.VARIABLE: self._invitation}
         os.chdir(self._folder)
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], self._environment | passed)
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], self._rejoining_environment(wait_s))
 
     def restart_at_exit(self) -> None:
         """Restart a script that dies of RestartRequired. Notebooks and programs that catch it are left alone."""

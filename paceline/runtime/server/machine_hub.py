@@ -20,7 +20,7 @@ from paceline.errors import FrameError, PacelineError
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, MachineStream
-from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, PoolMember, StandIn
+from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, PoolMember, StandIn, in_device_order
 from paceline.protocol.status import Status
 from paceline.runtime.server.connection_relay import End, RelayNotices
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
@@ -219,7 +219,7 @@ class MachineHub:
             self._copies.abandon_unless_held([each.hello.stages for each in machines])
             self._coordinator.abort("ServerLost", what, "join from that machine's earlier folder")
         else:
-            self._form([machines[index] for index in order])
+            self._form(in_device_order([machines[index] for index in order]))
 
     def _form(self, group: list[Machine]) -> None:
         self._pool.form(group)
@@ -227,9 +227,11 @@ class MachineHub:
         hosts, addresses = tuple(each.hello.host for each in group), tuple(each.hello.address for each in group)
         for rank, machine in enumerate(group):
             machine.stream = MachineStream(m.SERVER, rank)
-            neighbours = (each.roster for each in self._machines.values() if each.hello.host == machine.hello.host)
-            taken = {roster.local_rank for roster in neighbours if roster is not None}
-            machine.roster = m.Roster(key, rank, hosts, addresses, min(set(range(len(taken) + 1)) - taken))
+            neighbours = [each for each in self._machines.values() if each.hello.host == machine.hello.host]
+            taken = {each.roster.local_rank for each in neighbours if each.roster is not None}
+            taken |= {each.device_index for each in neighbours if each.hello.device}
+            local_rank = machine.device_index if machine.hello.device else min(set(range(len(taken) + 1)) - taken)
+            machine.roster = m.Roster(key, rank, hosts, addresses, local_rank, machine.siblings)
         self._send_rosters(group)
         if self._job.backend.uses_tunnel and group[0].is_joined:
             self._notice(f"all {len(group)} machines have joined")

@@ -53,6 +53,8 @@ class MachineGroup(GroupLifetime):
         stages: The stage files on this machine's disk.
         key: For a launched machine, a name that all machines of its worker share.
         rank: For a launched machine, its rank.
+        device: Its device, if its `paceline join` offers several.
+        socket_folder: Where the processes of those devices meet.
 
     Attributes:
         on_files: Receives server 0's messages about checkpoint files, in the links' thread.
@@ -74,11 +76,13 @@ class MachineGroup(GroupLifetime):
         stages: tuple[m.StoredStage, ...] = (),
         key: str = "",
         rank: int = -1,
+        device: m.OfferedDevice | None = None,
+        socket_folder: str = "",
     ) -> None:
-        flops = measure_flops(select_device(0)) if job.chooses_split and rank < 0 else 0.0
-        hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank, flops)
+        flops = measure_flops(select_device(device.index if device else 0)) if job.chooses_split and rank < 0 else 0.0
+        hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank, flops, device=device)
         self.links = links = MachineLinks(
-            job, transport.connect_to_server(address, token, ATTEMPT_S), address, token, hello
+            job, transport.connect_to_server(address, token, ATTEMPT_S), address, token, hello, socket_folder
         )
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
@@ -87,7 +91,7 @@ class MachineGroup(GroupLifetime):
         self.idling: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.idle_exit_code: int | None = None
         self.has_finished, self.keeps_stages = False, True
-        self._job, self._is_launched = job, rank >= 0
+        self._job, self._is_launched, self._offered = job, rank >= 0, device
         self._early: list[tuple[int, str, bytes]] = []
         self._early_files: list[bytes] = []
         self._deliver: Callable[[int, str, bytes], object] = lambda *message: self._early.append(message)
@@ -119,7 +123,7 @@ class MachineGroup(GroupLifetime):
             if timeout_s is not None and time.monotonic() - began_s > timeout_s:
                 what = f"the {self._job.machines} machines of a worker did not all start within {timeout_s:g} s"
                 raise TimedOut(what, "check their output, or raise start_s")
-        device = select_device(max(roster.local_rank, roster.hosts[: roster.rank].count(transport.host())))
+        device = select_device(roster.local_rank)
         self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
         self.mesh.on_leaving = self._on_leaving
         self.links.loop.call(self._attach_mesh)
@@ -186,7 +190,9 @@ class MachineGroup(GroupLifetime):
     def _idle_until(self, is_needed: Callable[[], bool], name: str) -> None:
         """Return once this machine is needed. Exit when the run ends, or after a signal."""
         with self.idling():
-            if not self._is_launched:
+            if self._offered is not None:  # Stopping the command would also stop its other devices.
+                logger.info("device %d is idle, because the run is faster without it", self._offered.index)
+            elif not self._is_launched:
                 logger.info("%s is idle, because the run is faster without it. %s", name, IDLE_HINT)
             while not (self.has_finished or self.idle_exit_code is not None) or self.failure.error is not None:
                 if is_needed():
@@ -237,8 +243,9 @@ class MachineGroup(GroupLifetime):
             self.signalled.setdefault(Event.PEER_SIGTERM, peer)
             self.on_peer_signal(Event.PEER_SIGTERM)
         elif topic == INTERRUPTED:
-            if self.failure.error is None:  # Otherwise the signal could cut short the writing of the weights.
-                self.signalled.setdefault(Event.PEER_CTRL_C, peer)
+            # After a failure, the signal could cut short the writing of the weights. All devices of a join pass on
+            # the same Ctrl-C, which a script's own handler must not take for a second one.
+            if self.failure.error is None and self.signalled.setdefault(Event.PEER_CTRL_C, peer) == peer:
                 self.on_peer_signal(Event.PEER_CTRL_C)
         elif topic == LEAVING:
             self._left.add(peer)

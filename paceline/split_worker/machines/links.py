@@ -1,6 +1,7 @@
 """One machine's connections: to server 0, and directly to each other machine that it can reach.
 
 Every message goes through a `MachineStream`, so a connection may drop and the route may change at any moment.
+The devices of one `paceline join` are *siblings*. They talk only through Unix sockets.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
@@ -47,6 +49,7 @@ class MachineLinks:
     Args:
         sock: An authenticated connection to server 0 at `address`.
         hello: Describes this machine. Its address is filled in here.
+        socket_folder: Where it meets its siblings, if it has any.
 
     Attributes:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
@@ -55,7 +58,9 @@ class MachineLinks:
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
     """
 
-    def __init__(self, job: Job, sock: socket.socket, address: str, token: bytes, hello: m.MachineHello) -> None:
+    def __init__(
+        self, job: Job, sock: socket.socket, address: str, token: bytes, hello: m.MachineHello, socket_folder: str = ""
+    ) -> None:
         self.on_message: Callable[[int, str, bytes], object] = lambda *_: None
         self.on_server: Callable[[m.Message], object] = lambda _: None
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
@@ -64,8 +69,13 @@ class MachineLinks:
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
         self._job, self._first_socket, self._address, self._token = job, sock, address, token
-        self._listener, own_address = transport.bind(transport.network_address(reachable_host(sock, job), 0, job.tls))
-        close_in_forks(self._listener)
+        listener, own_address = transport.bind(transport.network_address(reachable_host(sock, job), 0, job.tls))
+        self._listeners, self._socket_folder = [listener], Path(socket_folder)
+        if hello.device is not None:
+            (path := self._socket_folder / str(hello.device.index)).unlink(missing_ok=True)  # from before a restart
+            self._listeners.append(transport.bind(f"unix:{path}")[0])
+        for listener in self._listeners:
+            close_in_forks(listener)
         self._hello = msgspec.structs.replace(hello, address=own_address, name=socket.gethostname())
         self._unreported_bytes = 0
         self._server: Link | None = None
@@ -94,6 +104,11 @@ class MachineLinks:
         while self.streams[peer].queued_bytes >= 2 * WINDOW_BYTES and not self._is_ending.wait(POLL_S):
             pass
 
+    @property
+    def siblings(self) -> dict[int, int]:
+        """See `Roster.siblings`."""
+        return {} if self.roster is None else self.roster.siblings
+
     def is_direct(self, peer: int) -> bool:
         return bool(self._direct.get(peer))
 
@@ -108,7 +123,8 @@ class MachineLinks:
         self.loop.call_soon(lambda: None if self._server is None else self._server.send(m.Shutdown()))
         self.loop.stop()
         self._thread.join(ATTEMPT_S)
-        self._listener.close()
+        for listener in self._listeners:
+            listener.close()
 
     # Streams ----------------------------------------------------------------------------------------------------------
 
@@ -126,7 +142,8 @@ class MachineLinks:
     def _flush(self, peer: int, must_rewind: bool = False) -> None:
         if must_rewind:
             self.streams[peer].rewind()
-        if (route := next(iter(self._direct.get(peer, ())), self._server)) is not None:
+        relay = None if peer in self.siblings else self._server
+        if (route := next(iter(self._direct.get(peer, ())), relay)) is not None:
             for segment, payload in self.streams[peer].outgoing():
                 route.send(segment, [payload])
 
@@ -184,6 +201,7 @@ class MachineLinks:
                 link.close(TimeoutError(f"it was silent for {now_s - link.last_received:.1f} s"))
         for peer in self.streams:
             self.acknowledge(peer)
+        self._dial_siblings()
 
     # The connection to server 0 ---------------------------------------------------------------------------------------
 
@@ -204,7 +222,8 @@ class MachineLinks:
             peers = [m.SERVER, *(peer for peer in range(len(roster.hosts)) if peer != roster.rank)]
             self.streams = {peer: MachineStream(roster.rank, peer) for peer in peers}
             self._peer_token = hmac.digest(self._token, roster.group.encode(), "sha256")
-            self.loop.listen(self._listener, self._peer_token, self._attach)
+            for listener in self._listeners:
+                self.loop.listen(listener, self._peer_token, self._attach)
             self.on_server(roster)
         for peer in self.streams:  # Server 0 drops what it cannot forward.
             if not self.is_direct(peer):
@@ -249,13 +268,20 @@ class MachineLinks:
         """Both ends dial, because a firewall may admit only one direction."""
         if (roster := self.roster) is None:
             return
+        self._dial_siblings()
         for peer, (host, address) in enumerate(zip(roster.hosts, roster.addresses, strict=True)):
-            if peer == roster.rank or self.is_direct(peer):
+            if peer == roster.rank or peer in self.siblings or self.is_direct(peer):
                 continue
             if transport.is_foreign_loopback(transport.host_of(address), host):
                 self._report_unreachable(peer)
             else:
                 self.loop.call_after(DIRECT_S, functools.partial(self._report_unreachable, peer))
+                threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
+
+    def _dial_siblings(self) -> None:
+        for peer, index in self.siblings.items():
+            if not (self.is_direct(peer) or self._is_ending.is_set()):
+                address = f"unix:{self._socket_folder / str(index)}"
                 threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
 
     def _dial(self, peer: int, address: str) -> None:
