@@ -80,7 +80,6 @@ def test_two_hosts_with_a_spare_device_outlast_a_killed_process(tmp_path):
     assert "killed by signal 9; starting it again" in output
     assert "and device 1 takes over if one is lost" in output
     assert "error" not in output
-    assert not list(tmp_path.glob("*/runs/.stages/*"))
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 75)])
@@ -101,6 +100,7 @@ def test_a_signal_saves_the_stages_of_all_devices(tmp_path, number, code):
         assert hosts.saved_steps(is_complete=False)
         hosts.assert_trained(hosts.offer("a"))
     assert "Traceback" not in hosts.output("a")
+    assert not list(tmp_path.glob("*/runs/.stages/*"))
 
 
 def test_a_plain_join_takes_one_device_and_mentions_the_others(tmp_path):
