@@ -16,6 +16,7 @@ from paceline.parallel.automatic import measurement
 from paceline.parallel.pipeline import weight_gradients
 from tests.corpus.recipes import diffusion, embeddings, handwritten, language, speech, vision  # noqa: F401
 from tests.corpus.recipes.common import DATA, RECIPES, is_plain
+from tests.machines import tour
 
 LINK = (0.0005, 1e9)
 """The delay in seconds and the bits per second that the machines find, whatever this host's loopback can do."""
@@ -80,7 +81,7 @@ def train(worker):
     if is_plain(worker):
         register_optimizer_step_post_hook(lambda *_: setattr(worker, "version", worker.version + 1))
     else:
-        measurement.measure_links = lambda mesh: [(0.0, float("inf")), LINK]
+        measurement.measure_links = tour.equal_links(*LINK)
         logging.getLogger("paceline").addHandler(logging.FileHandler(folder / "messages"))
     machine = worker.process_rank
     torch.manual_seed(0)

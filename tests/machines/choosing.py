@@ -64,7 +64,7 @@ def on_machines(script, ways=(), memory=(None, None), watches=False, bits_per_s=
             if mesh.rank in machines:
                 raise LeftOut
 
-        measurement.MAX_REPEATS, measurement.measure_links = 1, lambda mesh: [(0.0, bits_per_s)] * mesh.size
+        measurement.MAX_REPEATS, measurement.measure_links = 1, tour.equal_links(0.0, bits_per_s)
         mesh.parallel, mesh.on_leaving, mesh.memory_bytes = Job(machines=2).parallel, on_leaving, memory[mesh.rank]
         cannot_be_repeated, whole_step.MAX_WATCHED_SLOWDOWN = whole_step.cannot_be_repeated, float("inf")
         if ways:

@@ -57,6 +57,8 @@ def train(worker=None, batch_size=8, steps=STEPS, **args):
         tour.follow(getattr(tour, args["tour"]))
     torch.manual_seed(0)
     model = Model(args.get("dropout", 0.0)).double()
+    for block in model.blocks if "ballast" in args else ():  # Unused weights take memory, but no time.
+        block.ballast = nn.Parameter(torch.randn(args["ballast"], dtype=torch.float64))
     model.position.requires_grad_(not args.get("frozen"))
     optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], 0.01)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.8)

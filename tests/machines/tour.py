@@ -1,6 +1,7 @@
 """Make machines change their way at every other step, in a given order, whatever they measure."""
 
 from paceline.parallel.automatic import prediction, step_watch, whole_step
+from paceline.parallel.automatic.links import Link
 from paceline.parallel.automatic.ways import Way
 
 EVERY_WAY = [
@@ -19,6 +20,12 @@ SHRINKING = [
 ]
 """The ranks of a way are those of the machines that are left."""
 ALONE = [Way("alone")]
+PERMUTED = [Way("pipeline", (2, 0, 1), cuts=(1, 3), micro_batches=2)]
+
+
+def equal_links(latency_s, bits_per_s):
+    """Return a replacement for `measure_links`."""
+    return lambda mesh: [[Link(latency_s, bits_per_s)] * mesh.size] * mesh.size
 
 
 def follow(ways, reviews=True):

@@ -43,7 +43,7 @@ def run_way(way: str, function: Callable[[Callable[[nn.Module], SplitModel]], T]
     job = Job(parallel=ON_ONE_HOST[way]) if way in ON_ONE_HOST else Job(machines=2, parallel=GIVEN.get(way, {}))
 
     def rank(mesh: RankMesh) -> T | None:
-        measurement.MAX_REPEATS, measurement.measure_links = 1, lambda mesh: [(0.0, 1e9)] * mesh.size
+        measurement.MAX_REPEATS, measurement.measure_links = 1, tour.equal_links(0.0, 1e9)
         measurement.BUDGET_S = timed_pass.SKIP_AFTER_S = timeout_s  # A busy host makes the same passes as an idle one.
         mesh.parallel = job.parallel
         mesh.on_leaving = lambda machines: _leave() if mesh.rank in machines else None

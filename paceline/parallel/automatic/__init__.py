@@ -3,8 +3,8 @@
 Read it in this order:
 
 1. `ways.py` defines the choices, and what is measured for them.
-2. `measurement.py` times the model with `timed_pass.py`, and the links. `prediction.py` turns that into each way's
-   time and memory.
+2. `measurement.py` times the model with `timed_pass.py`, and `links.py` the links. `prediction.py` turns that into
+   each way's time and memory.
 3. `adaptive_model.py` passes the script's calls to the current way. `arrangement.py` holds that way, and moves
    the weights for another one.
 4. `chooser.py` decides, when `step_watch.py` asks for it, and `report.py` explains the decision.

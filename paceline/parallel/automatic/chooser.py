@@ -15,7 +15,8 @@ from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.parallel.automatic import prediction, report, step_watch, whole_step
 from paceline.parallel.automatic.arrangement import Arrangement
-from paceline.parallel.automatic.measurement import measure_links, with_links
+from paceline.parallel.automatic.links import measure_links
+from paceline.parallel.automatic.measurement import with_links
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost

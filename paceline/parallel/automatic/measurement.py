@@ -1,4 +1,4 @@
-"""Time a training pass and the optimizer on every machine, and the link from the leader to each of them."""
+"""Time a training pass and the optimizer on every machine."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from paceline.comm.link_probe import probe_link
 from paceline.errors import ModelError, PacelineError
 from paceline.model import batch_norm, trees
+from paceline.parallel.automatic.links import Link, measure_links
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
 from paceline.parallel.automatic.timed_pass import TimedPass
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
@@ -48,35 +48,9 @@ OPTIMIZER_STEPS = 3
 
 RARE_DRAW = 0.001
 
-PROBE_BYTES = (64 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)
 
-LINK = "link"
-
-
-def measure_links(mesh: LinkMesh) -> list[tuple[float, float]]:
-    """Return each rank's one-way delay from the leader, and its bits per second. All ranks call this."""
-    mesh.barrier("measuring the link")
-    found = [(0.0, math.inf)]
-    if mesh.is_leader:
-        found += [_measure_link(mesh, peer) for peer in mesh.peers]
-    else:
-        while payload := mesh.take(0, LINK):
-            mesh.post(0, LINK, payload)
-    return list(mesh.broadcast(found, name="the links' speeds", kind=list[tuple[float, float]]))
-
-
-def _measure_link(mesh: LinkMesh, peer: int) -> tuple[float, float]:
-    def echo(payload: bytes) -> None:
-        mesh.post(peer, LINK, payload)
-        mesh.take(peer, LINK)
-
-    bytes_per_s, round_trip_s = probe_link(echo, PROBE_BYTES)
-    mesh.post(peer, LINK, b"")
-    return round_trip_s / 2, 8 * bytes_per_s
-
-
-def with_links(profile: Profile, links: Sequence[tuple[float, float]]) -> Profile:
-    pairs = zip(profile.machines, links, strict=True)
+def with_links(profile: Profile, links: list[list[Link]]) -> Profile:
+    profile, pairs = replace(profile, links=links), zip(profile.machines, links[0], strict=True)
     return replace(profile, machines=[replace(each, latency_s=s, bits_per_s=bits) for each, (s, bits) in pairs])
 
 

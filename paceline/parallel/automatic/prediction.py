@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from paceline.costs import pipeline, transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
+from paceline.parallel.automatic.links import order_stages
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.pipeline.stage_assignment import best_cuts
@@ -64,6 +65,8 @@ def candidates(profile: Profile) -> list[Prediction]:
         if predict(profile, Way("alone")).load > 1:
             roomiest = max(range(len(profile.machines)), key=lambda rank: profile.machines[rank].memory_bytes)
             better |= {(roomiest,)} - {(0,)}
+        # The order of the ranks stays a candidate, because the head may fit only on the last machine.
+        groups += [order for ranks in groups if (order := _stage_order(profile, ranks)) != ranks]
         families += [_pipelines(profile, ranks) for ranks in (*sorted(better), *groups) if len(ranks) <= profile.blocks]
     return sorted((min((predict(profile, way) for way in ways), key=preference) for ways in families), key=preference)
 
@@ -102,6 +105,11 @@ def moving_s(profile: Profile, old: Way, new: Way) -> float:
     """Return the time to bring trained weights and their optimizer state to the machines that `new` needs them on."""
     pairs = zip(profile.layers, _holders(profile, old), _holders(profile, new), strict=True)
     moved = sum(layer.held_bytes * len(now - before) for layer, before, now in pairs if layer.trained_bytes)
+    is_reordered = [each for each in old.ranks if each in new.ranks] != [
+        each for each in new.ranks if each in old.ranks
+    ]
+    if moved and is_reordered and old.kind == new.kind and predict(profile, old).load + predict(profile, new).load > 1:
+        return math.inf  # Machines that swap trained stages hold both for a moment.
     return _send_s(profile, replace(old, ranks=old.ranks + new.ranks), moved, 0)
 
 
@@ -117,6 +125,21 @@ def _send_s(profile: Profile, way: Way, nbytes: float, latencies: int) -> float:
         return 0.0
     link, latency_s = min(each.bits_per_s for each in ends), max(each.latency_s for each in ends)
     return float(transfer.time_s(Bytes(nbytes), BitsPerSecond(link), Seconds(latency_s), Count(latencies)))
+
+
+def _hop_s(profile: Profile, way: Way, stages: tuple[int, int], nbytes: float, latencies: int) -> float:
+    """Return the time of a transfer between two stages of a pipeline."""
+    if not profile.links:
+        return _send_s(profile, way, nbytes, latencies)
+    return profile.links[way.ranks[stages[0]]][way.ranks[stages[1]]].send_s(nbytes, latencies)
+
+
+def _stage_order(profile: Profile, ranks: tuple[int, ...]) -> tuple[int, ...]:
+    if not (profile.links and profile.blocks):
+        return ranks
+    row_bytes = max((layer.output_bytes for layer in profile.layers if layer.place >= 0), default=0.0)
+    nbytes = row_bytes * profile.rows * profile.activation_scale
+    return order_stages(ranks, profile.links, nbytes, is_ring=profile.layers[-1].place == FIRST)
 
 
 def _recompute_options(profile: Profile) -> tuple[bool, ...]:
@@ -406,7 +429,8 @@ def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[flo
     sent: Counter[tuple[int, int]] = Counter()
     for layer, pair in hops:
         sent[pair] += math.ceil(layer.output_bytes * rows * profile.activation_scale)
-    links_s = [_send_s(profile, way, nbytes, 0) for nbytes in sent.values()]
+    links_s = [_hop_s(profile, way, pair, nbytes, 0) for pair, nbytes in sent.items()]
+    delay_s = sum(_hop_s(profile, way, pair, 0, 1) for _, pair in hops)
 
     def through(times_s: Sequence[float], links_s: Sequence[float]) -> float:
         return float(pipeline.uneven_time(Count(count), tuple(map(Seconds, (*times_s, *links_s)))))
@@ -421,7 +445,7 @@ def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[flo
         busy_s[indices[-1]] += loss_s / count
     deferred_s = [s * sum(map(_deferred, own)) for s, own in zip(whole_s, stages, strict=True)]
     passes_s -= sum(deferred_s) - max(deferred_s)
-    passes_s += _send_s(profile, way, outer.trained_bytes, 2 * len(hops) + 2)
+    passes_s += 2 * delay_s + _send_s(profile, way, outer.trained_bytes, 2)
     memory = [
         _stage_bytes(profile, way, index, own) + _outer_bytes(profile, way, index == indices[-1])
         for index, own in enumerate(stages)
@@ -430,7 +454,7 @@ def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[flo
     period_s = count * max(*busy_s, *links_s, 0.0)
     if profile.is_serial or (hops and indices[-1] == indices[0]):
         forward_loss_s = loss_s * outer.forward / (outer.forward + outer.backward or 1)
-        chain_s = through(forward_s, links_s) + forward_loss_s + _send_s(profile, way, 0, max(2, len(hops)))
+        chain_s = through(forward_s, links_s) + forward_loss_s + max(delay_s, _send_s(profile, way, 0, 2))
         blocked_s = sum(whole - deferred for whole, deferred in zip(backward_s, deferred_s, strict=True)) * BLOCKING
         period_s = max(period_s, chain_s + blocked_s * bool(hops))
     held = [sum(layer.held_bytes for layer in own) + outer.held_bytes for own in stages]

@@ -168,7 +168,7 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
         machines=all_with(passes_s=used.passes_s)
     ):
         return f"it takes {slowdown:.1f} times as long for a pass", "give it more threads or a faster device"
-    if best_without(machines=all_with(latency_s=0.0, bits_per_s=IDEAL_BITS_PER_S)):
+    if best_without(machines=all_with(latency_s=0.0, bits_per_s=IDEAL_BITS_PER_S), links=[]):
         link = own if rank else used
         cause = f"its link of {BitsPerSecond(link.bits_per_s)} and {Seconds(link.latency_s)} costs more than it saves"
         return cause, "use larger batches, fewer trained weights or a faster link"

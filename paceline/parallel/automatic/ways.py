@@ -9,6 +9,7 @@ from typing import Literal
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from paceline.parallel.automatic.links import Link
 from paceline.parallel.divided.cost import DivisionCost
 
 Kind = Literal["alone", "turns", "divided", "pipeline"]
@@ -174,6 +175,7 @@ class Profile(Struct):
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
         division: What a divided batch costs. Until a trial has found that, it is nothing.
         obstacles: By kind, why a way would not keep one process's result.
+        links: By the ranks of their ends. Without them, every hop counts as the worst link from the leader.
     """
 
     rows: int
@@ -197,6 +199,7 @@ class Profile(Struct):
     activation_scale: float = 1.0
     division: DivisionCost = DivisionCost()
     obstacles: dict[str, str] = field(default_factory=dict)
+    links: list[list[Link]] = []
 
     def total(self, attribute: str) -> float:
         """Sum an attribute of `Layer` over the whole model."""
@@ -204,7 +207,8 @@ class Profile(Struct):
 
     def of_ranks(self, ranks: Sequence[int]) -> Profile:
         calls = [replace(each, times_s=[each.times_s[rank] for rank in ranks]) for each in self.side_calls]
-        return replace(self, machines=[self.machines[rank] for rank in ranks], side_calls=calls)
+        links = [[self.links[one][other] for other in ranks] for one in ranks] if self.links else []
+        return replace(self, machines=[self.machines[rank] for rank in ranks], side_calls=calls, links=links)
 
 
 class Prediction(Struct):
