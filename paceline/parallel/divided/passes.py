@@ -27,6 +27,7 @@ from paceline.parallel.divided.division import Division, Rule, describe_terms, m
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.deliveries import Deliveries
+from paceline.parallel.sharing.gradient_sums import LinkSum
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, Values, meta
 from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
@@ -218,16 +219,23 @@ class ForwardPass(DividedPass):
     def _input_gradients(self) -> list[Tensor | None]:
         """Those of divided inputs stay divided, for the backward pass of the body that has computed the input."""
         own = [None if leaf.grad is None else leaf.grad.to_dense() for leaf, *_ in self._inputs]
-        sent = [None if is_divided else each for each, (*_, is_divided) in zip(own, self._inputs, strict=True)]
-        by_rank = [sent] if all(each for *_, each in self._inputs) else self._channel.all_gather(sent)
-        found: list[Tensor | None] = []
-        for gradient, (leaf, has_rows, is_divided), *parts in zip(own, self._inputs, *by_rank, strict=True):
+        for leaf, *_ in self._inputs:
             leaf.grad = None
+        joined = {i: own[i] for i, (_, has_rows, is_divided) in enumerate(self._inputs) if has_rows and not is_divided}
+        whole = {i: leaf for i, (leaf, has_rows, _) in enumerate(self._inputs) if not has_rows}
+        total, by_rank = LinkSum(self._channel, "gradients of a body's inputs"), list[Any]()
+        with total.adding(whole):
+            for index, leaf in whole.items():
+                leaf.grad = own[index]
+        total.finish(meanwhile=lambda: by_rank.extend(self._channel.all_gather(joined) if joined else ()))
+        found: list[Tensor | None] = []
+        for index, (gradient, (leaf, has_rows, is_divided)) in enumerate(zip(own, self._inputs, strict=True)):
             if is_divided:
                 gradient = torch.zeros_like(leaf) if gradient is None else gradient
                 found.append(rows.joined_later(self._fetched(0, gradient, False), gradient, 0, self._sizes))
             else:
-                found.append(rows.join(parts, self._sizes if has_rows else None))
+                found.append(rows.join([each[index] for each in by_rank], self._sizes) if has_rows else leaf.grad)
+            leaf.grad = None
         return found
 
     def _fetched(self, rule: Rule, own: Tensor, is_output: bool = True) -> Values:

@@ -53,11 +53,9 @@ def for_trial(batch: Any) -> Any:
     return trees.map_tensors(values, batch)
 
 
-def join(parts: Sequence[Tensor | None], sizes: Sequence[int] | None) -> Tensor | None:
-    """Return the gradient of an input: the machines' rows, or without `sizes`, the sum of their terms."""
+def join(parts: Sequence[Tensor | None], sizes: Sequence[int]) -> Tensor | None:
+    """Return the gradient of an input from the machines' rows."""
     if not (found := [each for each in parts if each is not None]):
         return None
-    if sizes is None:
-        return torch.stack(found).sum(0)
     pairs = zip(parts, sizes, strict=True)
     return torch.cat([found[0].new_zeros(size, *found[0].shape[1:]) if x is None else x for x, size in pairs])

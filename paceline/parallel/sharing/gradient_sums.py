@@ -14,7 +14,7 @@ from torch import Tensor
 from torch._utils import _take_tensors
 
 from paceline.errors import ScriptError
-from paceline.model.tensor_bytes import own_hook
+from paceline.model.tensor_bytes import flat, own_hook
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 
@@ -23,8 +23,8 @@ BUCKET_BYTES = 2**24
 EARLY_BYTES = 64 << 10
 """Early gradients are sent in messages of at least this size."""
 
-Term = tuple[int, Tensor, bool]
-"""A leaf's index, one rank's sum of its gradients, and whether that was dense."""
+Bucket = tuple[list[int], list[int], Tensor]
+"""Slices of several gradients: the indices of their leaves, their lengths, and their joined values."""
 
 
 class GradientSum:
@@ -90,7 +90,10 @@ class GradientSum:
 
 
 class LinkSum(GradientSum):
-    """Sends each rank's terms to all machines, which add them in the order of the ranks.
+    """A reduce-scatter and an all-gather, each of which takes one latency.
+
+    Each of N machines gets one slice of every term, adds those in the order of the ranks, and sends the sum to all. It
+    thus sends and receives 2 (N - 1) / N gradients. Two machines swap whole terms, which saves the second latency.
 
     The last pass sends each term as soon as autograd has it. If another pass follows after all, its terms replace
     those, so a wrong guess costs traffic and never changes a bit of the result.
@@ -108,14 +111,17 @@ class LinkSum(GradientSum):
     @contextlib.contextmanager
     def collecting(self, leaves: Mapping[int, Tensor], is_last: bool = False) -> Iterator[None]:
         ready: dict[int, Tensor] = {}
+        ready_bytes = 0
 
         def on_gradient(index: int, leaf: Tensor) -> None:
-            if leaf.grad is not None:
-                ready[index] = leaf.grad
+            nonlocal ready_bytes
+            if (term := leaf.grad) is not None:
+                ready[index], ready_bytes = term, ready_bytes + term.numel() * term.itemsize
                 self._sent.discard(index)
-            if sum(each.numel() * each.itemsize for each in ready.values()) >= EARLY_BYTES:
+            if ready_bytes >= EARLY_BYTES * self._slice_count:
                 self._send_early(ready)
                 ready.clear()
+                ready_bytes = 0
 
         if not (sends_early := is_last and bool(self._channel.mesh.peers)):
             self._sent.clear()
@@ -139,44 +145,106 @@ class LinkSum(GradientSum):
         super().discard()
         self._sent, self._early_messages, self._last_messages = set(), 0, {}
 
-    def _unsent(self) -> dict[int, Tensor]:
-        return {index: term for index, term in self._terms.items() if index not in self._sent}
+    @property
+    def _slice_count(self) -> int:
+        return self._channel.mesh.size if self._channel.mesh.size > 2 else 1
+
+    def _slices(self, values: Tensor) -> Sequence[Tensor]:
+        """Return by rank the view of a flat tensor that it adds."""
+        return values.tensor_split(self._slice_count) if self._slice_count > 1 else (values, values)
+
+    def _scatter(self, terms: Mapping[int, Tensor]) -> Iterator[tuple[int, list[Bucket]]]:
+        """Yield each peer with its slices. Each rank starts with another peer, so that all links are in use."""
+        mesh, slices = self._channel.mesh, {index: self._slices(flat(term)) for index, term in terms.items()}
+        for peer in ((mesh.rank + offset) % mesh.size for offset in range(1, mesh.size)):
+            yield peer, list(_joined({index: each[peer] for index, each in slices.items()}))
 
     def _send_early(self, terms: Mapping[int, Tensor]) -> None:
-        self._channel.broadcast(_listed(terms), self._channel.rank, self._topic)
+        for peer, buckets in self._scatter(terms):
+            self._channel.post(buckets, peer, self._topic, is_exact=True)
         self._sent.update(terms)
         self._early_messages += 1
 
     def _totals(self, passes: int, meanwhile: Callable[[], object]) -> dict[int, tuple[Tensor, bool]]:
-        channel, totals = self._channel, dict[int, tuple[Tensor, bool]]()
-        if self._leaves:
-            channel.broadcast((passes, self._early_messages, _listed(self._unsent())), channel.rank, self._last_topic)
+        if not self._leaves:
+            return super()._totals(passes, meanwhile)
+        self._send_last(passes)
         meanwhile()
-        for rank in range(channel.mesh.size if self._leaves else 0):
-            for index, term, is_dense in _listed(self._terms) if rank == channel.rank else self._receive(rank, passes):
-                leaf, (total, was_dense) = self._leaves[index], totals.get(index, (None, False))
-                if total is not None:
-                    total.add_(term.to(leaf.device))
-                else:
-                    is_alike = (term.stride(), term.device) == (leaf.stride(), leaf.device)
-                    total = term if is_alike else torch.empty_like(leaf).copy_(term)
-                totals[index] = total, was_dense or is_dense
-        return totals
+        totals = {index: flat(term) for index, term in self._terms.items()}
+        dense = self._add_slices(totals, passes)
+        if self._slice_count > 1:
+            self._gather(totals)
+        return {index: (_shaped_like(self._leaves[index], total), index in dense) for index, total in totals.items()}
 
-    def _receive(self, peer: int, passes: int) -> list[Term]:
+    def _send_last(self, passes: int) -> None:
+        unsent = {index: term for index, term in self._terms.items() if index not in self._sent}
+        sparse = [index for index, term in self._terms.items() if term.is_sparse]
+        for peer, buckets in self._scatter(unsent):
+            self._channel.post((passes, self._early_messages, sparse, buckets), peer, self._last_topic, is_exact=True)
+
+    def _add_slices(self, totals: dict[int, Tensor], passes: int) -> set[int]:
+        """Turn this rank's slice of its flat terms into the sum. Return the leaves that have a dense term anywhere."""
+        own_rank, sums = self._channel.rank, dict[int, Tensor]()
+        dense = {index for index, term in self._terms.items() if not term.is_sparse}
+        for rank in range(self._channel.mesh.size):
+            if rank == own_rank:  # The sum moves into the term's memory. Swapping two operands changes no bit.
+                for index, term in totals.items():
+                    own = self._slices(term)[own_rank]
+                    sums[index] = own.add_(sums[index].to(own.device)) if index in sums else own
+                continue
+            terms, sparse = self._receive(rank, passes)
+            dense |= terms.keys() - sparse
+            for index, term in terms.items():
+                sums[index] = sums[index].add_(term.to(sums[index].device)) if index in sums else term
+        for index in sums.keys() - totals.keys():
+            totals[index] = sums[index].new_empty(self._leaves[index].numel(), device=self._leaves[index].device)
+            self._slices(totals[index])[own_rank].copy_(sums.pop(index))
+        return dense
+
+    def _receive(self, peer: int, passes: int) -> tuple[dict[int, Tensor], list[int]]:
+        """Return this rank's slices of a peer's latest terms, and which of the terms were sparse."""
         channel = self._channel
-        theirs, early_messages, last = self._last_messages.pop(peer, None) or channel.receive(peer, self._last_topic)
+        theirs, count, sparse, last = self._last_messages.pop(peer, None) or channel.receive(peer, self._last_topic)
         if theirs != passes:
             raise ScriptError(
                 f"rank {peer} reads gradients after {theirs} backward passes, and rank {channel.rank} after {passes}",
                 "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
             )
-        early = [term for _ in range(early_messages) for term in channel.receive(peer, self._topic)]
-        return list({term[0]: term for term in (*early, *last)}.values())
+        early = [bucket for _ in range(count) for bucket in channel.receive(peer, self._topic)]
+        return dict(pair for bucket in (*early, *last) for pair in _separated(bucket)), sparse
+
+    def _gather(self, totals: Mapping[int, Tensor]) -> None:
+        """Send this rank's slices of the sums to all, and fill in those of the others."""
+        channel, topic = self._channel, f"the summed {self._topic}"
+        slices = {index: self._slices(total) for index, total in totals.items()}
+        for bucket in _joined({index: each[channel.rank] for index, each in slices.items()}):
+            channel.broadcast(bucket, channel.rank, topic)
+        for peer in channel.mesh.peers:
+            missing = dict(slices)
+            while missing:
+                for index, values in _separated(channel.receive(peer, topic)):
+                    missing.pop(index)[peer].copy_(values)
 
 
-def _listed(terms: Mapping[int, Tensor]) -> list[Term]:
-    return [(index, term.to_dense(), not term.is_sparse) for index, term in terms.items()]
+def _joined(slices: Mapping[int, Tensor]) -> Iterator[Bucket]:
+    """Join the small slices, because encoding each would take longer than copying it."""
+    groups: dict[object, list[int]] = {}
+    for index, each in slices.items():
+        groups.setdefault((each.dtype, each.device) if each.nbytes < EARLY_BYTES else index, []).append(index)
+    for indices in groups.values():
+        parts = [slices[index] for index in indices]
+        yield indices, [each.numel() for each in parts], torch.cat(parts) if len(parts) > 1 else parts[0]
+
+
+def _separated(bucket: Bucket) -> Iterator[tuple[int, Tensor]]:
+    indices, lengths, values = bucket
+    return zip(indices, values.split(lengths), strict=True)
+
+
+def _shaped_like(leaf: Tensor, values: Tensor) -> Tensor:
+    """Return flat values in the layout that autograd gives the leaf's gradient."""
+    shaped = values.view(leaf.shape)
+    return shaped.data if shaped.stride() == leaf.stride() else torch.empty_like(leaf, dtype=values.dtype).copy_(shaped)
 
 
 def new_sum(channel: Channel, topic: str) -> GradientSum:
@@ -197,7 +265,21 @@ def copy_from_first_rank(parameters: Sequence[Tensor], channel: Channel) -> None
         gradients = [each for each, own in zip(gradients, digests, strict=True) if len(set(own)) > 1]
     else:
         channel.mesh.check_in(name)  # Gloo aborts the process if the sizes of a collective differ.
-    _in_buckets(gradients, lambda joined: joined.copy_(channel.broadcast(joined, 0)))
+    _in_buckets(gradients, functools.partial(_copy_bucket, channel))
+
+
+def _copy_bucket(channel: Channel, joined: Tensor) -> None:
+    """The first machine sends each value once, and the others pass their slices on to each other."""
+    if not isinstance(channel, LinkChannel):
+        joined.copy_(channel.broadcast(joined, 0))
+        return
+    slices = dict(enumerate(joined.tensor_split(channel.mesh.size - 1), start=1))
+    if (own := slices.pop(channel.rank, None)) is not None:
+        own.copy_(channel.receive(0))
+    for peer, values in slices.items():
+        channel.send(values if own is None else own, peer)
+    for peer, values in () if own is None else slices.items():
+        values.copy_(channel.receive(peer))
 
 
 def _in_buckets(tensors: Sequence[Tensor], collective: Callable[[Tensor], Any]) -> None:
