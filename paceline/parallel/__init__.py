@@ -2,7 +2,8 @@
 
 This package knows no run: `paceline.split_worker` joins the ranks to one. Read it in this order:
 
-1. `mesh.py` defines the ranks' collectives, which `torch_mesh.py` and `link_mesh.py` implement.
+1. `mesh.py` defines the ranks' collectives, which `torch_mesh.py` and `link_mesh.py` implement. The latter sends
+   the messages that `control_rounds.py` decides on.
 2. `split_model.py` finds the blocks with `blocks.py`, and applies `tensor/`, `recompute.py`, `pipeline/`, `fsdp/` and
    `precision.py`.
 3. `region.py` and `shards.py` describe the elements that each rank then holds. `quantized.py` knows what

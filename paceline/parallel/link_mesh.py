@@ -1,7 +1,7 @@
 """The mesh of a worker whose ranks are joined machines, over paceline's own links.
 
 Sending never waits for the receiver, and a control operation waits only for the ranks whose values it returns. Every
-rank still announces every operation, so a rank that has taken another branch is noticed when its announcement arrives.
+rank still announces every operation to its neighbours, which notice if it has taken another branch.
 """
 
 from __future__ import annotations
@@ -20,14 +20,24 @@ from torch import Tensor
 from paceline.config.parallel import Parallel
 from paceline.errors import FrameError, ScriptError, TimedOut
 from paceline.model.tensor_bytes import as_bytes, from_bytes
+from paceline.parallel.control_rounds import Announcement, ControlRounds, Outgoing, is_tree, routes
 from paceline.parallel.failure import FirstFailure
-from paceline.parallel.mesh import CONTROL_TIMEOUT_S, SAME_CALLS, RankMesh, diverged_error
+from paceline.parallel.mesh import CONTROL_TIMEOUT_S, SAME_CALLS, RankMesh
 
 Found = TypeVar("Found")
 Bytes = bytes | bytearray | memoryview
 
 CONTROL, TENSORS = "control", "tensors"
 """The topics of control operations and of `send`. Messages of one topic and sender arrive in order."""
+
+RELAYED = "relayed"
+"""The topic that wraps a message of `spread`, with its source's rank and the machines of all ranks."""
+
+STALL_S = 30.0
+"""A rank that hears nothing for so long tells all others at which operation it is."""
+
+_ANNOUNCEMENTS = msgspec.msgpack.Decoder(Announcement)
+_RELAYED = msgspec.msgpack.Decoder(tuple[int, list[int], str, memoryview])
 
 
 class PeerLinks(Protocol):
@@ -75,13 +85,18 @@ class LinkMesh(RankMesh):
         self.peers = [peer for peer in range(self.size) if peer != rank]
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
         self._changed, self._news = threading.Condition(), 0
-        self._unconfirmed: dict[int, deque[str]] = {peer: deque() for peer in self.peers}
-        """The names of the operations that this rank has started, and that a peer has not announced yet."""
-        self._latest: dict[int, msgspec.Raw] = {}
+        self._rounds, self._own_machine = ControlRounds(rank, self.size), rank
         self.first_failure.subscribe(lambda _: self._notify())
 
     def deliver(self, machine: int, topic: str, payload: Bytes) -> None:
-        """Accept a message. Any thread may call this."""
+        """Accept a message, and pass on what other ranks need of it, also while the script's thread is busy."""
+        if topic == RELAYED:
+            source, machines, topic, content = _RELAYED.decode(payload)
+            self._relay(source, machines, payload)
+            machine, payload = machines[source], content
+        if topic == CONTROL:
+            self._advance(lambda: self._rounds.receive(_ANNOUNCEMENTS.decode(payload)))
+            return
         with self._changed:
             self._inbox[machine, topic].append(payload)
             self._notify()
@@ -91,6 +106,20 @@ class LinkMesh(RankMesh):
         if waits_for_room:
             self.links.wait_for_room(self._machine(peer))
         self.links.post(self._machine(peer), topic, payload)
+
+    def spread(self, topic: str, payload: Bytes) -> None:
+        """Send a message to all other ranks, through this one's neighbours. One of `post` may overtake it."""
+        if is_tree(self.size):
+            self._relay(self.rank, self.machines, msgspec.msgpack.encode((self.rank, self.machines, topic, payload)))
+        else:
+            for peer in self.peers:
+                self.post(peer, topic, payload)
+
+    def _relay(self, source: int, machines: list[int], wrapped: Bytes) -> None:
+        """The message names the machines, because its source may have finished `keep` before this rank."""
+        for peer, sources in routes(machines.index(self._own_machine), len(machines)).items():
+            if source in sources:
+                self.links.post(machines[peer], RELAYED, wrapped)
 
     def _machine(self, peer: int) -> int:
         """A negative number stands for the server."""
@@ -103,7 +132,7 @@ class LinkMesh(RankMesh):
         self.machines, self.rank = [self.machines[rank] for rank in ranks], ranks.index(self.rank)
         self.size, self.parallel = len(ranks), dataclasses.replace(self.parallel, pipeline=len(ranks))
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
-        self._unconfirmed = {peer: deque() for peer in self.peers}
+        self._rounds.rank, self._rounds.size = self.rank, self.size
 
     def close(self) -> None:
         """Make further waits raise, because the links are gone."""
@@ -134,7 +163,7 @@ class LinkMesh(RankMesh):
         """
         while True:
             with self._changed:
-                self._confirm()
+                self._rounds.raise_if_diverged()
                 if found := find():
                     return found
                 if (error := self.first_failure.error) is not None:
@@ -143,41 +172,45 @@ class LinkMesh(RankMesh):
                     what = "the model is used after its machines have left the run, and each holds only its stages"
                     raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
                 news = self._news
-            if works and self.backlog.work():
+            if (works and self.backlog.work()) or self._wait_for_news(news, STALL_S):
                 continue
-            with self._changed:
-                began_s = time.perf_counter()
-                has_news = self._news != news or self._changed.wait(CONTROL_TIMEOUT_S)
-                self.waited_s += time.perf_counter() - began_s
-            if not has_news:
+            self._advance(self._rounds.on_stall)
+            if not self._wait_for_news(news, CONTROL_TIMEOUT_S):
                 raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
+
+    def _wait_for_news(self, seen: int, timeout_s: float) -> bool:
+        with self._changed:
+            began_s = time.perf_counter()
+            has_news = self._changed.wait_for(lambda: self._news != seen, timeout_s)
+            self.waited_s += time.perf_counter() - began_s
+        return has_news
 
     def _notify(self) -> None:
         with self._changed:
             self._news += 1
             self._changed.notify_all()
 
-    def _confirm(self) -> None:
-        """Match the peers' announcements with this rank's operations, and keep each peer's latest value."""
-        for peer, names in self._unconfirmed.items():
-            while names and self.has_message(peer, CONTROL):
-                body = self._inbox[self._machine(peer), CONTROL].popleft()
-                name, self._latest[peer] = msgspec.msgpack.decode(body, type=tuple[str, msgspec.Raw])
-                if name != (own := names.popleft()):
-                    raise diverged_error({self.rank: own, peer: name})
+    def _advance(self, event: Callable[[], Outgoing]) -> None:
+        """Send outside the lock, because the links hold their own lock when they call `deliver`."""
+        with self._changed:
+            known = len(self._rounds.values)
+            outgoing, machines = event(), self.machines
+            if len(self._rounds.values) > known or self._rounds.error is not None:
+                self._notify()
+        for peer, announcement in outgoing:
+            if peer is None:
+                self.spread(CONTROL, msgspec.msgpack.encode(announcement))
+            else:
+                self.links.post(machines[peer], CONTROL, msgspec.msgpack.encode(announcement))
 
     def _exchange(self, name: str, value: Any, sources: Sequence[int]) -> list[msgspec.Raw]:
-        self._latest[self.rank] = msgspec.Raw(msgspec.msgpack.encode(value))
+        own, rounds = msgspec.Raw(msgspec.msgpack.encode(value)), self._rounds
         if not self.peers:
-            return [self._latest[self.rank] for _ in sources]
-        body = msgspec.msgpack.encode((name, self._latest[self.rank]))
-        for peer in self.peers:
-            self._unconfirmed[peer].append(name)
-            self.post(peer, CONTROL, body)
-        awaited = [self._unconfirmed[source] for source in sources if source != self.rank]
-        self.waits += bool(awaited)
-        self.wait(lambda: not any(awaited))
-        return [self._latest[source] for source in sources]
+            return [own for _ in sources]
+        self._advance(lambda: rounds.start(name, own, sources))
+        self.waits += any(source != self.rank for source in sources)
+        self.wait(lambda: len(rounds.values) == len(sources))
+        return [rounds.values[source] for source in sources]
 
     def send(self, raw: Tensor, peer: int) -> None:
         self.post(peer, TENSORS, bytes(as_bytes(raw)), waits_for_room=True)

@@ -192,7 +192,8 @@ class Pipeline(WayRunner):
                 runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
                 mean = sum(loss.detach() * share for loss, share in zip(runner.results, shares, strict=False))
                 if isinstance(channel, LinkChannel) and source == channel.rank:  # before the backward tasks
-                    return channel.broadcast(mean, source, LOSS)
+                    channel.spread(mean, LOSS)
+                    return torch.as_tensor(mean)
         loss: Tensor = (
             channel.receive(source, LOSS) if isinstance(channel, LinkChannel) else channel.broadcast(mean, source)
         )

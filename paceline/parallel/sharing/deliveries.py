@@ -22,14 +22,15 @@ EAGER_BYTES = 64 << 10
 
 NOTICE_BYTES = 1 << 20
 
-TOPIC = "deliveries"
+DIRECT, SPREAD = "deliveries", "spread deliveries"
+"""Each route has its own topic, because their messages can overtake each other."""
 
 
 class Delivery:
     """One message. `on_arrival` turns it into the result."""
 
-    def __init__(self, receive_next: Callable[[], None], on_arrival: Callable[[Any], Any]) -> None:
-        self.has_arrived = False
+    def __init__(self, topic: str, receive_next: Callable[[], None], on_arrival: Callable[[Any], Any]) -> None:
+        self.topic, self.has_arrived = topic, False
         self._receive_next, self._on_arrival = receive_next, on_arrival
         self._result: Any = None
 
@@ -47,6 +48,10 @@ class Delivery:
 class Deliveries:
     """For each `send` of one machine, all others call `expect`, in the same order.
 
+    Args:
+        has_one_sender: Returns whether one machine sends for every pass, as a pipeline's last stage does. The others
+            then pass its messages on. Machines that take turns already share that work, and send directly.
+
     Attributes:
         fetched_bytes: The large outputs of the model that the script has read.
         fetched_s: The time that this has taken.
@@ -54,7 +59,8 @@ class Deliveries:
         waits: How often the script has needed a message before it went on to the next pass.
     """
 
-    def __init__(self, channel: LinkChannel) -> None:
+    def __init__(self, channel: LinkChannel, has_one_sender: Callable[[], bool]) -> None:
+        self._has_one_sender = has_one_sender
         self.channel, self.fetched_bytes, self.waits = channel, 0, 0
         self.fetched_s, self.joined = 0.0, (0, 0)
         self._expected = defaultdict[int, deque[Delivery]](deque)
@@ -63,10 +69,14 @@ class Deliveries:
         self._has_warned = False
 
     def send(self, message: Any) -> None:
-        self.channel.broadcast(message, self.channel.rank, TOPIC)
+        if self._has_one_sender():
+            self.channel.spread(message, SPREAD)
+        else:
+            self.channel.broadcast(message, self.channel.rank, DIRECT)
 
     def expect(self, source: int, on_arrival: Callable[[Any], Any] = lambda message: message) -> Delivery:
-        self._latest = Delivery(functools.partial(self._wait_for, source), on_arrival)
+        topic = SPREAD if self._has_one_sender() else DIRECT
+        self._latest = Delivery(topic, functools.partial(self._wait_for, source), on_arrival)
         self._expected[source].append(self._latest)
         return self._latest
 
@@ -80,7 +90,7 @@ class Deliveries:
         self._receive(source)
 
     def _receive(self, source: int) -> None:
-        message = self.channel.receive(source, TOPIC)
+        message = self.channel.receive(source, self._expected[source][0].topic)
         self._expected[source].popleft().accept(message)
 
     @contextlib.contextmanager

@@ -237,6 +237,11 @@ class LinkChannel(Channel):
             self.mesh.post(peer, topic, frame)
         return tree
 
+    def spread(self, tree: Any, topic: str) -> None:
+        """Send `tree` to all ranks with a few messages, as `LinkMesh.spread` does. `broadcast` has less latency."""
+        if self.mesh.peers:
+            self.mesh.spread(topic, self._pack(tree, False))
+
     def all_gather(self, tree: Any) -> list[Any]:
         """Return every rank's `tree`, ordered by rank."""
         self.broadcast(tree, self.rank)

@@ -107,7 +107,7 @@ class SharedModel:
         self.steps: Callable[[], int] = lambda: 0
         self.micro_batches_run = 0
         if isinstance(self.channel, LinkChannel):
-            self.deliveries = Deliveries(self.channel)
+            self.deliveries = Deliveries(self.channel, lambda: not self.placement.sharers)
 
     def route_to(self, runner: WayRunner) -> None:
         """Let `runner` handle all further calls."""

@@ -1,0 +1,227 @@
+"""The traffic and the control messages of each machine stay bounded as machines are added."""
+
+import random
+import threading
+from collections import Counter, defaultdict, deque
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+
+from paceline.config.parallel import Parallel
+from paceline.errors import ScriptError
+from paceline.parallel import link_mesh
+from paceline.parallel.control_rounds import MAX_NEIGHBOURS
+from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.sharing.gradient_sums import LinkSum, copy_from_first_rank
+from paceline.parallel.sharing.messages import LinkChannel
+
+TIMEOUT_S = 60
+
+
+class Network:
+    """Runs machines as threads. Each link keeps its order, and the links take random turns."""
+
+    def __init__(self, size):
+        self.sent, self.received, self.sent_bytes, self.received_bytes = (Counter() for _ in range(4))
+        parallel, device = Parallel(pipeline=size), torch.device("cpu")
+        self._meshes = [LinkMesh(parallel, rank, Links(self, rank), device) for rank in range(size)]
+        self._queues, self._changed = defaultdict(deque), threading.Condition()
+
+    def post(self, source, target, topic, payload):
+        with self._changed:
+            self.sent[source] += 1
+            self.received[target] += 1
+            self.sent_bytes[source] += len(payload)
+            self.received_bytes[target] += len(payload)
+            self._queues[source, target].append((topic, bytes(payload)))
+            self._changed.notify()
+
+    def run(self, function):
+        with ThreadPoolExecutor(len(self._meshes)) as pool:
+            futures = [pool.submit(function, mesh) for mesh in self._meshes]
+            for future in futures:
+                future.add_done_callback(self._wake)
+            try:
+                self._deliver_until(lambda: all(future.done() for future in futures))
+            finally:
+                for mesh in self._meshes:
+                    mesh.close()
+                results = [future.result(TIMEOUT_S) for future in futures]
+        return results
+
+    def _wake(self, _):
+        with self._changed:
+            self._changed.notify()
+
+    def _deliver_until(self, is_done):
+        with self._changed:
+            while True:
+                assert self._changed.wait_for(lambda: any(self._queues.values()) or is_done(), TIMEOUT_S)
+                if not (busy := [link for link, queue in self._queues.items() if queue]):
+                    return
+                source, target = random.choice(busy)
+                self._meshes[target].deliver(source, *self._queues[source, target].popleft())
+                self._changed.wait(0)  # A machine may continue before the other links deliver.
+
+
+class Links:
+    def __init__(self, network, rank):
+        self._network, self._rank = network, rank
+
+    def post(self, peer, topic, payload):
+        self._network.post(self._rank, peer, topic, payload)
+
+    def wait_for_room(self, peer):
+        pass
+
+
+# Control operations ---------------------------------------------------------------------------------------------------
+
+OPERATIONS = {
+    "check_in": lambda mesh, name: mesh.check_in(name),
+    "broadcast": lambda mesh, name: mesh.broadcast(1, name=name),
+    "barrier": lambda mesh, name: mesh.barrier(name),
+}
+
+
+def operate(mesh):
+    for source in range(mesh.size):
+        mesh.check_in("a pass")
+        assert mesh.broadcast(mesh.rank, source) == source
+        assert mesh.broadcast([source, mesh.rank]) == [source, 0]
+        assert mesh.all_gather("a step", source + mesh.rank) == list(range(source, source + mesh.size))
+    return mesh.calls
+
+
+@pytest.mark.parametrize("size", [2, 4, 5, 8, 13])
+def test_an_operation_costs_each_machine_at_most_three_messages(size):
+    calls = (network := Network(size)).run(operate)[0]
+    assert network.sent == network.received
+    assert max(network.sent.values()) == calls * min(size - 1, MAX_NEIGHBOURS)
+
+
+def test_a_busy_machine_passes_messages_on():
+    has_arrived = threading.Event()
+
+    def script(mesh):
+        if 0 < mesh.rank < 7:
+            assert has_arrived.wait(TIMEOUT_S)
+        if mesh.is_leader:
+            mesh.spread("loss", b"1.5")
+        assert mesh.broadcast(mesh.rank) == 0
+        assert mesh.is_leader or mesh.take(0, "loss") == b"1.5"
+        if mesh.rank == 7:
+            has_arrived.set()
+
+    Network(8).run(script)
+
+
+@pytest.mark.parametrize("kept", [[0, 7], [0, 2, 4, 5, 6, 7]])
+def test_the_remaining_machines_find_new_neighbours(kept):
+    class Left(Exception):
+        pass
+
+    def script(mesh):
+        def on_leaving(machines):
+            if mesh.rank in machines:
+                raise Left
+
+        mesh.on_leaving = on_leaving
+        try:
+            mesh.keep(kept)
+        except Left:
+            return False
+        return operate(mesh) > 0
+
+    assert Network(8).run(script) == [rank in kept for rank in range(8)]
+
+
+@pytest.mark.parametrize("usual", OPERATIONS)
+@pytest.mark.parametrize("other", OPERATIONS)
+@pytest.mark.parametrize(("size", "odd"), [(2, 1), (4, 2), (8, 0), (8, 1), (8, 7)])
+def test_all_machines_raise_before_the_step_if_one_diverges(size, odd, usual, other):
+    def diverge(mesh):
+        OPERATIONS[other](mesh, "saving") if mesh.rank == odd else OPERATIONS[usual](mesh, "a pass")
+        mesh.barrier("a step")
+
+    def script(mesh):
+        with pytest.raises(ScriptError, match=f"diverged.*rank {odd} (is )?at 'saving'"):
+            diverge(mesh)
+
+    Network(size).run(script)
+
+
+def test_divergence_is_noticed_behind_a_neighbour_that_waits_for_a_tensor(monkeypatch):
+    monkeypatch.setattr(link_mesh, "STALL_S", 0.01)
+
+    def script(mesh):
+        if mesh.rank != 1:  # It is the only neighbour of rank 4.
+            with pytest.raises(ScriptError, match="diverged"):
+                mesh.barrier("saving" if mesh.rank == 4 else "a step")
+
+    Network(5).run(script)
+
+
+# Gradient sums --------------------------------------------------------------------------------------------------------
+
+
+def new_leaves():
+    shapes = [(700, 301), (), (3,), (0,), *[(8, 250)] * 20]
+    tensors = [*map(torch.zeros, shapes), torch.zeros(999, dtype=torch.bfloat16), torch.zeros(5, 7).t()]
+    return dict(enumerate(map(nn.Parameter, tensors)))
+
+
+def backward(leaves, rank):
+    """Some ranks have no term for some leaves, and none has one for leaf 5."""
+    generator = torch.Generator().manual_seed(rank)
+    used = [leaf for index, leaf in leaves.items() if index not in (5, 6 + rank) and (index != 4 or rank == 1)]
+    sum((leaf * torch.randn(leaf.shape, generator=generator)).sum() for leaf in used).backward()
+
+
+@pytest.mark.parametrize("guesses", [(False, False), (False, True), (True, False), (True, True)])
+@pytest.mark.parametrize("size", [2, 3, 8])
+def test_a_sum_follows_the_order_of_the_ranks_and_sends_under_two_gradients(size, guesses):
+    def script(mesh):
+        leaves, total = new_leaves(), LinkSum(LinkChannel(mesh), "gradients")
+        for is_last in guesses:
+            with total.collecting(leaves, is_last):
+                backward(leaves, mesh.rank)
+        total.finish(len(guesses))
+        assert all(leaf.grad is None or leaf.grad.stride() == leaf.stride() for leaf in leaves.values())
+        return [leaf.grad for leaf in leaves.values()]
+
+    leaves = new_leaves()
+    for rank in range(size):
+        backward(leaves, rank)
+    expected = [None if leaf.grad is None else 2 * leaf.grad for leaf in leaves.values()]
+    torch.testing.assert_close((network := Network(size)).run(script), [expected] * size, rtol=0, atol=0)
+    if not guesses[0]:
+        limit = 1.01 * 2 * (size - 1) / size * sum(leaf.nbytes for leaf in leaves.values())
+        assert max(*network.sent_bytes.values(), *network.received_bytes.values()) < limit
+
+
+@pytest.mark.parametrize("dense_rank", [None, 2])
+def test_a_sum_stays_sparse_if_all_terms_are(dense_rank):
+    def script(mesh):
+        table, total = nn.Embedding(4, 2, sparse=mesh.rank != dense_rank), LinkSum(LinkChannel(mesh), "gradients")
+        with total.collecting({0: table.weight}, is_last=True):
+            if mesh.rank:
+                table(torch.tensor([0, mesh.rank])).sum().backward()
+        total.finish()
+        return table.weight.grad.is_sparse, table.weight.grad.to_dense()[:, 0].tolist()
+
+    assert Network(3).run(script) == [(dense_rank is None, [2, 1, 1, 0])] * 3
+
+
+@pytest.mark.parametrize("size", [2, 8])
+def test_the_leader_sends_a_gradient_that_all_have_computed_only_once(size):
+    def script(mesh):
+        weight = nn.Parameter(torch.zeros(10_000))
+        weight.grad = torch.arange(10_000.0) + mesh.rank
+        copy_from_first_rank([weight], LinkChannel(mesh))
+        assert weight.grad.equal(torch.arange(10_000.0))
+
+    (network := Network(size)).run(script)
+    assert max(network.sent_bytes.values()) < 1.05 * 40_000
