@@ -62,9 +62,12 @@ class StageQueue(BackwardQueue):
     def __len__(self) -> int:
         return len(self.runners)
 
-    def has_room(self, stages: int, micro_batches: int) -> bool:
-        """Return whether a further pass may start. More than one for each stage would hide no more waiting."""
-        return len(self.runners) <= min(stages, self.max_extra / micro_batches)
+    def has_room(self, later_stages: int, micro_batches: int) -> bool:
+        """Return whether a further pass may start. Two for each later stage keep those and their links busy.
+
+        With more, a late stage would run forward passes while the early ones wait for its gradients.
+        """
+        return len(self.runners) <= min(2 * max(1, later_stages), self.max_extra / micro_batches)
 
     def next_task(self) -> tuple[LinkStageRunner, int] | None:
         """Return the ready task of the latest stage, because other ranks wait for it."""
@@ -131,7 +134,8 @@ class LinkStageRunner(StageRunner):
         """Run the forward tasks, and queue the backward tasks."""
         queue, mesh, self._order = self._queue, self.channel.mesh, order
         if order != "backward" and self._is_training:
-            mesh.wait(lambda: queue.has_room(len(self.stages), len(self.work.parts)))
+            later_stages = len(self.stages) - 1 - min(self._own, default=0)
+            mesh.wait(lambda: queue.has_room(later_stages, len(self.work.parts)))
         if order != "forward":
             self._number = self._gradients.passes
             queue.runners += [self] if self._own else []
