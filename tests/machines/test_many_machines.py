@@ -4,7 +4,9 @@ import random
 import threading
 from collections import Counter, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -15,7 +17,9 @@ from paceline.parallel import link_mesh
 from paceline.parallel.control_rounds import MAX_NEIGHBOURS
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.gradient_sums import LinkSum, copy_from_first_rank
+from paceline.parallel.sharing.lazy_tensor import LazyTensor, Values, meta
 from paceline.parallel.sharing.messages import LinkChannel
+from paceline.split_worker.loop.same_inputs import BatchOffers
 
 TIMEOUT_S = 60
 
@@ -225,3 +229,31 @@ def test_the_leader_sends_a_gradient_that_all_have_computed_only_once(size):
 
     (network := Network(size)).run(script)
     assert max(network.sent_bytes.values()) < 1.05 * 40_000
+
+
+# The work of each pass ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("draw", [lambda: torch.rand(()).item(), random.random, np.random.rand])
+def test_random_states_travel_only_after_a_change_and_can_be_adopted_later(draw):
+    leader, follower, batch = BatchOffers(), BatchOffers(), torch.ones(2)
+    for _ in range(2):
+        first, second = leader.offer(batch), leader.offer(batch)
+        assert (bool(first[1]), bool(second[1])) == (True, False)
+        expected = draw()
+        follower.adopt(first, batch, has_other_batch=False, has_other_rng=False)
+        follower.adopt(second, batch, has_other_batch=False, has_other_rng=True)
+        assert draw() == expected
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
+def test_a_pending_loss_is_scaled_like_a_tensor(dtype):
+    def scaled(loss):
+        alias, earlier = loss.detach(), loss * 0.3 / 7
+        loss *= 2
+        return [alias, earlier, loss / 3]
+
+    values = Values(lambda: torch.tensor(5, dtype=dtype), [Mock(has_arrived=False)])
+    found = scaled(LazyTensor(values, meta((), dtype), torch.device("cpu")))
+    assert all(each.is_pending for each in found)
+    torch.testing.assert_close([each.local() for each in found], scaled(torch.tensor(5, dtype=dtype)), rtol=0, atol=0)

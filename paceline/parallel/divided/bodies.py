@@ -58,7 +58,7 @@ class Site:
                 *each._backward_hooks.values(),
             )
         )
-        batch, outputs = micro_batches.signature(self.work.batch), huggingface.configured_outputs(self.module)
+        batch, outputs = micro_batches.signature(self.work.batch), huggingface.configured_outputs(self.module.modules())
         return self._caller, self.is_inner, batch, modes, hooks, outputs
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections import OrderedDict
-from collections.abc import Hashable, Iterator, Mapping, Set
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Set
 from typing import Any, NoReturn
 
 import torch
@@ -23,9 +23,9 @@ INNER_FLAGS = ("output_attentions", "output_router_logits")
 ASK_ALWAYS = "ask for them in every call, or switch them on with a bool argument of the model or in its config"
 
 
-def configured_outputs(model: nn.Module) -> Hashable:
-    """Return which further outputs the model's configurations ask for. The script may change them at any time."""
-    configs = {id(config): config for each in model.modules() if (config := vars(each).get("config")) is not None}
+def configured_outputs(modules: Iterable[nn.Module]) -> Hashable:
+    """Return which further outputs the modules' configurations ask for. The script may change them at any time."""
+    configs = {id(config): config for each in modules if (config := vars(each).get("config")) is not None}
     flags = ("output_hidden_states", *INNER_FLAGS)
     return tuple(repr(getattr(config, flag, None)) for config in configs.values() for flag in flags)
 

@@ -184,6 +184,8 @@ def _reshape_in_place(func: Any, tensor: LazyTensor, args: Any, kwargs: dict[str
 
 def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Return an operation's result without waiting for its operands, or NotImplemented."""
+    if (scalar := _postponed_scalar(func, args, kwargs)) is not None:
+        return scalar
     tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
     pending = [each for each in tensors if isinstance(each, LazyTensor) and each.is_pending]
     if not pending:
@@ -219,6 +221,21 @@ def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         return NotImplemented
     device = kwargs.get("device") or next((each.device for each in tensors if not each.is_cpu), pending[0].device)
     return tree_unflatten([LazyTensor(*pair, device) for pair in zip(results, leaves, strict=True)], structure)
+
+
+def _postponed_scalar(func: Any, args: Any, kwargs: dict[str, Any]) -> LazyTensor | None:
+    """Detach or scale a loss without the slow meta kernels, because every machine does that in every pass."""
+    loss = args[0] if args else None
+    if kwargs or not (isinstance(loss, LazyTensor) and loss.is_pending) or loss.elements.is_fetched:
+        return None
+    if loss.ndim or not loss.is_floating_point():
+        return None
+    if func is torch.ops.aten.detach.default:
+        return LazyTensor(loss.elements, loss.base, loss.device, loss.geometry.detach())
+    is_scaling = func in (torch.ops.aten.mul.Tensor, torch.ops.aten.div.Tensor) and type(args[1]) in (int, float)
+    if is_scaling and (results := _record(func, args, kwargs, [loss], 1)):
+        return LazyTensor(results[0], meta((), loss.dtype), loss.device)
+    return None
 
 
 def _may_wait(func: Any, tensors: Sequence[Tensor], lazy: Sequence[Tensor]) -> bool:

@@ -66,20 +66,21 @@ class Summary(NamedTuple):
     Attributes:
         have_graphs: Whether each of its tensors requires a gradient.
         is_foreseeable: False if the form of later outputs may depend on the values of their batches.
+        form: Describes everything but the sizes and the values.
     """
 
     skeleton: Any
     have_graphs: list[bool]
     is_foreseeable: bool
+    form: str
 
     @staticmethod
     def of(output: Any, is_foreseeable: bool) -> Summary:
         have_graphs = [tensor.requires_grad for tensor in trees.tensors(output)]
         skeleton = trees.map_tensors(small_or_placeholder, huggingface.without_caches(output))
         kinds = Tensor | Placeholder | huggingface.MissingCache | None
-        return Summary(
-            skeleton, have_graphs, is_foreseeable and all(isinstance(x, kinds) for x in trees.leaves(skeleton))
-        )
+        is_foreseeable &= all(isinstance(leaf, kinds) for leaf in trees.leaves(skeleton))
+        return Summary(skeleton, have_graphs, is_foreseeable, _form(skeleton, have_graphs))
 
     @property
     def tensors(self) -> list[Any]:
@@ -89,22 +90,21 @@ class Summary(NamedTuple):
     def shapes(self) -> Shapes:
         return tuple(tuple(each.shape) for each in self.tensors)
 
-    @property
-    def form(self) -> str:
-        """Describe everything but the sizes and the values."""
-        graphs = iter(self.have_graphs)
-
-        def describe(leaf: Any) -> str:
-            if not isinstance(leaf, Tensor | Placeholder):
-                return type(leaf).__name__
-            return f"{len(leaf.shape)}-d {leaf.dtype}{' with a graph' * next(graphs)}"
-
-        return str(encode(trees.map_leaves(describe, self.skeleton), []))
-
     def filled(self, tensors: Sequence[Tensor]) -> Any:
         """Return the output, with these tensors."""
         remaining = iter(tensors)
         return trees.map_leaves(lambda x: next(remaining) if isinstance(x, Tensor | Placeholder) else x, self.skeleton)
+
+
+def _form(skeleton: Any, have_graphs: list[bool]) -> str:
+    graphs = iter(have_graphs)
+
+    def describe(leaf: Any) -> str:
+        if not isinstance(leaf, Tensor | Placeholder):
+            return type(leaf).__name__
+        return f"{len(leaf.shape)}-d {leaf.dtype}{' with a graph' * next(graphs)}"
+
+    return str(encode(trees.map_leaves(describe, skeleton), []))
 
 
 class ValueReads(TorchFunctionMode):

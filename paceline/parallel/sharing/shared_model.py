@@ -155,8 +155,9 @@ class SharedModel:
     def kind(self, work: Workload, caller: object) -> Hashable:
         """Identify the calls that take the same path through the model."""
         model = caller if isinstance(caller, nn.Module) and caller not in self.interceptor.modules else self.model
-        modes = bytes([torch.is_grad_enabled(), *(module.training for module in model.modules())])
-        return caller, micro_batches.signature(work.batch), modes, huggingface.configured_outputs(model)
+        modules = list(model.modules())
+        modes = bytes([torch.is_grad_enabled(), *(module.training for module in modules)])
+        return caller, micro_batches.signature(work.batch), modes, huggingface.configured_outputs(modules)
 
     def whole(self, call: Call) -> Resumable:
         """Compute a call on every rank, as one process does."""

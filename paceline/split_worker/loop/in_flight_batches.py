@@ -93,6 +93,7 @@ class SplitInFlightBatches(InFlightBatches):
         self.rank_weight = BatchWeight(self._mesh.index("fsdp"))
         self.model_calls = same_inputs.ModelCalls(self._mesh)
         self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
+        self._offers = same_inputs.BatchOffers()
         self._readers = same_inputs.first_readers(self._mesh)
         self._stated: float | None = None
         self._stated_examples: float | None = None
@@ -196,10 +197,10 @@ class SplitInFlightBatches(InFlightBatches):
         ):  # The next pooling is soon enough for the observations.
             if not is_shared:
                 return self._add_pooled(batch, [size], grant)
-            offer = same_inputs.offer(batch) if mesh.is_leader else None
+            offer = self._offers.offer(batch) if mesh.is_leader else None
             first, offer = mesh.broadcast([own, offer], name="the next batch")
             if offer is not None:
-                batch = same_inputs.adopt(offer, batch, own[2] != first[2], own[3] != first[3])
+                batch = self._offers.adopt(offer, batch, own[2] != first[2], own[3] != first[3])
                 return self._add_pooled(batch, [first[0]], grant)
         share = mesh.all_gather if mesh.backlog.is_accumulating else self.pool
         sizes, orders, batches, rngs = zip(*share("the next batch", own), strict=True)
@@ -217,10 +218,10 @@ class SplitInFlightBatches(InFlightBatches):
             return batch
         own = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())]
         if isinstance(mesh, LinkMesh):
-            offer = same_inputs.offer(batch) if mesh.is_leader else None
+            offer = self._offers.offer(batch) if mesh.is_leader else None
             first, offer = mesh.broadcast([own, offer], name="the next batch")
             if offer is not None:
-                return same_inputs.adopt(offer, batch, own[0] != first[0], own[1] != first[1])
+                return self._offers.adopt(offer, batch, own[0] != first[0], own[1] != first[1])
         return self._aligned(batch, *zip(*mesh.all_gather("the next batch", own), strict=True))
 
     def _aligned(self, batch: Any, batches: Sequence[int], rngs: Sequence[int]) -> Any:

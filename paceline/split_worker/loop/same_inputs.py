@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -64,23 +65,31 @@ def align_batch(mesh: RankMesh, batch: Any) -> Any:
     return _with_tensors(batch, _from_first_reader(mesh, trees.dense_tensors(batch)))
 
 
-def offer(batch: Any) -> bytes | None:
-    """Encode a small batch and the random states, so that the other ranks can `adopt` them without asking."""
-    tensors = trees.dense_tensors(batch)
-    if any(each.layout is not torch.strided for each in tensors) or sum(each.nbytes for each in tensors) > OFFER_BYTES:
-        return None
-    return EncodedState([tensors, _host_states()], "batch").to_bytes()
+class BatchOffers:
+    """The leader's small batches and its random states, which the other machines can adopt without asking."""
 
+    def __init__(self) -> None:
+        self._sent_states: object = None
+        self._received_states = b""
 
-def adopt(offered: bytes, batch: Any, has_other_batch: bool, has_other_rng: bool) -> Any:
-    """Take what differs from the first rank's `offer`, and return the batch."""
-    if has_other_batch or has_other_rng:
-        tensors, states = state_dicts.from_bytes(offered)
+    def offer(self, batch: Any) -> tuple[bytes, bytes] | None:
+        """Encode a small batch. The random states are often larger, so they are included only if they have changed."""
+        tensors = trees.dense_tensors(batch)
+        if sum(each.nbytes for each in tensors) > OFFER_BYTES:
+            return None
+        states, earlier = _host_states(), self._sent_states
+        numpy = [each.tobytes() if isinstance(each, np.ndarray) else each for each in trees.walk(states["numpy"])]
+        self._sent_states = bytes(as_bytes(states["torch"])), numpy, states["python"]
+        changed = b"" if self._sent_states == earlier else EncodedState(states, "batch").to_bytes()
+        return EncodedState(tensors, "batch").to_bytes(), changed
+
+    def adopt(self, offered: Sequence[bytes], batch: Any, has_other_batch: bool, has_other_rng: bool) -> Any:
+        """Take what differs from the leader's offer, and return the batch. Call this for every offer."""
+        tensors, states = offered
+        self._received_states = states or self._received_states
         if has_other_rng:
-            rng_state.restore(states)
-        if has_other_batch:
-            return _with_tensors(batch, tensors)
-    return batch
+            rng_state.restore(state_dicts.from_bytes(self._received_states))
+        return _with_tensors(batch, state_dicts.from_bytes(tensors)) if has_other_batch else batch
 
 
 def _host_states() -> rng_state.States:
