@@ -16,6 +16,7 @@ from paceline.costs import pipeline, transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
 from paceline.parallel.automatic.links import order_stages
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Prediction, Profile, SideCall, Way
+from paceline.parallel.control_rounds import hops as control_hops
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.sharing.memory import MARGINS, Room
@@ -90,7 +91,9 @@ def predict(profile: Profile, way: Way) -> Prediction:
     step_s += sum(each.count * _side_call(profile, way, each).total_s for each in profile.side_calls)
     if len(way.members) > 1:
         fetched = profile.fetched_bytes * _largest_foreign_share(way.shares)
-        step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, STEP_LATENCIES + bool(fetched))
+        depth = control_hops(0, len(way.members) - 1, len(way.members))
+        latencies = STEP_LATENCIES * (2 * depth - 1) + bool(fetched)
+        step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, latencies)
     load = max(need / each.memory_bytes for need, each in zip(memory, machines, strict=True))
     return Prediction(way, step_s, [sums * each for each in busy_s], memory, load)
 
@@ -276,7 +279,8 @@ def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float], list[float
         _part_s(each, cost, own, profile.rows, count) for each, own, count in zip(machines, rows, counts, strict=True)
     ]
     work, peers, earlier = _work(profile, way), len(way.ranks) - 1, profile.passes_per_sum - 1
-    busy_s = [each * work + peers * profile.total("trained_bytes") * SEND_S_PER_BYTE for each in whole_s]
+    sending_s = sum(_sent_gradients(way)) * profile.total("trained_bytes") * SEND_S_PER_BYTE
+    busy_s = [each * work + sending_s for each in whole_s]
     passes_s = max(busy_s)
     if peers:  # Each gradient is sent as soon as it exists, and the machines meet once before the backward pass.
         passes_s = _sent_s(profile, way, passes_s, max(whole_s) / max(counts), (cost.joins + cost.norm_exchanges) // 2)
@@ -292,6 +296,12 @@ def _work(profile: Profile, way: Way) -> float:
     return profile.total("forward") + sum(_backward(each, way.recomputes) for each in (*profile.layers, profile.outer))
 
 
+def _sent_gradients(way: Way) -> tuple[float, float]:
+    """Return how many gradients a machine sends as terms during its last pass, and as sums after it."""
+    size = len(way.ranks)
+    return (size - 1, 0) if size <= 2 else (1 - 1 / size, 1 - 1 / size)
+
+
 def _sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, exchanges: int = 0) -> float:
     """Return when a machine has sent its gradients. It sends them during its last pass, which would end at `end_s`.
 
@@ -299,14 +309,16 @@ def _sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, exchanges: 
     """
     backward = sum(_backward(layer, way.recomputes) for layer in profile.layers)
     ready_s = sent_s = end_s - pass_s * backward
-    byte_s, due = _send_s(profile, way, len(way.ranks) - 1, 0), 0.5
+    terms, sums = _sent_gradients(way)
+    byte_s, due = terms * _send_s(profile, way, 1, 0), 0.5
     for layer in reversed(profile.layers):
         ready_s += pass_s * _backward(layer, way.recomputes)
         due += exchanges * _backward(layer, way.recomputes) / (backward or 1)
         if due >= 1:
             ready_s, due = max(ready_s, sent_s), due % 1
         sent_s = max(sent_s, ready_s) + layer.trained_bytes * byte_s
-    return sent_s + profile.outer.trained_bytes * byte_s
+    sums_s = _send_s(profile, way, sums * profile.total("trained_bytes"), int(sums > 0))
+    return sent_s + profile.outer.trained_bytes * byte_s + sums_s
 
 
 def _turns(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
@@ -327,7 +339,7 @@ def _turns(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
 def _in_turns(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
     """See `_unsplit`."""
     whole_s, work = [profile.machines[rank].pass_s(profile.rows) for rank in way.ranks], _work(profile, way)
-    sending_s = (len(way.ranks) - 1) * profile.total("trained_bytes") * SEND_S_PER_BYTE
+    sending_s = sum(_sent_gradients(way)) * profile.total("trained_bytes") * SEND_S_PER_BYTE
     passes = [profile.passes_per_sum * share / sum(way.shares) for share in way.shares]
     busy_s = [sending_s + count * each * work for count, each in zip(passes, whole_s, strict=True)]
     rotation, free_s, script_s = Rotation(way.shares), [0.0] * len(whole_s), 0.0
