@@ -26,6 +26,7 @@ BENCHMARKS = {
     "recipes_four_machines": "pooled.recipes",
     "recipes_resnet": "pooled.recipes",
     "recipes_whole_command": "pooled.recipes",
+    "large_eight_machines": "large.eight_machines",
     "automatic_steps": "automatic",
     "automatic_choice": "automatic",
     "automatic_overhead": "automatic",
