@@ -10,6 +10,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from paceline.model.tensor_bytes import is_own_hook
+
 CLASS_LOSSES = {functional.cross_entropy, functional.nll_loss}
 ELEMENT_MEANS = {
     *(torch.mean, Tensor.mean, functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss),
@@ -71,7 +73,7 @@ class PassObserver(TorchFunctionMode):
         result = func(*args, **(kwargs := kwargs or {}))
         if func in CONDITIONS and isinstance(result, bool):
             self.reads.append(result)
-        elif func is Tensor.register_hook and args[0].grad_fn is not None:
+        elif func is Tensor.register_hook and args[0].grad_fn is not None and not is_own_hook(args[-1]):
             self.backward_coupling = "the forward pass registers a gradient hook, which must see the whole batch"
         elif func is functional.embedding and kwargs.get("scale_grad_by_freq") and result.requires_grad:
             self.backward_coupling = "an embedding scales its gradient by the frequencies in the batch"

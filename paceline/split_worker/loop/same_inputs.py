@@ -17,7 +17,7 @@ from paceline.log import notice
 from paceline.model import trees
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
-from paceline.model.tensor_bytes import as_bytes
+from paceline.model.tensor_bytes import as_bytes, own_hook
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing.common_draws import drawing_alike
 from paceline.parallel.sharing.lazy_tensor import UnknownShape
@@ -159,7 +159,7 @@ class ModelCalls:
     def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
         for tensor in trees.dense_tensors(output):
             if not isinstance(tensor, UnknownShape) and tensor.grad_fn is not None:
-                tensor.register_hook(self._on_gradient)
+                tensor.register_hook(own_hook(self._on_gradient))
 
     @contextlib.contextmanager
     def as_one_pass(self, batch: Any) -> Iterator[None]:
