@@ -40,6 +40,14 @@ class Unit:
     is_dissolved: bool = False
     """Whether the module has become outer code again."""
 
+    @property
+    def only_reads_weights(self) -> bool:
+        """Whether it is one of PyTorch's own embeddings or linear layers, which a trial may run on a mapped file."""
+        module = self.module
+        is_plain = type(module).forward in (nn.Linear.forward, nn.Embedding.forward) and not module._modules
+        has_hooks = module._forward_hooks or module._forward_pre_hooks
+        return is_plain and not has_hooks and getattr(module, "max_norm", None) is None
+
 
 class Placement:
     """The units of a model and their ranks. Call `assign` first. Raises ModelError if `replicate` is invalid.
@@ -122,13 +130,17 @@ class Placement:
 
     @contextlib.contextmanager
     def borrowed(self, unit: Unit, device: torch.device) -> Iterator[None]:
-        """Fill another rank's unit with copies of the spare weights, for a trial on this rank."""
+        """Fill another rank's unit with the spare weights, for a trial on this rank."""
         own = set(unit.module.parameters())
         named = [(name, each) for name, each in self.model.named_parameters() if each in own and not each.numel()]
         empty = [(name, each, each.data) for name, each in named if name in self.spares]
         try:
             for name, parameter, _ in empty:
-                set_values(self.model, name, parameter, self.spares.copy(name, parameter.dtype, device))
+                if unit.only_reads_weights:  # An embedding or a head may not fit beside this rank's own stage.
+                    values = self.spares.view(name).to(device, parameter.dtype)
+                else:
+                    values = self.spares.copy(name, parameter.dtype, device)
+                set_values(self.model, name, parameter, values)
             yield
         finally:
             for name, parameter, data in empty:
