@@ -67,6 +67,10 @@ class TrainError(PacelineError):
     exit_code = 1
 
 
+class WayTooLarge(TrainError):
+    """A machine ran out of memory in the first step. The run restarts, and its machines choose a smaller way."""
+
+
 class NoPlace(PacelineError):
     """A worker cannot join, because the run is full or has ended."""
 

@@ -374,6 +374,11 @@ class Job:
         return self.when_lost == "restart" and any(self.saves)
 
     @property
+    def restarts_for_memory(self) -> bool:
+        """Whether the run starts again in a smaller way when its first step runs out of memory."""
+        return self.chooses_split and self.on_loss != "stop"
+
+    @property
     def dealing(self) -> str:
         """The assignment with "auto" resolved: "dynamic" or "fixed"."""
         return self.when.assignment if self.assignment == "auto" else self.assignment

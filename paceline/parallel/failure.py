@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 
 from paceline.errors import PacelineError, WorkerLost
+from paceline.parallel.out_of_memory import MemoryFailures
 
 
 class RankLost(WorkerLost):
@@ -19,6 +20,7 @@ class FirstFailure:
         self.error: PacelineError | None = None
         self.is_handled = False
         """Whether this rank has left its script, and is shutting down."""
+        self.memory = MemoryFailures()
         self._subscribers: list[Callable[[PacelineError], object]] = []
         self._changed = threading.Condition()
 

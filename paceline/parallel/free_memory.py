@@ -28,7 +28,7 @@ CGROUP_FILES = {
 def free_bytes(device: torch.device, root: Path = Path("/")) -> float:
     """Return the free memory of `device`, or infinity if it is unknown. `root` contains `proc` and `sys`."""
     if device.type == "cpu":
-        return max(0.0, min(_host_bytes(root), *_within_rlimits(root), *_within_cgroups(root), math.inf))
+        return max(0.0, min(_host_bytes(root), *within_rlimits(root), *_within_cgroups(root), math.inf))
     module = torch.get_device_module(device)
     if hasattr(module, "mem_get_info"):
         cached = module.memory_reserved(device) - module.memory_allocated(device)
@@ -36,6 +36,21 @@ def free_bytes(device: torch.device, root: Path = Path("/")) -> float:
     if hasattr(module, "recommended_max_memory"):
         return float(module.recommended_max_memory() - module.current_allocated_memory())
     return math.inf
+
+
+def used_bytes(device: torch.device, root: Path = Path("/")) -> float:
+    """Return this process's tensors on an accelerator, or its private memory on the host. It is 0 if unknown."""
+    if device.type == "cpu":
+        return 1024.0 * _numbers(root / "proc/self/status").get("RssAnon", 0)
+    module = torch.get_device_module(device)
+    if hasattr(module, "memory_allocated"):
+        return float(module.memory_allocated(device))
+    return float(module.current_allocated_memory()) if hasattr(module, "current_allocated_memory") else 0.0
+
+
+def host_peak_bytes(root: Path = Path("/")) -> float:
+    """Return the most resident memory that this process has had, with mapped files. It is 0 if unknown."""
+    return 1024.0 * _numbers(root / "proc/self/status").get("VmHWM", 0)
 
 
 def _host_bytes(root: Path) -> float:
@@ -47,7 +62,8 @@ def _host_bytes(root: Path) -> float:
         return float(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
-def _within_rlimits(root: Path) -> Iterator[float]:
+def within_rlimits(root: Path = Path("/")) -> Iterator[float]:
+    """Yield the host memory that each `ulimit` still allows."""
     used_kb = _numbers(root / "proc/self/status")
     for kind, key in ((resource.RLIMIT_AS, "VmSize"), (resource.RLIMIT_DATA, "VmData")):
         if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from paceline import job as jobs
 from paceline.errors import JobError
 from paceline.parallel.automatic import prediction, report, step_watch
-from paceline.parallel.automatic.chooser import may_fit
+from paceline.parallel.automatic.memory_limits import may_fit
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost

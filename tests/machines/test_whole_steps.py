@@ -107,8 +107,8 @@ def misjudged(worker=None):
         timed_pass.SKIP_AFTER_S, measurement.MAX_REPEATS, Sleep.row_s = 0, 1, 0.01
         measure, step_watch.can_correct_balance = measurement.Profiler.measure, lambda *_: True
 
-        def equal_for_now(self, work):
-            profile = measure(self, work)
+        def equal_for_now(*args):
+            profile = measure(*args)
             assert Block.calls <= 4 * (1 + timed_pass.SAMPLED_UNITS)  # The first block's input needs no gradient.
             assert profile.machines[0].pass_s(8) >= 12 * 8 * Sleep.row_s
             Sleep.row_s *= 4 if worker.process_rank else 1

@@ -128,6 +128,7 @@ class Again(_Tagged):
 
     lost: str = ""
     how: str = ""
+    type: str = ""
 
 
 class Prediction(_Tagged):
@@ -271,6 +272,8 @@ class Arrangement(_Tagged):
     candidates: list[str] = []
     """The printed lines that compare the machines and the ways."""
     is_joined: bool = False
+    predicted_bytes: list[int] = []
+    """Each machine's expected peak memory, above what it had used without the model before `prepare`."""
 
 
 # Servers

@@ -20,6 +20,7 @@ from paceline.parallel.automatic.chooser import NEW_CALL, Chooser
 from paceline.parallel.automatic.differentiation import DIFFERENTIATES, EXCLUDED_KINDS, Recomputations
 from paceline.parallel.automatic.frozen_models import FrozenModels
 from paceline.parallel.automatic.measurement import Profiler
+from paceline.parallel.automatic.memory_watch import MemoryWatch
 from paceline.parallel.automatic.side_calls import SideCalls
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Profile, SideCall, Way
@@ -59,7 +60,8 @@ class AdaptiveModel(WayRunner):
         self.arrangement = arrangement = Arrangement(pipeline, self.frozen, job, memory)
         arrangement.divided.on_body, arrangement.on_adopted = self._before_shared_pass, self._restart_clock
         self._pipeline, self._turns = pipeline, arrangement.turns
-        self.chooser = None if parallel.shares or parallel.turns else Chooser(self, arrangement, mesh)
+        watch = self._memory_watch = MemoryWatch(mesh, memory)
+        self.chooser = None if parallel.shares or parallel.turns else Chooser(self, arrangement, mesh, watch)
         self.is_representative: Callable[[], bool] = lambda: True
         self._steps, self._is_between_steps, self._passes = 0, True, 0
         self._stated_passes = 0
@@ -80,7 +82,8 @@ class AdaptiveModel(WayRunner):
 
     def measure(self, work: Workload) -> Profile:
         self._shared.interceptor.intercept_units(True)
-        profile, can_wait = self._profiler.measure(work), self._shared.gradients.can_wait
+        is_fresh = self.chooser is not None and not (self.chooser.has_trained or self.chooser.has_measured)
+        profile, can_wait = self._profiler.measure(work, is_fresh), self._shared.gradients.can_wait
         profile.can_recompute = bool(self.arrangement.recomputable)
         profile.activation_scale = INT8_SCALE if self._job.codec == "int8" else 1.0
         profile.passes = self._job.accumulate * (self._stated_passes or 1)
@@ -162,6 +165,7 @@ class AdaptiveModel(WayRunner):
             gradients.settle()
             chooser.decide(work, caller)
             gradients.before_forward()
+        chooser.on_pass(work, caller)
         self._check(work, caller)
 
     def _check(self, work: Workload, caller: object) -> None:
@@ -238,6 +242,7 @@ class AdaptiveModel(WayRunner):
 
     def finish_gradients(self) -> None:
         self._shared.finish_gradients()
+        self._memory_watch.after_passes()
         if self._turns.rotation.taken:
             self.arrangement.pass_sizes = ()
             self._turns.rotation.restart()

@@ -8,18 +8,19 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from msgspec.structs import replace
 
-from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
+from paceline.config.parallel import MICRO_BATCHES_PER_RANK
 from paceline.errors import ModelError
 from paceline.job import Job
+from paceline.parallel.automatic import peak_memory
 from paceline.parallel.automatic.frozen_models import FrozenModels
-from paceline.parallel.automatic.ways import Prediction, Way
+from paceline.parallel.automatic.ways import Prediction, Profile, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.divided.divided_batch import DividedBatch
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import is_script_class
 from paceline.parallel.pipeline import Pipeline
-from paceline.parallel.pipeline.stage_assignment import assign_first_cuts
+from paceline.parallel.pipeline.stage_assignment import assign_by_memory
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
 from paceline.parallel.sharing.micro_batches import Workload, batched_leaves
@@ -54,19 +55,17 @@ class Arrangement:
         self.on_adopted: Callable[[], object] = lambda: None
         pipeline.disable_balancing()
         if not (is_given or len(shared.placement.blocks) < mesh.size or memory.fits_whole()):
-            self._start_in_stages(parallel)
+            self._start_in_stages()
         elif parallel.turns:
             self.use(Way("turns", ranks, parallel.turns))
         else:
             self.use(Way("divided", ranks, parallel.shares, micro_batches=parallel.micro_batches or 1))
-        if is_given and memory.fits_whole(MARGINS[0] / 2):
-            mesh.on_ample_memory()
 
-    def _start_in_stages(self, parallel: Parallel) -> None:
+    def _start_in_stages(self) -> None:
         """Drop the weights that a machine lacks the room for. Raises ModelError if no placement fits."""
         placement, memory = self._placement, self._memory
         try:
-            assign_first_cuts(placement, parallel, memory)
+            assign_by_memory(placement, memory)
         except ModelError:  # A machine may be too small for any stage.
             roomiest = memory.limits.index(max(memory.limits))
             holder = next((rank for rank in (0, roomiest) if memory.fits_whole(MARGINS[-1], [rank])), None)
@@ -130,7 +129,7 @@ class Arrangement:
         if found := self._mesh.broadcast(found, name="a coupling of rows"):
             raise ModelError(found)
 
-    def adopt(self, chosen: Prediction) -> None:
+    def adopt(self, chosen: Prediction, profile: Profile) -> None:
         """Continue in this way. On a machine that it leaves out, the call does not return."""
         way, mesh, queue = chosen.way, self._mesh, self.pipeline.queue
         if way.recomputes:
@@ -139,12 +138,14 @@ class Arrangement:
         self._placement.keeps_spares = mesh.rank in way.members
         self.pipeline.assignment.is_settled = True
         if mesh.rank in way.ranks and way.kind == "pipeline":
-            need = chosen.memory_bytes[way.ranks.index(mesh.rank)]
-            spare = max(0.0, MARGINS[0] * self._memory.limits[mesh.rank] - need)
+            index = way.ranks.index(mesh.rank)
+            spare = peak_memory.spare_bytes(profile.machines[mesh.rank], chosen.memory_bytes[index])
             assert queue is not None
             held = sum(each.nbytes for each in self._placement.model.parameters())
-            queue.spend(spare, max(0.0, need - held) / way.micro_batches, held)
+            queue.spend(spare, peak_memory.micro_batch_bytes(profile, way, index), held)
         self.arrange(way)
+        if chosen.load > MARGINS[0] / 2 or way.recomputes:
+            self._memory.set_tight()
         self.on_adopted()
 
     @using_shards()

@@ -10,18 +10,18 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from paceline.costs.units import Bytes, Seconds
+from paceline.costs.units import Seconds
 from paceline.errors import ModelError
-from paceline.log import notice
-from paceline.parallel.automatic import prediction, report, step_watch, whole_step
+from paceline.parallel.automatic import memory_limits, peak_memory, prediction, report, step_watch, whole_step
 from paceline.parallel.automatic.arrangement import Arrangement
 from paceline.parallel.automatic.links import measure_links
 from paceline.parallel.automatic.measurement import with_links
+from paceline.parallel.automatic.memory_watch import MemoryWatch
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.sharing.memory import REMEDIES
+from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.sharing.micro_batches import Workload
 
 logger = logging.getLogger(__name__)
@@ -32,12 +32,6 @@ MIN_HORIZON_S = 300.0
 MAX_WATCHED_MODULES = 4
 
 NEW_CALL = "a new kind of call of the model"
-
-MIN_OVERCOMMIT = 2
-"""If no way fits an estimate of the free memory, one that needs so many times as much is still tried.
-
-Machines on one host count only a share of its memory each, so with more machines the factor is their number.
-"""
 
 Ranking = Callable[[Profile], list[Prediction]]
 
@@ -72,10 +66,11 @@ class Chooser:
         has_trained: Whether moving a trained weight means sending it.
     """
 
-    def __init__(self, model: Measurable, arrangement: Arrangement, mesh: LinkMesh) -> None:
+    def __init__(self, model: Measurable, arrangement: Arrangement, mesh: LinkMesh, memory: MemoryWatch) -> None:
         self.on_event: Callable[..., object] = lambda **_: None
         self.keeps_way = self.has_trained = False
         self._model, self._arrangement, self._mesh, self._watch = model, arrangement, mesh, StepWatch()
+        self._memory = memory
         self._profile: Profile | None = None
         self._review: _Review | None = None
         self._has_stepped = False
@@ -119,6 +114,8 @@ class Chooser:
 
     def on_step(self, by_rank: Sequence[StepTimes]) -> None:
         self._steps += 1
+        if self.has_chosen or self._steps > 1:
+            self._memory.end_restarts()
         if (profile := self._profile) is None or self._cause:
             return
         way, step_s, is_first, self._has_stepped = self._arrangement.way, by_rank[0].step_s, not self._has_stepped, True
@@ -169,11 +166,15 @@ class Chooser:
         elif self._cause:
             cause, self._cause = self._cause, ""
             if not self._switch(self._first_ranking, work, caller, began_s, cause, is_needed=True):
-                raise _memory_error(self._profile, self._mesh.machines)
+                raise memory_limits.memory_error(self._profile, self._mesh.machines)
         elif (review := self._review) is not None:
             known = {"obstacles": self._profile.obstacles, "division": self._profile.division}
             self._review, self._profile = None, replace(review.profile, **known)
             self._improve(review, work, caller, began_s)
+
+    def on_pass(self, work: Workload, caller: object) -> None:
+        if self._profile is not None and not self._cause:
+            self._memory.on_pass(self._profile, self._arrangement.way, work, caller)
 
     def is_one_of_several(self, caller: object) -> bool:
         """Return whether the step trains further models, which may be worth dividing even if this one cannot be."""
@@ -208,6 +209,7 @@ class Chooser:
     def leave_to_leader(self, cause: str, remedy: str) -> None:
         """Explain that there is nothing to choose."""
         self._watched_step, line = -1, report.idle_line(self._mesh.machines[1:], cause, remedy)
+        self._memory.end_restarts()
         self._say(line)
         self._event(Way("alone"), idle=[line])
 
@@ -216,7 +218,7 @@ class Chooser:
         if caller in self._measured or len(self._measured) == MAX_WATCHED_MODULES:
             return
         try:
-            profile = self._model.measure(work)
+            profile = self._memory.on_measured(self._model.measure(work), work, caller)
         except ModelError as error:
             self._model.fall_back(error)
             return
@@ -227,12 +229,13 @@ class Chooser:
     def _choose_at_once(self, profile: Profile, work: Workload, caller: object, began_s: float) -> bool:
         """Choose from the first pass and return True, unless the machines should watch the whole step."""
         way = self._arrangement.way
-        if self.keeps_way and (kept := prediction.predict(profile, way)).load <= 1:
+        self.keeps_way &= not self._memory.has_restarted
+        if self.keeps_way and memory_limits.may_keep(profile, kept := prediction.predict(profile, way)):
             self._profile, profile.may_accumulate = profile, False
             self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
             self._adopt(kept, began_s)
             return True
-        can_watch = whole_step.can_watch(profile)
+        can_watch = whole_step.can_watch(profile) and not self._memory.has_restarted
 
         def depends_on_step() -> bool:
             return can_watch and way.kind == "divided" and whole_step.depends_on_step(profile)
@@ -257,7 +260,7 @@ class Chooser:
     def _take_first(self, found: Prediction | None, began_s: float) -> None:
         assert self._profile is not None
         if found is None:
-            raise _memory_error(self._profile, self._mesh.machines)
+            raise memory_limits.memory_error(self._profile, self._mesh.machines)
         self._announce(found, began_s, "")
 
     def _improve(self, review: _Review, work: Workload, caller: object, began_s: float) -> None:
@@ -295,18 +298,24 @@ class Chooser:
 
         If a way `is_needed` for the run to go on, it only has to have a chance to fit.
         """
-        mesh, is_division_known = self._mesh, False
+        mesh, is_division_known, lowered = self._mesh, False, 0
         while True:
             ranked = ranking(profile) if mesh.is_leader else []
-            found = [each for each in ranked if each.load <= 1 or (is_needed and may_fit(profile, each))][:1]
-            if not (found := mesh.broadcast(found, name="the machines' choice", kind=list[Prediction])):
+            found = [each for each in ranked if each.load <= 1]
+            if is_needed and ranked and not found:
+                found = memory_limits.worth_trying(profile, ranked)
+            if not (found := mesh.broadcast(found[:1], name="the machines' choice", kind=list[Prediction])):
                 return None
+            if lowered < mesh.size and self._memory.lowers_limits(profile, found[0]):
+                lowered += 1
+                continue
             if is_division_known and found[0].way.kind == "divided":
                 return found[0]
             try:
                 cost = self._try(found[0].way, work, caller)
             except ModelError as error:
-                profile.obstacles[_blamed(found[0].way)] = error.what
+                if not (is_out_of_memory(error) and memory_limits.halve_rows(profile, found[0].way)):
+                    profile.obstacles[_blamed(found[0].way)] = error.what
                 continue
             if cost is None or is_division_known or cost == profile.division:
                 return found[0]
@@ -332,20 +341,19 @@ class Chooser:
             lines += [*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines)]
             lines += [*report.side_lines(profile, chosen.way), *report.hints(profile, chosen, machines)]
         self._say(*lines, f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
-        if chosen.load > 1 and self._mesh.is_leader:
-            notice(
-                f"the model may need {chosen.load:.1f} times the memory that seems free, so the run may be killed; "
-                "if it is, use smaller batches and `accumulate`, or add a machine"
-            )
         self._adopt(chosen, began_s, lines)
 
     def _adopt(self, chosen: Prediction, began_s: float, candidates: Sequence[str] = ()) -> None:
         assert self._profile is not None
         idle = report.idle_lines(self._profile, chosen.way, self._mesh.machines) if self._mesh.is_leader else []
         self._say(*idle)
+        self._memory.on_chosen(self._profile, chosen)
         choosing_s = time.monotonic() - began_s
-        self._event(chosen.way, predicted_s=chosen.step_s, choosing_s=choosing_s, idle=idle, candidates=candidates)
-        self._arrangement.adopt(chosen)
+        peaks = dict(zip(self._mesh.machines, peak_memory.peaks(self._profile, chosen.way), strict=True))
+        predicted_bytes = [round(peaks.get(machine, 0)) for machine in range(self._count)]
+        figures = {"predicted_s": chosen.step_s, "predicted_bytes": predicted_bytes, "choosing_s": choosing_s}
+        self._event(chosen.way, **figures, idle=idle, candidates=candidates)
+        self._arrangement.adopt(chosen, self._profile)
         self._arrangement.share_side_calls(prediction.side_shares(self._profile, chosen.way))
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
         self._predicted_s, self._review = chosen.step_s, None
@@ -383,29 +391,8 @@ class Chooser:
             logger.info(line)
 
 
-def may_fit(profile: Profile, way: Prediction) -> bool:
-    """Return whether a way keeps the limits that the user has set, and is not far beyond the estimated ones."""
-    factor, machines = max(MIN_OVERCOMMIT, len(profile.machines)), [profile.machines[rank] for rank in way.way.ranks]
-    pairs = zip(way.memory_bytes, machines, strict=True)
-    return all(need <= each.memory_bytes * (1 if each.is_memory_given else factor) for need, each in pairs)
-
-
 def _blamed(way: Way) -> str:
     """Return the obstacle that a failed trial of this way has found."""
     if way.kind != "pipeline":
         return "divided"
     return "micro-batches" if way.micro_batches > 1 else "pipeline"
-
-
-def _memory_error(profile: Profile, machines: Sequence[int]) -> ModelError:
-    best = prediction.candidates(profile)[0]
-    limits = [profile.machines[rank].memory_bytes for rank in best.way.ranks]
-    triples = list(zip(best.way.ranks, best.memory_bytes, limits, strict=True))
-    missing = sum(max(0.0, need - limit) for _, need, limit in triples)
-    needs = [f"machine {machines[rank]} needs {Bytes(need)} and has {Bytes(limit)}" for rank, need, limit in triples]
-    excluded = [f"no {report.KINDS[kind].removeprefix('a ')}, because {why}" for kind, why in profile.obstacles.items()]
-    return ModelError(
-        f"the machines lack {Bytes(missing)} of memory for the weights, gradients, optimizer state and activations, "
-        f"even as {report.describe(best.way, machines)}: {'; '.join([*needs, *excluded])}",
-        "; or ".join(["use smaller batches and `accumulate`, or worker.backward()", *REMEDIES]),
-    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -16,11 +16,15 @@ from torch.optim import Optimizer
 
 from paceline.errors import ModelError, PacelineError
 from paceline.model import batch_norm, trees
+from paceline.model.allocator import trim_heap
+from paceline.parallel.automatic import peak_memory
+from paceline.parallel.automatic.allocations import Allocations
 from paceline.parallel.automatic.links import Link, measure_links
 from paceline.parallel.automatic.prediction import MAX_MICRO_BATCHES_PER_STAGE
 from paceline.parallel.automatic.timed_pass import TimedPass
-from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile
+from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.out_of_memory import REMEDIES, is_out_of_memory
 from paceline.parallel.sharing import comparison, randomness
 from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.interception import Interceptor, Invocation
@@ -45,6 +49,9 @@ OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
 
 OPTIMIZER_STEPS = 3
 """The fastest counts, because scaling to the whole model would multiply a single disturbance."""
+
+STEP_SHAPE = 64, 64
+"""The largest weight of the trial steps that show an optimizer's temporaries."""
 
 RARE_DRAW = 0.001
 
@@ -115,45 +122,60 @@ class Profiler:
     ) -> None:
         self._placement, self._interceptor, self._mesh = placement, interceptor, mesh
         self._memory, self._optimizers = memory, optimizers
+        self._max_rows = math.inf
 
-    def measure(self, work: Workload) -> Profile:
-        """Return the same profile on all ranks. All raise ModelError if the trial passes fail on one of them."""
+    def measure(self, work: Workload, is_fresh: bool) -> Profile:
+        """Return the same profile on all ranks. All raise ModelError if the trial passes fail on one of them.
+
+        A model that `is_fresh` has no gradients or optimizer state, so all memory beside its weights is overhead.
+        """
         mesh, links, rows = self._mesh, measure_links(self._mesh), count_rows(work.batch)
         own: Trial | str
         try:
             with undone(self._placement.model, work.function):
-                own = self._measure_here(work, rows)
+                own = self._measure_here(work, rows, is_fresh)
         except ModelError as error:
             own = error.what
         except Exception as error:  # If the fault is the script's, its own call raises this again.
             own = f"a trial pass on machine {mesh.machines[mesh.rank]} failed with {type(error).__name__}: {error}"
         trials = mesh.all_gather("the machines' speeds", own, Trial | str)
         if problem := next((each for each in trials if isinstance(each, str)), None):
+            if is_out_of_memory(ModelError(problem)):
+                raise ModelError(problem, "; or ".join(["use shorter rows", *REMEDIES]))
             raise ModelError(problem, "let the forward pass work when it is repeated, and on every machine")
         return with_links(combined(trials), links)
 
-    def _measure_here(self, work: Workload, rows: int) -> Trial:
+    def _measure_here(self, work: Workload, rows: int, is_fresh: bool) -> Trial:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()
         smallest = min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size)))
-        first = self._first_pass(work, smallest, rows)
+        own_bytes, borrows = sum(each.nbytes for each in model.parameters()), not self._placement.sharers
+        before_bytes, self._max_rows = own_bytes if is_fresh else self._memory.used_bytes(), math.inf
+        if is_tight := not self._memory.fits_whole(MARGINS[0] / 2):
+            self._memory.set_tight()
+        first = self._first_pass(work, [1, smallest] if is_tight else [smallest, 1], rows)
         norms, latest, smallest = comparison.weight_norms(model), first, first.rows
         profile, first_pass_s = self._profile(work, rows, first, first), first.total_s
-        held_bytes, row_bytes = profile.total("held_bytes"), profile.total("kept_bytes")
-        if keeps_memory := 2 * (held_bytes + rows * row_bytes) < limit:
-            self._mesh.on_ample_memory()
+        trim_heap()
+        overhead_bytes = max(0.0, self._memory.used_bytes() - before_bytes)
+        machine = Machine([], memory_bytes=limit, overhead_bytes=overhead_bytes)
+        machine.is_cpu = self._mesh.device.type == "cpu"
+        machine.step_copies = step_copies(self._optimizers, self._mesh.device)
+        (whole_bytes,) = peak_memory.needs(replace(profile, machines=[machine]), Way("alone"))
+        has_failed = self._max_rows < math.inf or self._mesh.first_failure.memory.restarts
+        if keeps_memory := 2 * whole_bytes < limit and not has_failed:
+            self._memory.set_ample()
             first.discount_growth()
         points: list[tuple[int, float]] = []
         weight_problem = ""
         for size in sorted({smallest, max(smallest, rows // 2), rows}):
-            has_room = size * (profile.outer.kept_bytes + max(each.kept_bytes for each in first.layers())) < (
-                MARGINS[0] * limit - sum(each.nbytes for each in model.parameters())
-            )
+            need = before_bytes + overhead_bytes + peak_memory.trial_bytes(profile, machine, size, borrows)
+            has_room = need < MARGINS[0] * limit and size <= self._max_rows
             expected_s = (Machine(points).pass_s(size) if points else first.total_s) * (1 - first.skipped_share)
             if time.monotonic() - began_s + expected_s > BUDGET_S * (1 if points else 2) or (points and not has_room):
                 break
-            passes = [self._pass(work, size, first.batched, first.has_backward, first.skips_from)]
-            while len(passes) < MAX_REPEATS and sum(each.spent_s for each in passes) < REPEAT_S:
-                passes.append(self._pass(work, size, first.batched, first.has_backward, first.skips_from))
+            if not (passes := self._repeated_passes(work, size, first)):
+                self._max_rows = latest.rows
+                break
             latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
             if len(passes) == 1:
                 if keeps_memory:
@@ -167,9 +189,23 @@ class Profiler:
             profile.obstacles["pipeline"] = "the model skips blocks at random, as LayerDrop does"
         if weight_problem:
             profile.obstacles |= dict.fromkeys(("divided", "micro-batches", "pipeline"), weight_problem)
-        machine = Machine(points or [(smallest, first.total_s)], self._optimizer_s(), limit)
-        profile.machines.append(replace(machine, is_memory_given=bool(self._mesh.memory_bytes)))
+        machine.passes_s, machine.optimizer_s = points or [(smallest, first.total_s)], self._optimizer_s()
+        machine.is_memory_given, machine.max_rows = bool(self._mesh.memory_bytes), self._max_rows
+        machine.trial_bytes = before_bytes + peak_memory.trial_bytes(profile, machine, latest.rows, borrows)
+        profile.machines.append(machine)
         return Trial(profile, self._mesh.device.type, first_pass_s, bool(points))
+
+    def _repeated_passes(self, work: Workload, rows: int, first: TimedPass) -> list[TimedPass]:
+        """Return passes over so many rows, or none if one has run out of memory."""
+        passes: list[TimedPass] = []
+        try:
+            while not passes or (len(passes) < MAX_REPEATS and sum(each.spent_s for each in passes) < REPEAT_S):
+                passes.append(self._pass(work, rows, first.batched, first.has_backward, first.skips_from))
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+            return []
+        return passes
 
     def _weight_problem(self, work: Workload, first: TimedPass, norms: dict[str, float]) -> str:
         """Say so if every pass changes a weight further, and not only one that finds a flag unset."""
@@ -193,19 +229,25 @@ class Profiler:
             work.function(_part(work, first.batched, first.rows))
         return not called.issuperset(placement.blocks)
 
-    def _first_pass(self, work: Workload, size: int, rows: int) -> TimedPass:
+    def _first_pass(self, work: Workload, sizes: Sequence[int], rows: int) -> TimedPass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
         attempts = [
-            (size, each, has_backward) for has_backward in (True, False) for each in batched_choices(work.batch)
+            (size, each, has_backward)
+            for has_backward in (True, False)
+            for size in dict.fromkeys(sizes)
+            for each in batched_choices(work.batch)
         ]
         attempts.append((rows, [], True))
         for attempt, skips_from in [(attempts[0], None), *((each, math.inf) for each in attempts)]:
+            if attempt[0] > self._max_rows:
+                continue
             try:
                 return self._pass(work, *attempt, skips_from, counts_bytes=True, is_timed=False)
             except PacelineError:
                 raise
-            except Exception:  # The last attempt is the script's own call, and shows its error.
-                continue
+            except Exception as error:  # The last attempt is the script's own call, and shows its error.
+                if is_out_of_memory(error):
+                    self._max_rows = max(1, attempt[0] // 2)
         return self._pass(work, rows, [], False, math.inf, counts_bytes=True)
 
     def _pass(
@@ -239,14 +281,14 @@ class Profiler:
         for unit, size, times in zip([*sized.units, None], sized.layers(), timed.layers(), strict=True):
             forward, backward = times.forward / timed.total_s, times.backward / timed.total_s
             layer = Layer(self._place(unit), forward, backward, held.pop(unit, 0.0), trained.pop(unit, 0.0))
-            layers.append(replace(layer, kept_bytes=size.kept_bytes, output_bytes=size.output_bytes))
+            layers.append(replace(layer, kept_bytes=size.kept_bytes, output_bytes=size.output_bytes, peaks=size.peaks))
         outer = layers.pop()
         called = outer.held_bytes + sum(layer.held_bytes for layer in layers)
         outer.held_bytes += sum(held.values())
         is_complete = set(sized.units).issuperset(placement.blocks)
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
         profile.called_share = called / (profile.total("held_bytes") or 1) or 1.0
-        profile.is_random = sized.has_drawn
+        profile.is_random, profile.loss_input_bytes = sized.has_drawn, sized.loss_input_bytes
         profile.is_serial = bool(sized.changes.buffers or sized.changes.floats)
         if problem := _need_for_whole_batch(placement.model, sized, rows):
             profile.obstacles["micro-batches"] = problem
@@ -271,15 +313,34 @@ class Profiler:
             if sum(sizes):
                 size, count = min(OPTIMIZER_ELEMENTS, sum(sizes) // len(sizes) + 1), min(OPTIMIZER_TENSORS, len(sizes))
                 weights = [torch.zeros(size, 1, device=device) for _ in range(count)]
-                step = trial_optimizer(optimizer, weights) or trial_optimizer(torch.optim.Adam(weights), weights)
-                assert step is not None
-                times_s = []
+                step, times_s = _trial_step(optimizer, weights), []
                 for _ in range(OPTIMIZER_STEPS):
                     began_s = read_clock(device)
                     step()
                     times_s.append(read_clock(device) - began_s)
                 total_s += min(times_s) * sum(sizes) / (size * count)
         return total_s
+
+
+def step_copies(optimizers: Sequence[Optimizer], device: torch.device) -> tuple[float, float]:
+    """Step one tensor, and then it and small ones of the same total size. Only foreach kernels then need more."""
+    (height, width), found = STEP_SHAPE, [(0.0, 0.0)]
+    for optimizer in optimizers:
+        peaks = []
+        for heights in ([height], [height // OPTIMIZER_TENSORS] * OPTIMIZER_TENSORS + [height]):
+            step = _trial_step(optimizer, weights := [torch.zeros(each, width, device=device) for each in heights])
+            with Allocations(device) as allocations:
+                step()
+            peaks.append(round(allocations.peak().at(1) / weights[-1].nbytes))
+        found.append((2 * peaks[0] - peaks[1], peaks[1] - peaks[0]))
+    return max(each for each, _ in found), max(each for _, each in found)
+
+
+def _trial_step(optimizer: Optimizer, weights: list[Tensor]) -> Callable[[], object]:
+    """Adam stands in for an optimizer that cannot be copied."""
+    step = trial_optimizer(optimizer, weights) or trial_optimizer(torch.optim.Adam(weights), weights)
+    assert step is not None
+    return step
 
 
 def _part(work: Workload, batched: list[int], rows: int) -> Any:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import heapq
 import math
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -14,12 +14,14 @@ from msgspec.structs import replace
 
 from paceline.costs import pipeline, transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
+from paceline.parallel.automatic import peak_memory
 from paceline.parallel.automatic.links import order_stages
-from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Prediction, Profile, SideCall, Way
+from paceline.parallel.automatic.ways import FIRST, LAST, Layer, Machine, Prediction, Profile, SideCall, Way
 from paceline.parallel.control_rounds import hops as control_hops
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.sharing.memory import MARGINS, Room
+from paceline.parallel.sharing.placement import sum_by_rank
 from paceline.parallel.turns.rotation import Rotation
 
 MIN_GAIN = 0.05
@@ -48,8 +50,8 @@ MAX_SIDE_ROWS = 64
 BLOCKING = 0.3
 """A forward pass waits for this share of the stages' backward tasks, because a running one is not interrupted."""
 
-FULLY_TRAINED = 0.15
-"""With Adam, gradients are a quarter of a trained layer's bytes. An adapter's are far less."""
+CUT_CORRECTIONS = 2
+"""A stage's peak is no sum over its blocks, so tight cuts are chosen again with the peaks of the previous ones."""
 
 
 def candidates(profile: Profile) -> list[Prediction]:
@@ -82,7 +84,7 @@ def preference(prediction: Prediction) -> tuple[int, float]:
 
 def predict(profile: Profile, way: Way) -> Prediction:
     """Return a way's step time and memory."""
-    passes_s, busy_s, memory = {"pipeline": _pipelined, "turns": _in_turns}.get(way.kind, _unsplit)(profile, way)
+    passes_s, busy_s = {"pipeline": _pipelined, "turns": _in_turns}.get(way.kind, _unsplit)(profile, way)
     sums = profile.passes / profile.passes_per_sum
     machines = [profile.machines[rank] for rank in way.ranks]
     trained = trained_shares(profile, way)
@@ -94,8 +96,8 @@ def predict(profile: Profile, way: Way) -> Prediction:
         depth = control_hops(0, len(way.members) - 1, len(way.members))
         latencies = STEP_LATENCIES * (2 * depth - 1) + bool(fetched)
         step_s += TOGETHER_S - ALONE_S + _send_s(profile, way, fetched, latencies)
-    load = max(need / each.memory_bytes for need, each in zip(memory, machines, strict=True))
-    return Prediction(way, step_s, [sums * each for each in busy_s], memory, load)
+    memory = peak_memory.needs(profile, way)
+    return Prediction(way, step_s, [sums * each for each in busy_s], memory, peak_memory.load(profile, way, memory))
 
 
 def trained_shares(profile: Profile, way: Way) -> list[float]:
@@ -153,15 +155,6 @@ def _recompute_options(profile: Profile) -> tuple[bool, ...]:
 
 def _backward(layer: Layer, recomputes: bool) -> float:
     return layer.backward + (layer.forward if recomputes and layer.place >= 0 else 0.0)
-
-
-def _kept_bytes(layer: Layer, recomputes: bool) -> float:
-    return min(layer.kept_bytes, layer.output_bytes) if recomputes and layer.place >= 0 else layer.kept_bytes
-
-
-def _recomputed_bytes(profile: Profile, recomputes: bool) -> float:
-    """Return the activations of the one block that is being recomputed, for each row."""
-    return max(layer.kept_bytes for layer in profile.layers if layer.place >= 0) if recomputes else 0.0
 
 
 # Calls that train nothing ---------------------------------------------------------------------------------------------
@@ -223,18 +216,6 @@ def _unsplit_ways(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
             yield replace(way, shares=_shares(profile, way)) if len(ranks) > 1 else way
 
 
-def _unsplit_bytes(profile: Profile, way: Way, rows: int) -> float:
-    kept = sum(_kept_bytes(layer, way.recomputes) for layer in profile.layers) + profile.outer.kept_bytes
-    kept += _recomputed_bytes(profile, way.recomputes)
-    cost = _division(profile, way)
-    rows_kept = (1 - cost.whole_share) * math.ceil(rows / way.micro_batches) + cost.whole_share * profile.rows
-    return profile.total("held_bytes") + kept * rows_kept + cost.joined_bytes
-
-
-def _division(profile: Profile, way: Way) -> DivisionCost:
-    return profile.division if way.kind == "divided" and len(way.ranks) > 1 else DivisionCost()
-
-
 def _part_s(machine: Machine, cost: DivisionCost, rows: int, all_rows: int, count: int = 1) -> float:
     """Return the time of `count` passes over a machine's rows, and of the code that it runs on all rows."""
     return (1 - cost.whole_share) * count * machine.pass_s(rows / count) + cost.whole_share * machine.pass_s(all_rows)
@@ -253,12 +234,17 @@ def _largest_foreign_share(shares: Sequence[float]) -> float:
 def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
     """Give each machine one row, and each further row to the machine that has room and would finish it first."""
     machines, shares = [profile.machines[rank] for rank in way.ranks], [1] * len(way.ranks)
-    fixed = _unsplit_bytes(profile, way, 0)
-    per_row = (_unsplit_bytes(profile, way, way.micro_batches) - fixed) / way.micro_batches
+
+    @functools.cache
+    def load_of(index: int, part: int) -> float:
+        need = peak_memory.unsplit_bytes(profile, way, way.ranks[index], part * way.micro_batches)
+        by_rows = part / machines[index].max_rows
+        return max(MARGINS[0], need / machines[index].memory_bytes, by_rows * (by_rows > 1))
 
     def offer(index: int) -> tuple[float, float, int]:
         rows, machine = shares[index] + 1, machines[index]
-        load = max(MARGINS[0], (fixed + rows * per_row) / machine.memory_bytes)
+        if (load := load_of(index, profile.rows)) > MARGINS[0]:
+            load = load_of(index, math.ceil(rows / way.micro_batches))
         side_s = sum(each.count * each.times_s[way.ranks[index]] for each in profile.side_calls if not each.is_frozen)
         step_s = profile.passes * _part_s(machine, profile.division, rows, profile.rows) + side_s * rows / profile.rows
         return load, step_s, index
@@ -270,11 +256,11 @@ def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
     return tuple(shares)
 
 
-def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
-    """Return the time of the passes up to a sum of the gradients, and by rank its time in the model and its memory."""
-    rows = [round(profile.rows * share / sum(way.shares)) or 1 for share in way.shares] or [profile.rows]
+def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float]]:
+    """Return the time of the passes up to a sum of the gradients, and by rank its time in the model."""
+    rows = peak_memory.own_rows(profile, way)
     counts = [min(way.micro_batches, each) for each in rows]
-    machines, cost = [profile.machines[rank] for rank in way.ranks], _division(profile, way)
+    machines, cost = [profile.machines[rank] for rank in way.ranks], profile.division_of(way)
     whole_s = [
         _part_s(each, cost, own, profile.rows, count) for each, own, count in zip(machines, rows, counts, strict=True)
     ]
@@ -288,7 +274,7 @@ def _unsplit(profile: Profile, way: Way) -> tuple[float, list[float], list[float
         passes_s += _send_s(profile, way, 0, 1 if profile.is_loss else 2)
     passes_s += earlier * (max(whole_s) * work + _send_s(profile, way, 0, 2 if profile.is_loss else 1))
     busy_s = [last + earlier * each * work for last, each in zip(busy_s, whole_s, strict=True)]
-    return passes_s, busy_s, [_unsplit_bytes(profile, way, each) for each in rows]
+    return passes_s, busy_s
 
 
 def _work(profile: Profile, way: Way) -> float:
@@ -336,7 +322,7 @@ def _turns(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
         yield from (Way("turns", ranks, each, recomputes=recomputes) for each in options)
 
 
-def _in_turns(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
+def _in_turns(profile: Profile, way: Way) -> tuple[float, list[float]]:
     """See `_unsplit`."""
     whole_s, work = [profile.machines[rank].pass_s(profile.rows) for rank in way.ranks], _work(profile, way)
     sending_s = sum(_sent_gradients(way)) * profile.total("trained_bytes") * SEND_S_PER_BYTE
@@ -349,55 +335,30 @@ def _in_turns(profile: Profile, way: Way) -> tuple[float, list[float], list[floa
         if profile.is_serial:
             script_s = start_s + whole_s[index] * profile.total("forward") + _send_s(profile, way, 0, 1)
     ends_s = [_sent_s(profile, way, end_s + sending_s, each) for end_s, each in zip(free_s, whole_s, strict=True)]
-    return (
-        max(ends_s) + _send_s(profile, way, 0, 2),
-        busy_s,
-        [_unsplit_bytes(profile, way, profile.rows)] * len(whole_s),
-    )
+    return max(ends_s) + _send_s(profile, way, 0, 2), busy_s
 
 
 # Pipelines ------------------------------------------------------------------------------------------------------------
 
 
-def _stage_indices(profile: Profile, way: Way) -> list[int]:
-    """Return for each layer the position of its machine in `way.ranks`."""
-    indices: list[int] = []
-    for layer in profile.layers:
-        ends = {FIRST: 0, LAST: len(way.ranks) - 1, PREVIOUS: indices[-1] if indices else 0}
-        indices.append(ends.get(layer.place, bisect_right(way.cuts, layer.place)))
-    return indices
-
-
 def _holders(profile: Profile, way: Way) -> list[set[int]]:
     if way.kind != "pipeline":
         return [set(way.ranks)] * len(profile.layers)
-    return [{way.ranks[index]} for index in _stage_indices(profile, way)]
-
-
-def _rows_in_flight(profile: Profile, way: Way, index: int) -> float:
-    """Return the rows whose activations a stage holds: all under GPipe, and a few micro-batches under 1F1B."""
-    held = min(way.micro_batches, len(way.ranks) - index) if profile.is_loss else way.micro_batches
-    return profile.rows * held / way.micro_batches
-
-
-def _stage_bytes(profile: Profile, way: Way, index: int, layers: Sequence[Layer]) -> float:
-    kept = sum(_kept_bytes(layer, way.recomputes) for layer in layers)
-    return sum(layer.held_bytes for layer in layers) + kept * _rows_in_flight(profile, way, index)
-
-
-def _outer_bytes(profile: Profile, way: Way, has_loss: bool) -> float:
-    micro_rows = profile.rows / way.micro_batches
-    loss_bytes = has_loss * profile.outer.kept_bytes * (micro_rows if profile.is_loss else profile.rows)
-    return profile.outer.held_bytes + loss_bytes + _recomputed_bytes(profile, way.recomputes) * micro_rows
+    return [{way.ranks[index]} for index in profile.stage_indices(way)]
 
 
 def _pipelines(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
-    most = 1 if "micro-batches" in profile.obstacles else min(profile.rows, MAX_MICRO_BATCHES_PER_STAGE * len(ranks))
+    finest = 1 if "micro-batches" in profile.obstacles else profile.rows
+    most = min(finest, MAX_MICRO_BATCHES_PER_STAGE * len(ranks))
     blocks = [[layer for layer in profile.layers if layer.place == block] for block in range(profile.blocks)]
     for recomputes in _recompute_options(profile):
-        for count in sorted({most, *(2**power for power in range(most.bit_length()))}):
+        load = math.inf
+        for count in sorted({most, finest, *(2**power for power in range(finest.bit_length()))}):
             way = Way("pipeline", ranks, micro_batches=count, recomputes=recomputes)
-            yield replace(way, cuts=_cuts(profile, way, blocks)) if len(ranks) > 1 else way
+            yield (way := replace(way, cuts=_cuts(profile, way, blocks)) if len(ranks) > 1 else way)
+            before, load = load, peak_memory.load(profile, way, peak_memory.needs(profile, way))
+            if count >= most and not MARGINS[0] < load < (1 - peak_memory.MIN_SAVING) * before:
+                break  # Only memory is a reason for more.
 
 
 def _cuts(profile: Profile, way: Way, blocks: list[list[Layer]]) -> tuple[int, ...]:
@@ -410,28 +371,37 @@ def _cuts(profile: Profile, way: Way, blocks: list[list[Layer]]) -> tuple[int, .
     slowdowns = [each.pass_s(profile.rows / way.micro_batches) for each in machines]
     loss = cost([profile.outer]) if profile.is_loss or profile.passes_per_sum > 1 else 0.0
     fixed = [(cost(ends[i]) + loss * (i == with_loss)) * slowdown for i, slowdown in enumerate(slowdowns)]
-    sizes = [[_stage_bytes(profile, way, index, block) for block in blocks] for index in range(last + 1)]
+    sizes = [[peak_memory.layer_bytes(profile, way, index, block) for block in blocks] for index in range(last + 1)]
     used = [
-        _stage_bytes(profile, way, i, ends[i]) + _outer_bytes(profile, way, i == with_loss) for i in range(last + 1)
+        peak_memory.stage_bytes(profile, way, i, ends[i] + blocks[0], i == with_loss) - sizes[i][0]
+        for i in range(last + 1)
     ]
-    rooms = [
-        Room(sizes, [margin * each.memory_bytes - own for each, own in zip(machines, used, strict=True)])
-        for margin in MARGINS
-    ]
-    return best_cuts(list(map(cost, blocks)), last + 1, fixed, slowdowns, rooms)
+    loads: dict[tuple[int, ...], float] = {}
+    for _ in range(1 + CUT_CORRECTIONS):
+        rooms = [
+            Room(sizes, [margin * each.memory_bytes - own for each, own in zip(machines, used, strict=True)])
+            for margin in MARGINS
+        ]
+        if (cuts := best_cuts(list(map(cost, blocks)), last + 1, fixed, slowdowns, rooms)) in loads:
+            break
+        needs = peak_memory.needs(profile, replace(way, cuts=cuts))
+        loads[cuts] = peak_memory.load(profile, way, needs)
+        if loads[cuts] <= MARGINS[0] or sum(needs) > sum(each.memory_bytes for each in machines):
+            break
+        used = [-each for each in sum_by_rank(sizes, cuts, [-need for need in needs])]
+    return min(loads, key=loads.__getitem__)
 
 
 def _deferred(layer: Layer) -> float:
     """Return the share of a pass for which no other stage waits: the weight gradients of a fully trained layer."""
-    is_trained = layer.trained_bytes > FULLY_TRAINED * layer.held_bytes
-    return max(0.0, layer.backward - layer.forward) if is_trained else 0.0
+    return max(0.0, layer.backward - layer.forward) if peak_memory.is_fully_trained(layer) else 0.0
 
 
-def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[float]]:
+def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float]]:
     """See `_unsplit`."""
-    count, indices, outer = way.micro_batches, _stage_indices(profile, way), profile.outer
+    count, indices, outer = way.micro_batches, profile.stage_indices(way), profile.outer
     machines, rows = [profile.machines[rank] for rank in way.ranks], profile.rows / way.micro_batches
-    stages = [[each for each, at in zip(profile.layers, indices, strict=True) if at == i] for i in range(len(machines))]
+    stages = profile.stages(way)
     whole_s = [each.pass_s(rows) for each in machines]
     forward_s = [TASK_S + s * sum(each.forward for each in own) for s, own in zip(whole_s, stages, strict=True)]
     backward_s = [
@@ -458,10 +428,6 @@ def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[flo
     deferred_s = [s * sum(map(_deferred, own)) for s, own in zip(whole_s, stages, strict=True)]
     passes_s -= sum(deferred_s) - max(deferred_s)
     passes_s += 2 * delay_s + _send_s(profile, way, outer.trained_bytes, 2)
-    memory = [
-        _stage_bytes(profile, way, index, own) + _outer_bytes(profile, way, index == indices[-1])
-        for index, own in enumerate(stages)
-    ]
     # Further passes overlap, if the stages have room for their activations. A tied head makes the first stage wait.
     period_s = count * max(*busy_s, *links_s, 0.0)
     if profile.is_serial or (hops and indices[-1] == indices[0]):
@@ -469,10 +435,10 @@ def _pipelined(profile: Profile, way: Way) -> tuple[float, list[float], list[flo
         chain_s = through(forward_s, links_s) + forward_loss_s + max(delay_s, _send_s(profile, way, 0, 2))
         blocked_s = sum(whole - deferred for whole, deferred in zip(backward_s, deferred_s, strict=True)) * BLOCKING
         period_s = max(period_s, chain_s + blocked_s * bool(hops))
-    held = [sum(layer.held_bytes for layer in own) + outer.held_bytes for own in stages]
-    if any(
-        2 * need - own > MARGINS[0] * each.memory_bytes for need, own, each in zip(memory, held, machines, strict=True)
+    if profile.passes_per_sum > 1 and any(
+        count * peak_memory.micro_batch_bytes(profile, way, index) > peak_memory.spare_bytes(machines[index], need)
+        for index, need in enumerate(peak_memory.needs(profile, way))
     ):
         period_s = passes_s
     passes_s += (profile.passes_per_sum - 1) * min(period_s, passes_s)
-    return passes_s, [profile.passes_per_sum * count * each for each in busy_s], memory
+    return passes_s, [profile.passes_per_sum * count * each for each in busy_s]

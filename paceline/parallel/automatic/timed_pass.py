@@ -1,4 +1,4 @@
-"""Time one trial pass unit by unit, so that the model need not fit in memory."""
+"""Take the time and the memory of one trial pass unit by unit, so that the model need not fit in memory."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from paceline.model import trees
-from paceline.parallel.automatic.ways import Layer
+from paceline.parallel.automatic.allocations import Allocations, SavedTensors, has_storage
+from paceline.parallel.automatic.ways import Layer, Peaks
+from paceline.parallel.pipeline.weight_gradients import ROWS, packed_bytes
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.interception import Invocation
-from paceline.parallel.sharing.memory import saved_bytes
-from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.micro_batches import Workload, count_rows
 from paceline.parallel.sharing.placement import Placement, Unit
 from paceline.parallel.trials import Changes, read_clock
 
@@ -45,6 +46,7 @@ class TimedPass:
     Attributes:
         skips_from: The number of unit calls from which blocks may be skipped. If None is given, the clock decides it.
         has_outer_draws: Whether the code before a unit has drawn random numbers.
+        loss_input_bytes: See `Profile`.
     """
 
     def __init__(
@@ -73,6 +75,8 @@ class TimedPass:
         self._layers: list[Layer] = []
         self._outputs: list[Tensor] = []
         self._inside_s, self._is_in_backward = 0.0, False
+        self.loss_input_bytes, self._most_rows = 0.0, rows
+        self._outer = Allocations(device, rows)
 
     @property
     def spent_s(self) -> float:
@@ -89,7 +93,12 @@ class TimedPass:
 
     def run(self, work: Workload, batch: Any) -> None:
         self._random_state = before = randomness.fingerprint(self._device)
-        self._timed(lambda: work.function(batch), self._placement.outer_parameters(), lambda: self._outputs)
+        self._most_rows, weights = count_rows(work.batch), self._placement.outer_parameters()
+        self._outer.add_rows(batch)
+        output = self._timed(lambda: work.function(batch), weights, lambda: self._outputs, self._outer)
+        if all(each.ndim for each in trees.differentiable(output)):
+            sizes = (each.numel() * max(4, each.itemsize) for each in trees.differentiable(output))
+            self.loss_input_bytes = max(sizes, default=0) / self.rows
         forward_s, backward_s = self._growth_s.pop(len(self.units))
         self._growth_s[len(self.units)] = forward_s - sum(map(sum, self._growth_s.values())), backward_s
         self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
@@ -118,6 +127,7 @@ class TimedPass:
         if self._is_in_backward:
             return invocation.compute()
         began_s, unit = read_clock(self._device), invocation.unit
+        self._outer.is_paused = True
         self.has_outer_draws |= randomness.fingerprint(self._device) != self._random_state
         inputs = trees.differentiable((invocation.args, invocation.kwargs))
         with self._placement.borrowed(unit, self._device):
@@ -133,37 +143,70 @@ class TimedPass:
                 self._layers.append(replace(samples[-1], forward=median(each.forward for each in samples)))
                 self._skipped_s += self._layers[-1].forward
             else:
-                output = self._timed(invocation.compute, weights, lambda: edges, is_sampled)
+                (allocations := Allocations(self._device, self.rows)).add_rows(tensors[len(weights) :])
+                output = self._timed(invocation.compute, weights, lambda: edges, allocations, is_sampled)
+                self._layers[-1].peaks = self._unit_peaks(invocation) if is_sampled else samples[-1].peaks
                 samples.append(self._layers[-1])
         if not is_sampled:
             ratio = median(each.backward / (each.forward or 1) for each in samples[:SAMPLED_UNITS])
             self._layers[-1].backward = ratio * self._layers[-1].forward
             self._skipped_s += self._layers[-1].backward
         self.units.append(unit)
-        self._latest = kind, (leaves := trees.detach(output))
-        self._outputs += trees.differentiable(leaves)
-        output = trees.map_tensors(Tensor.clone, leaves)
+        torch.clear_autocast_cache()  # It would keep a copy of every borrowed weight.
+        output = trees.detach(output)
+        self._latest = (kind, output) if len(samples) >= SAMPLED_UNITS else (None, None)
+        self._outer.is_paused = False
+        self._outer.add_rows(output := trees.map_tensors(self._with_new_graph, output))
         self._random_state = randomness.fingerprint(self._device)
         self._inside_s += read_clock(self._device) - began_s
         return output
 
-    def _timed(self, compute: Any, weights: list[nn.Parameter], sources: Any, is_sampled: bool = True) -> Any:
-        began_s, kept, kernel_s = read_clock(self._device), [0], [_kernel_s()]
-        with saved_bytes(weights) if self._counts_bytes else contextlib.nullcontext(kept) as kept:
+    def _with_new_graph(self, leaf: Tensor) -> Tensor:
+        """Return a copy that the outer code can differentiate, and whose graph does not keep the values."""
+        if leaf.requires_grad and has_storage(leaf):
+            self._outputs.append(leaf.new_zeros(()).expand(leaf.shape).requires_grad_())
+            return leaf.detach() + self._outputs[-1]
+        self._outputs += trees.differentiable(leaf)
+        return leaf.clone()
+
+    def _unit_peaks(self, invocation: Invocation) -> Peaks:
+        shape = trees.first_shape((invocation.args, invocation.kwargs)) or ()
+        rows = ROWS[-1] * self.rows / (math.prod(shape[:-1]) or 1)
+        unit, peaks = invocation.unit, self._layers[-1].peaks
+        return replace(
+            peaks, packed_bytes=packed_bytes(unit.module), packed_rows=rows, is_mappable=unit.only_reads_weights
+        )
+
+    def _timed(
+        self, compute: Any, weights: list[nn.Parameter], sources: Any, allocations: Allocations, is_sampled: bool = True
+    ) -> Any:
+        recording = allocations if self._counts_bytes else contextlib.nullcontext()
+        has_backward, saved = self.has_backward and is_sampled, SavedTensors()
+        began_s, kernel_s = read_clock(self._device), [_kernel_s()]
+        with recording, saved if self._counts_bytes or not has_backward else contextlib.nullcontext():
             output = compute()
         forward_s, results = read_clock(self._device) - began_s, trees.differentiable(output)
+        allocations.add_rows(output)
+        kept, allocated = (allocations.size(saved.tensors(), with_inputs) for with_inputs in (True, False))
+        forward_peak, trained = allocations.peak(self._most_rows), trees.differentiable(weights)
         roots = [each for each in results if not each.ndim] or results  # Of a loss and its logits, take the loss.
-        gradients, inputs = [torch.ones_like(each) for each in roots], [*sources(), *trees.differentiable(weights)]
+        with recording:
+            gradients, inputs = [torch.ones_like(each) for each in roots], [*trained, *sources()]
         kernel_s.append(_kernel_s())
         backward_s, began_s = 2 * forward_s * bool(roots), read_clock(self._device)
-        if roots and inputs and self.has_backward and is_sampled:
+        if roots and inputs and has_backward:
             self._is_in_backward = True
-            with torch.autocast(self._device.type, enabled=False):
-                torch.autograd.grad(roots, inputs, gradients, allow_unused=True)
+            with recording, torch.autocast(self._device.type, enabled=False):
+                found = torch.autograd.grad(roots, inputs, gradients, allow_unused=True)
             self._is_in_backward, backward_s = False, read_clock(self._device) - began_s
+            allocations.leave_out(found[: len(trained)])
+        else:
+            saved.free()
         self._growth_s[len(self._layers)] = kernel_s[1] - kernel_s[0], _kernel_s() - kernel_s[1]
+        sizes = sum(each.nbytes for each in weights), max((each.nbytes for each in trained), default=0)
+        peaks = Peaks(forward_peak, allocations.peak(self._most_rows) - allocated, kept.fixed_bytes, *sizes)
         output_bytes = sum(each.nbytes for each in trees.dense_tensors(output))
-        self._layers.append(Layer(0, forward_s, backward_s, 0, 0, kept[0] / self.rows, output_bytes / self.rows))
+        self._layers.append(Layer(0, forward_s, backward_s, 0, 0, kept.row_bytes, output_bytes / self.rows, peaks))
         return output
 
 

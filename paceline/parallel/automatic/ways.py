@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Literal
 
@@ -61,6 +61,42 @@ class Way(Struct, frozen=True):
         return " ".join([*flags, *(["--recompute 1"] if self.recomputes else [])])
 
 
+class Size(Struct, frozen=True):
+    """An amount of memory that grows with the rows of a pass."""
+
+    fixed_bytes: float = 0.0
+    row_bytes: float = 0.0
+
+    def at(self, rows: float) -> float:
+        return max(0.0, self.fixed_bytes + rows * self.row_bytes)
+
+    def __sub__(self, other: Size) -> Size:
+        return Size(self.fixed_bytes - other.fixed_bytes, self.row_bytes - other.row_bytes)
+
+
+class Peaks(Struct, frozen=True):
+    """What a layer needs only for a while.
+
+    Attributes:
+        forward: The peak of its forward pass.
+        working: The peak of both passes, without what autograd keeps, and without the weights' gradients.
+        kept_bytes: What autograd keeps for any number of rows, such as autocast's copies of the weights.
+        weight_bytes: Its weights, which another machine borrows for a trial.
+        gradient_bytes: Its largest gradient.
+        packed_bytes: The copies of its weights that a stage may make for micro-batches of up to `packed_rows`.
+        is_mappable: Whether a CPU borrows its weights without copying them.
+    """
+
+    forward: Size = Size()
+    working: Size = Size()
+    kept_bytes: float = 0.0
+    weight_bytes: float = 0.0
+    gradient_bytes: float = 0.0
+    packed_bytes: float = 0.0
+    packed_rows: float = 0.0
+    is_mappable: bool = False
+
+
 class Layer(Struct):
     """One call of a block, an embedding or a head, or else all the code outside those.
 
@@ -80,6 +116,7 @@ class Layer(Struct):
     trained_bytes: float = 0.0
     kept_bytes: float = 0.0
     output_bytes: float = 0.0
+    peaks: Peaks = Peaks()
 
 
 class Machine(Struct):
@@ -90,6 +127,10 @@ class Machine(Struct):
         other_s: The rest of a step, such as loading the data. It is 0 until steps have been watched.
         latency_s: The one-way delay from the leader.
         is_memory_given: Whether the user has set `memory_bytes`. Otherwise it is an estimate.
+        overhead_bytes: What it holds beside the weights and the tensors of a step, such as the kernels' workspaces.
+        trial_bytes: The peak of its trial passes, with the weights that it has held meanwhile.
+        step_copies: The temporaries of the optimizer's step, as copies of the largest gradient and of all gradients.
+        max_rows: The rows that it computes at once, after a trial with more has run out of memory.
     """
 
     passes_s: list[tuple[int, float]]
@@ -99,6 +140,11 @@ class Machine(Struct):
     latency_s: float = 0.0
     bits_per_s: float = float("inf")
     is_memory_given: bool = False
+    overhead_bytes: float = 0.0
+    trial_bytes: float = 0.0
+    step_copies: tuple[float, float] = (0.0, 0.0)
+    max_rows: float = float("inf")
+    is_cpu: bool = False
 
     def pass_s(self, rows: float) -> float:
         """Interpolate the measured passes. Beyond the largest one, time grows in proportion.
@@ -172,6 +218,7 @@ class Profile(Struct):
         has_other_models: Whether the script has prepared further models, which a step may call too.
         side_calls: Those of a step, once a whole one has been seen.
         fetched_bytes: The large outputs that the script reads in each step.
+        loss_input_bytes: For each row, the largest output in float32, if the loop computes the loss from the outputs.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
         division: What a divided batch costs. Until a trial has found that, it is nothing.
         obstacles: By kind, why a way would not keep one process's result.
@@ -196,6 +243,7 @@ class Profile(Struct):
     has_other_models: bool = False
     side_calls: list[SideCall] = []
     fetched_bytes: float = 0.0
+    loss_input_bytes: float = 0.0
     activation_scale: float = 1.0
     division: DivisionCost = DivisionCost()
     obstacles: dict[str, str] = field(default_factory=dict)
@@ -204,6 +252,22 @@ class Profile(Struct):
     def total(self, attribute: str) -> float:
         """Sum an attribute of `Layer` over the whole model."""
         return float(sum(getattr(layer, attribute) for layer in (*self.layers, self.outer)))
+
+    def stage_indices(self, way: Way) -> list[int]:
+        """Return for each layer the position of its machine in a pipeline's `ranks`."""
+        indices: list[int] = []
+        for layer in self.layers:
+            ends = {FIRST: 0, LAST: len(way.ranks) - 1, PREVIOUS: indices[-1] if indices else 0}
+            indices.append(ends.get(layer.place, bisect_right(way.cuts, layer.place)))
+        return indices
+
+    def stages(self, way: Way) -> list[list[Layer]]:
+        """Return the layers of each of a pipeline's `ranks`."""
+        pairs = list(zip(self.layers, self.stage_indices(way), strict=True))
+        return [[layer for layer, at in pairs if at == index] for index in range(len(way.ranks))]
+
+    def division_of(self, way: Way) -> DivisionCost:
+        return self.division if way.kind == "divided" and len(way.ranks) > 1 else DivisionCost()
 
     def of_ranks(self, ranks: Sequence[int]) -> Profile:
         calls = [replace(each, times_s=[each.times_s[rank] for rank in ranks]) for each in self.side_calls]

@@ -21,6 +21,7 @@ from paceline.parallel.divided import submodules
 from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.divided.mixing import Level, RowTracker
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, outputs
 from paceline.parallel.sharing.dataflow import Dataflow
@@ -110,7 +111,7 @@ def find_division(
             if error.what == SQUEEZED and not parts and rows >= 4 and ranges[0].stop == 1:
                 attempts.append((batched, [slice(0, 2), slice(2, min(5, rows))]))
         except Exception as error:
-            found = known if isinstance(error, torch.OutOfMemoryError) else None
+            found = known if is_out_of_memory(error) else None
             problems.append(f"the model failed on a part of the batch with {type(error).__name__}: {error}")
     ranks = mesh.all_gather("dividing a batch", (found, problems), tuple[Division | None, list[str]])
     divisions: list[Division] = []

@@ -24,6 +24,7 @@ from paceline.parallel.divided import rows
 from paceline.parallel.divided.audits import Audits, Path
 from paceline.parallel.divided.cost import Tally
 from paceline.parallel.divided.division import Division, Rule, describe_terms, mean_shares, weighted_mean
+from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.deliveries import Deliveries
@@ -101,9 +102,9 @@ class DividedPass(ABC):
             try:
                 with self._exchanging_norms(), PassObserver() as observer, self._tally.in_body():
                     output = self._work.function(batch)
-            except (PacelineError, torch.OutOfMemoryError):
-                raise
             except Exception as error:  # If the whole batch causes it too, it recurs there.
+                if isinstance(error, PacelineError) or is_out_of_memory(error):
+                    raise
                 _gather(
                     self._channel, f"it failed on a part of the batch with {type(error).__name__}: {error}", None, True
                 )

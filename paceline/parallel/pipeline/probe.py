@@ -88,6 +88,7 @@ class Probe:
         plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
         if not plan.calls:
             return plan
+        whole.outputs = [call.prune(output, END) for call, output in zip(plan.calls, whole.outputs, strict=False)]
         norms = weight_norms(self._placement.model)  # A first pass may clamp or round them, as the real one will.
         traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changes.buffers))
         plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
@@ -120,7 +121,9 @@ class Probe:
         # In the plain loop, a number drawn once per batch would be drawn once per micro-batch. Make that visible.
         scalar_draw = 0.25 if rows.start and not work.is_loss else 0.75
         flow = Dataflow(self._placement.parameters(replicated=False), scalar_draw)
-        trial = _Trial(flow, self._channel, self._consensus, stop, keeps_outputs=not work.is_loss)
+        trial = _Trial(
+            flow, self._channel, self._consensus, stop, keeps_outputs=not work.is_loss and len(work.parts) > 1
+        )
         if self._placement.keeps_spares and self._placement.spares.are_lasting:
             trial.borrow = self._placement.borrowed
         model, device = self._placement.model, self._channel.device
@@ -217,6 +220,8 @@ class _Trial:
                 output = trees.map_tensors(Tensor.clone, computed)
             if unit.module._forward_hooks:
                 self._hooked_outputs += [(unit.name, weakref.ref(each)) for each in flow.internal_storages(computed)]
+            del computed
+            torch.clear_autocast_cache()  # It would keep a copy of every borrowed weight.
         with _disable_current_modes():
             if self.borrow is None:
                 self._consensus.check(unit.name)
@@ -322,7 +327,7 @@ def _choose_samples(work: Workload, batched: list[int]) -> list[slice]:
 def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: float) -> None:
     """Find the batch dimensions of a call's output, and check the leaves that the end of the forward pass needs."""
     for index, (leaf, part) in enumerate(zip(trees.leaves(whole), trees.leaves(parts[0]), strict=True)):
-        if isinstance(leaf, Tensor):
+        if isinstance(leaf, Tensor | trees.Placeholder):
             for dim, (size, smaller) in enumerate(zip(leaf.shape, part.shape, strict=True)):
                 if size != smaller:
                     call.batch_dims[index] = dim

@@ -25,7 +25,14 @@ from paceline.parallel.quantized import set_values
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.dataflow import END
 from paceline.parallel.sharing.interception import Interceptor, Invocation
-from paceline.parallel.sharing.memory import MemoryPlan, Room, describe_machines, overflow_bytes, saved_bytes
+from paceline.parallel.sharing.memory import (
+    LOSS_COPIES,
+    MemoryPlan,
+    Room,
+    describe_machines,
+    overflow_bytes,
+    saved_bytes,
+)
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
 from paceline.parallel.sharing.placement import Placement, sum_by_rank
@@ -50,9 +57,6 @@ MIN_GAIN, MIN_GAIN_S = 0.05, 0.002
 LOSS = ""
 """The key of the time after the last unit. No unit has this name."""
 
-LOSS_COPIES = 3
-"""A loss such as cross-entropy keeps about this many tensors of the size of the model's output."""
-
 
 def assign_first_cuts(placement: Placement, parallel: Parallel, memory: MemoryPlan | None) -> None:
     """Take the job's cuts, or else balance the parameter counts.
@@ -68,6 +72,21 @@ def assign_first_cuts(placement: Placement, parallel: Parallel, memory: MemoryPl
     placement.assign(parallel.cuts or best_cuts(costs, stages, fixed, [1] * placement.size, rooms))
     if memory is not None:
         memory.check(placement, placement.cuts, bool(parallel.cuts))
+
+
+def assign_by_memory(placement: Placement, memory: MemoryPlan) -> None:
+    """Fill the same share of each machine, which leaves the most room for trial passes.
+
+    Raises:
+        ModelError: The blocks do not fit the machines' memory.
+    """
+    weights, ranks = memory.bytes_by_unit(placement)[0], range(placement.size)
+    outer = [unit for unit in placement.units.values() if unit not in placement.blocks]
+    scales = [1 / max(1.0, limit) for limit in memory.limits]
+    fixed = [scales[rank] * sum(weights[unit] for unit in outer if unit.rank == rank) for rank in ranks]
+    sizes = [weights[unit] / placement.blocks.count(unit) for unit in placement.blocks]
+    placement.assign(best_cuts(sizes, placement.size, fixed, scales, memory.rooms(placement)))
+    memory.check(placement, placement.cuts, has_own_cuts=False)
 
 
 def _count_stages(blocks: int, parallel: Parallel) -> int:
@@ -113,16 +132,22 @@ class StageAssignment:
         reassign()
         gained = {name: sorted({*placement.holders(name)} - {*before[name]}) for name in named}
         moved: Sequence[tuple[str, Tensor, int]] = [(n, named[n], before[n][0]) for n in named if gained[n]]
+        from_spares = []
         for (name, tensor, source), known in zip(moved, placement.spares.compare("moving blocks", moved), strict=True):
             for target in gained[name]:
                 if channel.rank == source:
                     channel.send((None if target in known else tensor.data, tensor.grad), target)
                 elif channel.rank == target:
                     values, gradient = channel.receive(source)
-                    values = placement.spares.copy(name, tensor.dtype, channel.device) if values is None else values
-                    set_values(placement.model, name, tensor, values)
-                    tensor.grad = gradient
-        placement.release_foreign_parameters(channel.rank)
+                    if values is None:
+                        from_spares.append((name, tensor, gradient))
+                    else:
+                        set_values(placement.model, name, tensor, values)
+                        tensor.grad = gradient
+        placement.release_foreign_parameters(channel.rank)  # The old and the new stage may not fit together.
+        for name, tensor, gradient in from_spares:
+            set_values(placement.model, name, tensor, placement.spares.copy(name, tensor.dtype, channel.device))
+            tensor.grad = gradient
         self.on_moved()
 
     def restore_cuts(self, cuts: tuple[int, ...]) -> bool:
@@ -165,7 +190,7 @@ class StageAssignment:
         spare_bytes, held_bytes = memory.spare_bytes(placement), sum(p.nbytes for p in placement.model.parameters())
         queue.spend(spare_bytes, memory.micro_batch_bytes(), held_bytes)
         if spare_bytes > memory.needs(placement, placement.cuts)[mesh.rank]:
-            mesh.on_ample_memory()
+            memory.set_ample()
         for line in describe_machines(placement, memory, self._balancer.slowdowns, mesh):
             logger.info(line)
 
@@ -308,6 +333,8 @@ def best_cuts(
     (2,)
     """
     ranks, sums = len(fixed), [0.0, *accumulate(costs)]
+    # A room that is too small in total is not worth a search.
+    rooms = [*(x for x in rooms[:-1] if sum(map(min, zip(*x.sizes, strict=True))) <= sum(x.free)), *rooms[-1:]]
     for room in rooms or [Room([[0.0] * len(costs)] * ranks, [0.0] * ranks)]:
         held = [[0.0, *accumulate(sizes)] for sizes in room.sizes]
         # By the number of blocks placed: the bytes that do not fit, the longest time, the sum of squared times to

@@ -24,6 +24,9 @@ from paceline.model.tensor_bytes import is_own_hook
 from paceline.parallel.forward_wrapper import ForwardWrapper
 
 MIN_ELEMENTS = 2**17
+MIN_WIDTH = 128
+"""MKL pads a narrower weight to many times its size."""
+
 ROWS = range(16, 257)
 """The sizes of a micro-batch, in tokens, at which a layout repays its cost."""
 
@@ -284,9 +287,23 @@ class WeightLayouts:
         self._products.clear()
 
 
+def packed_bytes(unit: nn.Module) -> int:
+    """Return the memory that the layouts of a unit's weights touch, for the forward and the backward pass."""
+    layers = (each for each in unit.modules() if isinstance(vars(each).get("forward"), _DeferringLinear))
+    weights = (each for layer in layers for each in layer.parameters() if each.ndim == 2 and each.requires_grad)
+    large = (each for each in weights if each.is_cpu and each.dtype is torch.float32 and _is_large(each))
+    if not torch.backends.mkl.is_available() or torch.is_autocast_enabled("cpu"):
+        return 0
+    return sum(each.nbytes * (1 + (each.shape[1] % PAGE_ELEMENTS == 0)) for each in large)
+
+
+def _is_large(matrix: Tensor) -> bool:
+    return matrix.numel() >= MIN_ELEMENTS and min(matrix.shape) >= MIN_WIDTH
+
+
 def _may_gain(rows: Tensor, matrix: Tensor, bias: Tensor | None) -> bool:
     is_plain = matrix.is_cpu and all(each.dtype is torch.float32 for each in (rows, matrix, bias) if each is not None)
-    if not (is_plain and rows.is_contiguous() and len(rows) in ROWS and matrix.numel() >= MIN_ELEMENTS):
+    if not (is_plain and rows.is_contiguous() and len(rows) in ROWS and _is_large(matrix)):
         return False
     return matrix.shape[1] % PAGE_ELEMENTS == 0 if matrix.is_contiguous() else matrix.T.is_contiguous()
 

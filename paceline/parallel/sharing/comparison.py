@@ -30,6 +30,10 @@ COUNT_TOLERANCE = 1e-2
 """The share of a loss that may be weighted otherwise than in one process. Counts in bfloat16 are rounded by less."""
 
 
+CHUNK_ELEMENTS = 2**20
+"""Tensors are compared in parts of this size, because float32 copies of the logits may not fit."""
+
+
 def is_coarse(flow: Dataflow, device: torch.device) -> bool:
     """Return whether a trial pass has computed with fewer bits than those of float32."""
     return flow.has_half_precision or not has_full_precision(device)
@@ -83,5 +87,8 @@ def is_close(expected: Any, found: Any, tolerance: float) -> bool:
     if expected.shape != found.shape:
         return False
     dtype = torch.promote_types(expected.dtype, torch.float32)
-    expected, found = (tensor.to(dtype).nan_to_num(0, 0, 0) for tensor in (expected, found))
-    return not (expected - found).norm() > tolerance * expected.norm()
+    error = size = 0.0
+    for pair in zip(*(each.to_dense().reshape(-1).split(CHUNK_ELEMENTS) for each in (expected, found)), strict=True):
+        one, other = (each.detach().to(dtype).nan_to_num(0, 0, 0) for each in pair)
+        error, size = math.hypot(error, (one - other).norm()), math.hypot(size, one.norm())
+    return not error > tolerance * size

@@ -1,7 +1,8 @@
 """Estimate the memory that each machine needs for its stages, and refuse a placement that cannot fit.
 
 The estimate counts weights, gradients, optimizer state and the activations that autograd keeps. It leaves out
-temporary tensors, so it is a lower bound, and placement leaves a margin where it can.
+temporary tensors, so it is a lower bound, and placement leaves a margin where it can. Machines that choose their way
+measure the rest, in `automatic/allocations.py`.
 """
 
 from __future__ import annotations
@@ -24,16 +25,22 @@ from paceline.comm import transport
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
 from paceline.model import scratch, trees
+from paceline.model.allocator import release_freed_tensors
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.small_copy import SmallCopy, without_traces
-from paceline.parallel.free_memory import free_bytes
+from paceline.parallel.free_memory import free_bytes, used_bytes
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.out_of_memory import REMEDIES
 from paceline.parallel.sharing.placement import Placement, Unit, sum_by_rank
 
-MARGINS = (0.85, 1.0)
-"""Placement first tries to use only this share of each machine's memory."""
+MARGINS = (0.85, 0.92, 1.0)
+"""Placement tries to use only these shares of each machine's memory, in this order."""
 
-REMEDIES = ("add a machine", "train fewer weights, as with LoRA", "free memory, or raise `join --memory`")
+LOSS_COPIES = 3
+"""A loss such as cross-entropy needs this many tensors of the size of the model's output."""
+
+SMALL_TENSOR_BYTES = 64 << 10
+"""Freed activations leave holes in glibc's heap that it rarely fills again, so recomputing them would save nothing."""
 
 ADAM_STATE = 2.0
 """The assumed size of an optimizer's state, relative to the weights, if a trial step cannot tell it."""
@@ -66,7 +73,7 @@ class MemoryPlan:
     ) -> None:
         self.activations: dict[Unit, float] = {}
         self.in_flight, self.loss_bytes = [0] * mesh.size, [0.0] * mesh.size
-        self._mesh = mesh
+        self._mesh, self.is_ample = mesh, False
         copies = {
             parameter: parameter.requires_grad * (1 + state)
             for optimizer in optimizers
@@ -84,10 +91,25 @@ class MemoryPlan:
         }
         loaded = {name: each for name, each in model.named_parameters() if each.device == mesh.device}
         own_bytes = sum(each.nbytes for each in scratch.without_files(loaded).values())
+        self._foreign_bytes = used_bytes(mesh.device) - own_bytes
         own = transport.host() + str(mesh.device), mesh.memory_bytes, free_bytes(mesh.device), own_bytes
         rows = mesh.all_gather("free memory", own)
         places = [place for place, *_ in rows]
         self.limits: list[float] = [given or free / places.count(place) + held for place, given, free, held in rows]
+
+    def set_ample(self) -> None:
+        """Let the allocator keep freed tensors, which is faster, because this rank has much more than it needs."""
+        self.is_ample = True
+        self._mesh.on_ample_memory()
+
+    def set_tight(self) -> None:
+        """Let a CPU's allocator return small tensors too, which is slower, because this rank has little to spare."""
+        if self._mesh.device.type == "cpu" and not self.is_ample:
+            release_freed_tensors(SMALL_TENSOR_BYTES)
+
+    def used_bytes(self) -> float:
+        """Return how much of its limit this rank uses now."""
+        return max(0.0, used_bytes(self._mesh.device) - self._foreign_bytes)
 
     def fits_whole(self, margin: float = MARGINS[0], ranks: Sequence[int] = ()) -> bool:
         """Return whether each of these ranks, by default all, has room for all weights, gradients and state."""
@@ -103,7 +125,7 @@ class MemoryPlan:
         return weights, gradients
 
     def rooms(self, placement: Placement) -> list[Room]:
-        """Return what `best_cuts` needs to know about memory, with and then without a margin."""
+        """Return what `best_cuts` needs to know about memory, for each of the `MARGINS`."""
         weights, _ = self.bytes_by_unit(placement)
         sizes, fixed = [], []
         for rank, count in enumerate(self.in_flight):

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import Enum
 
-from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, Suspended
+from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, Suspended, WayTooLarge
 from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.status import Status
@@ -96,6 +96,7 @@ class Settings:
     stop_s: float
     is_colocated: bool = False
     is_split: bool = False
+    restarts_for_memory: bool = False
 
 
 @dataclass(slots=True)
@@ -198,11 +199,16 @@ class Supervision:
     @property
     def may_restart(self) -> bool:
         """Whether a server's failure would restart the run from its last checkpoint."""
-        lifecycle = self.lifecycle
-        return self._settings.restarts_servers and lifecycle.state == "running" and not lifecycle.is_suspending
+        return self._settings.restarts_servers and self._is_running
+
+    @property
+    def _is_running(self) -> bool:
+        return self.lifecycle.state == "running" and not self.lifecycle.is_suspending
 
     def wants_restart(self, error: PacelineError | None) -> bool:
         """Return whether the children, which have all ended with `error`, should start again."""
+        if isinstance(error, WayTooLarge):
+            return self._settings.restarts_for_memory and self._is_running
         return self.may_restart and isinstance(error, ServerLost)
 
     def restart(self, checkpoint: int) -> bool:

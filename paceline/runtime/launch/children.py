@@ -7,11 +7,13 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.events.restarts import memory_restarts
 from paceline.artifacts.live.progress import Progress
 from paceline.comm import transport
 from paceline.config.cpu_count import cores
@@ -73,7 +75,7 @@ class Children:
         is_colocated = self._job.servers.placement == "colocated"
         for index, listener in enumerate(self._listeners):
             self._spawn("worker" if is_colocated else "server", index, 0, checkpoint, listener)
-        if not self._supervision.may_restart:
+        if not (self._supervision.may_restart or self._job.restarts_for_memory):
             self.carry_out([CloseListeners()])
         for rank in range(0 if is_colocated else self._common.admission.launched):
             self._spawn("worker", rank, 0, checkpoint)
@@ -135,6 +137,7 @@ class Children:
             host=self._host_of(role, index),
             threads=job.threads or (max(1, cores() // (job.workers * ranks)) if role == "worker" else 1),
             checkpoint=checkpoint,
+            memory_restarts=memory_restarts(Path(self._common.folder)) if job.restarts_for_memory else 0,
             identity=transport.identity_of(listener) if listener is not None else None,
             leader=f"unix:{self._common.leader}/{secrets.token_hex(4)}" if ranks > 1 else "",
         )

@@ -245,7 +245,8 @@ class Launcher:
             self._progress.restart(f"{lost.what}; giving up after repeated restarts from the same checkpoint")
             return False
         checkpoint, how = server_recovery.rewind(self.folder, self.job, is_served=not self._local_workers)
-        self._log.write("again", lost=lost.what, how=how)
+        self._log.write("again", lost=lost.what, how=how, type=type(lost).__name__)
+        self._log.flush()  # The new processes count the restarts.
         self._show(Status("restarting", how))
         self._progress.restart(f"{lost.what}; restarting {how}")
         self._children.start(checkpoint)
@@ -271,6 +272,7 @@ def settings_of(job: Job) -> Settings:
         stop_s=job.stop_s,
         is_colocated=job.servers.placement == "colocated",
         is_split=job.parallel.ranks > 1,
+        restarts_for_memory=job.restarts_for_memory,
     )
 
 

@@ -51,6 +51,8 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     """The address at which a launched leader waits for its followers."""
     local_rank: int = -1
     """The index that server 0 has given a joined worker's first process within its host."""
+    memory_restarts: int = 0
+    """How often the run has started again because its first step ran out of memory."""
 
     @property
     def name(self) -> str:

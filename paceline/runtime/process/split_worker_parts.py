@@ -11,7 +11,9 @@ from paceline.errors import PacelineError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.runtime.process.worker_parts import WorkerParts
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
@@ -48,6 +50,12 @@ class SplitWorkerParts(WorkerParts):
     def save_own_weights(self, worker: Worker, path: Path) -> str:
         held, total = self._exchange.save_own_weights(path)
         return "" if not held else "the weights" if held == total else f"this stage's {held} of the {total} tensors"
+
+    def explain_memory(self, error: BaseException, job: Job, step: int) -> PacelineError | None:
+        mesh, cause = self._mesh, error.__cause__ if isinstance(error, PacelineError) else error
+        if not isinstance(mesh, LinkMesh) or mesh.failure() is not None or not (cause and is_out_of_memory(cause)):
+            return None
+        return mesh.first_failure.memory.explain(cause, mesh.machines[mesh.rank], step, job.restarts_for_memory)
 
     def fail_ranks(self, error: PacelineError) -> PacelineError:
         self._commands.is_abandoned = True  # The other ranks may be in any collective, or gone.

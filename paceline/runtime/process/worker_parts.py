@@ -35,6 +35,10 @@ class WorkerParts:
         worker._write_weights(path)
         return "the weights"
 
+    def explain_memory(self, error: BaseException, job: Job, step: int) -> PacelineError | None:
+        """Return the run's error if this is one of several machines, and `error` is its own failed allocation."""
+        return None
+
     def fail_ranks(self, error: PacelineError) -> PacelineError | None:
         """Fail a split worker, and return the first error of any rank. None means that the caller must report it."""
         return None

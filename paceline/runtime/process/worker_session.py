@@ -100,6 +100,7 @@ class Session:
             from paceline.runtime.process.split_worker_parts import SplitWorkerParts  # DTensor is slow to import.
 
             self._parts = parts = SplitWorkerParts(mesh, log)
+            mesh.first_failure.memory.restarts = spec.memory_restarts
         self._client = parts.client(
             rank,
             spec.incarnation * INCARNATIONS_PER_PROCESS,
@@ -195,6 +196,7 @@ class Session:
             where = f"{device_fix}; {where}" if device_fix else where
             mine = TrainError(f"worker {rank}: {type(error).__name__}: {error}", where)
             mine.__cause__ = error
+        mine = self._parts.explain_memory(error, self._job, self.worker.version + 1) or mine
         if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:
             self._log.write_error(mine, text)
             self._report_failure(mine)
