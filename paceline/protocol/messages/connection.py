@@ -63,6 +63,8 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     """Set, with an `index` of -1, if the process must first meet other `machines`. It is an id of the run folder."""
     local_rank: int = -1
     """The index of the worker's first process among the run's processes on its host. Older servers omit it."""
+    memory_restarts: int = 0
+    """How often the run has started again because its first step ran out of memory."""
 
 
 class Rejoin(Message, frozen=True, tag="Rejoin"):

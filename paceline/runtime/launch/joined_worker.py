@@ -146,6 +146,7 @@ def acquire_slot(
         checkpoint=checkpoint,
         session=welcome.session,
         local_rank=welcome.local_rank,
+        memory_restarts=welcome.memory_restarts,
     )
     records = folder.append_path(f"events/worker-{spec.index}.jsonl")
     return Slot(spec, link, folder, EventLog(records, time.time if is_local else lambda: time.time() + skew_s))

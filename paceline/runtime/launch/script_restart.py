@@ -17,7 +17,7 @@ from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
-from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, ScriptError, Suspended
+from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, ScriptError, Suspended, WayTooLarge
 from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
@@ -112,7 +112,7 @@ class RestartableJoin:
             began_s = time.monotonic()
             try:
                 return join_machine(self._invitation, welcome, self._options, self._device_process)
-            except (RestartRequired, *UNREACHABLE):
+            except (RestartRequired, WayTooLarge, *UNREACHABLE):
                 wait_s = welcome.job["start_s"]
                 if time.monotonic() - began_s > REFUSED_S:  # A spare machine outlasts any number of restarts.
                     backoff = None
@@ -151,6 +151,9 @@ class RestartableJoin:
         lifecycle = self.joined.lifecycle
         if lifecycle is not None and lifecycle.decisions.rejoins and isinstance(error, Suspended | Interrupted):
             error = RestartRequired(f"machine {lifecycle.signalled_machine(Event.PEER_SIGTERM)} has left after SIGTERM")
+        group = self.joined.group  # The script of the machine that ran out of memory has raised PyTorch's error.
+        if error is not None and group is not None and isinstance(group.failure.error, WayTooLarge):
+            error = RestartRequired(group.failure.error.what)
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
             return None
         if isinstance(error, RankTaken) and self._has_fixed_rank:

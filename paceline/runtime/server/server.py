@@ -26,7 +26,7 @@ from paceline.atomic_files import link as link_file
 from paceline.comm import transport
 from paceline.comm.emulation.namespaces import TrafficCounter
 from paceline.comm.transport import Link
-from paceline.errors import FrameError, PacelineError, ServerLost, by_name
+from paceline.errors import FrameError, PacelineError, ServerLost, WayTooLarge, by_name
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle import closing
@@ -480,6 +480,7 @@ class Server:
             self._closing.begin(self._links, error is None and self.index == 0, time.monotonic())
             if self._reception is not None:
                 self._reception.will_restart = isinstance(error, ServerLost) and self.job.restarts_servers
+                self._reception.will_restart |= isinstance(error, WayTooLarge)
             self._announce_close()
             if self._hub is not None:
                 self._hub.stop(error)
