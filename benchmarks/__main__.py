@@ -26,6 +26,9 @@ BENCHMARKS = {
     "recipes_four_machines": "pooled.recipes",
     "recipes_resnet": "pooled.recipes",
     "recipes_whole_command": "pooled.recipes",
+    "large_lora": "large.memory",
+    "large_qlora": "large.memory",
+    "large_full": "large.memory",
     "large_eight_machines": "large.eight_machines",
     "automatic_steps": "automatic",
     "automatic_choice": "automatic",
@@ -106,6 +109,7 @@ GROUPS = {
     "integrations": ["spark", "keras", "watch"],
     "federated": [name for name in BENCHMARKS if name.startswith("federated_")],
     "model_parallel": ["split_memory", "fsdp", "pipeline"],
+    "large": [name for name in BENCHMARKS if name.startswith("large_")],
     "pooled": [name for name in BENCHMARKS if name.startswith("pooled_")],
 }
 

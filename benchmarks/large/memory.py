@@ -13,12 +13,14 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness import row
 from benchmarks.large.limited import Limited, new_cgroup, wait
-from benchmarks.large.workload import ROWS, SAVED_STEPS, STEPS, TOKENS, Llama
+from benchmarks.large.models import ROWS, SAVED_STEPS, STEPS, TOKENS, Llama
 from paceline.artifacts.checkpoints import checkpoint_folder
+from tests.support.raw_events import stream
 
 Rows = Iterator[dict[str, Any]]
 
 WORKLOAD = "benchmarks.large.workload"
+TRAINING = "the first step", "training"
 THREE_BILLION, HALF_BILLION = Llama(29, 3072, 8192), Llama(24, 1280, 3584)
 
 
@@ -99,6 +101,7 @@ class Trial(contextlib.ExitStack):
             + ", ".join(f"{nbytes / 1e6:.0f} in {phase}" for phase, nbytes in peaks.items())
         )
         yield _row("highest peak of a machine", max(peaks.values()), "grant", self._grant, how)
+        yield self._prediction_row()
         losses = [
             (each["loss"], self._losses[each["step"]]) for machine in machines for each in machine.reports("loss")
         ]
@@ -123,6 +126,16 @@ class Trial(contextlib.ExitStack):
         results = self._finish("results", "-c", f"from {WORKLOAD} import evaluate_results; evaluate_results()")
         losses = [(each["loss"], self._losses[-1]) for each in results.reports("loss")]
         yield self._loss_row("saved and the exported model", losses)
+
+    def _prediction_row(self) -> dict[str, Any]:
+        events = stream(self._run / "events" / "worker-0.jsonl", "arrangement")
+        chosen = next(each for each in events if each.get("predicted_bytes"))
+        machines = sorted(self._attempts[0], key=lambda each: each.reports("rank")[0]["rank"])
+        peaks = [max(map(each.peaks_by_phase().__getitem__, TRAINING)) - self._imports for each in machines]
+        pairs = list(zip(peaks, chosen["predicted_bytes"], strict=True))
+        listed = ", ".join(f"{peak / 1e6:.0f} and {predicted / 1e6:.0f}" for peak, predicted in pairs)
+        how = f"the machines chose `{chosen['flags']}`; their peaks in training and their predictions were {listed} MB"
+        return _row("largest error of a predicted peak", max(abs(a / b - 1) for a, b in pairs), "15%", 0.15, how, "%")
 
     def _loss_row(self, subject: str, losses: list[tuple[float, float]]) -> dict[str, Any]:
         worst, allowed = (
