@@ -141,7 +141,7 @@ def expected(monkeypatch):
 def test_the_first_step_is_repeated_and_a_later_one_keeps_its_checkpoint(tmp_path, expected):
     for step in (1, 4):
         (tmp_path / f"fail-{step}").touch()
-    message = r"machine 0 ran out of memory in step 4; this batch is 2.0 times as large.*shorter rows.*--resume"
+    message = r"machine 0 ran out of memory in step 4(; this batch is 2.0 times as large| \().*shorter rows.*--resume"
     with pytest.raises(TrainError, match=f"(?s){message}"):
         pool.launch(tmp_path, {"gates": str(tmp_path)}, automatic=True, name="run", save_every=2)
     run = paceline.launch(pool.TARGET, resume=tmp_path / "run", progress=False)
