@@ -142,7 +142,7 @@ def acquire_slot(
         addresses=transport.as_reached(welcome.addresses, found.address),
         token=found.token,
         folder=welcome.folder if is_local else f"{transport.host_of(found.address)}:{welcome.folder}",
-        threads=configure_process(welcome.job["threads"]),
+        threads=configure_process(welcome.job["threads"], keeps_memory=not leads_machines),
         checkpoint=checkpoint,
         session=welcome.session,
         local_rank=welcome.local_rank,

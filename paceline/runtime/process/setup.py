@@ -18,12 +18,13 @@ SWITCH_S = 0.0005
 """A short GIL switch interval keeps Python computation from delaying the network thread."""
 
 
-def configure_process(threads: int) -> int:
+def configure_process(threads: int, keeps_memory: bool = True) -> int:
     """Tune this process for training, and return its thread count. With 0 `threads`, PyTorch's default stays."""
     import torch
 
     sys.setswitchinterval(SWITCH_S)
-    keep_freed_memory()
+    if keeps_memory:
+        keep_freed_memory()
     if threads:
         use_threads(threads)
     return torch.get_num_threads()

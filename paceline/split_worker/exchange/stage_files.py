@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
@@ -15,6 +16,7 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
 from paceline.job import Job
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
+from paceline.model.serialization.optimizer_state import State
 from paceline.model.spec import FROZEN
 from paceline.parallel.automatic.ways import Way
 from paceline.parallel.link_mesh import LinkMesh
@@ -99,8 +101,7 @@ class StageFiles(checkpoints.ShardedFiles):
     @torch.no_grad()
     def _on_load(self, stored: Sequence[tuple[list[str], Sequence[int], str, bool]]) -> None:
         """Return to the saved cuts, so that few tensors travel. A new machine may differ, so it is timed again."""
-        whole, saved, channel = self._whole, self._own_files, LinkChannel(self._mesh)
-        assert saved is not None
+        whole = self._whole
         (_, cuts, way, _), has_same_machines = stored[0], all(had_files for *_, had_files in stored)
         if self._adaptive is not None:
             self._adaptive.restore(msgspec.json.decode(way, type=Way) if way else None, has_same_machines)
@@ -110,14 +111,31 @@ class StageFiles(checkpoints.ShardedFiles):
         owners = {tensor.name: tensor.optimizer_index for tensor in whole.spec.tensors if tensor.group != FROZEN}
         for source, (names, *_) in enumerate(stored):
             for name in (name for name in names if name in whole.specs):
-                shard, receivers, message = whole.shard(name), whole.receivers(name), None
-                if source == channel.rank:
-                    values, state = saved.values(name, 0, shard.numel).view(shard.shape), None
-                    if name in owners:
-                        is_elementwise = whole.spec.optimizers[owners[name]].elementwise
-                        state = shaped_state(saved.state(name, 0, shard.numel), values, is_elementwise)
-                    message = values, state
-                    for holder in set(receivers) - {source}:
-                        channel.send(message, holder)
-                if channel.rank in receivers:
-                    whole.load_locally(name, *message or channel.receive(source))
+                self._load_tensor(name, source, owners.get(name))
+
+    def _load_tensor(self, name: str, source: int, optimizer_index: int | None) -> None:
+        """The weight and each part of its state travel apart, so that a rank needs spare room for only one."""
+        whole, saved, channel = self._whole, self._own_files, LinkChannel(self._mesh)
+        shard, receivers, is_source = whole.shard(name), whole.receivers(name), source == self._mesh.rank
+        assert saved is not None
+        if not (is_source or channel.rank in receivers):
+            return
+
+        def share(value: Any) -> Any:
+            for holder in set(receivers) - {source} if is_source else ():
+                channel.send(value, holder)
+            return value if is_source else channel.receive(source)
+
+        whole.load_values(name, share(saved.values(name, 0, shard.numel).view(shard.shape) if is_source else None))
+        if optimizer_index is None:
+            return
+        state: State = {}
+        if channel.rank in receivers and optimizer_index not in whole.shards.custom:
+            whole.load_state(name, {})  # A resume loads twice.
+        if is_source:
+            like = torch.empty((), device="cpu").expand(shard.shape)
+            is_elementwise = whole.spec.optimizers[optimizer_index].elementwise
+            state = shaped_state(saved.state(name, 0, shard.numel), like, is_elementwise)
+        state = {key: share(state.get(key)) for key in share(list(state))}
+        if channel.rank in receivers:
+            whole.load_state(name, state)

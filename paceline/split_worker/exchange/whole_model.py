@@ -131,16 +131,18 @@ class WholeModel:
         is_trained = index < len(self.spec.tensors) and self.spec.tensors[index].group != FROZEN
         return (self.shards.state_placement(index, shard) if is_trained else shard).holders
 
-    def load_locally(self, name: str, values: Tensor, state: State | None) -> None:
-        """Overwrite this rank's copy of an unsplit tensor, and its optimizer state if one is given."""
+    def load_values(self, name: str, values: Tensor) -> None:
+        """Overwrite this rank's copy of an unsplit tensor, if it has one."""
         index = self._indices[name]
         is_parameter = index < len(self.spec.tensors)
         local = self.shards.parameters[index] if is_parameter else unversioned(self.shard(name).value)
         if self.shard(name).is_held:
             local.detach().copy_(values)
             self.shards.mark_written([index] if is_parameter else [])
-        if state is not None:
-            self.shards.set_state(index, state)
+
+    def load_state(self, name: str, state: State) -> None:
+        """Replace this rank's optimizer state of an unsplit parameter."""
+        self.shards.set_state(self._indices[name], state)
 
     def _on_write(self, names: Collection[str]) -> None:
         tensors, self._tensors = self._tensors, {}
