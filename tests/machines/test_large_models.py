@@ -7,8 +7,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+import paceline
 from paceline.artifacts.export import export
-from paceline.errors import SaveError
+from paceline.errors import PacelineError, SaveError
 from paceline.model import scratch
 from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
@@ -127,3 +128,18 @@ def test_a_parameter_stays_in_memory_while_the_script_has_an_alias():
         model.second = nn.Parameter(torch.zeros(WIDTH, WIDTH))
     assert model.first.eq(1).all()
     assert private_weights(model) == 0
+
+
+def fail_in_the_links(worker):
+    def allocate():
+        raise MemoryError
+
+    if worker.process_rank == 1:
+        worker._mesh.links.loop.call_soon(allocate)
+    model = build()
+    worker.prepare(model, torch.optim.SGD(model.parameters()))
+
+
+def test_running_out_of_memory_for_a_message_ends_the_run(tmp_path):
+    with pytest.raises(PacelineError, match="ran out of host memory for a message"):
+        paceline.launch(f"{__file__}:fail_in_the_links", machines=2, threads=1, runs=tmp_path, progress=False)

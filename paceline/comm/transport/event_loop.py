@@ -200,8 +200,11 @@ class EventLoop:
             if any(link.pending_bytes for link in self._links):
                 self._wake()
 
-    def run(self) -> None:
-        """Serve until `stop`. Then flush for at most `DRAIN_S`, and close all links without calling `on_closed`."""
+    def run(self, on_out_of_memory: Callable[[], object] | None = None) -> None:
+        """Serve until `stop`. Then flush for at most `DRAIN_S`, and close all links without calling `on_closed`.
+
+        With `on_out_of_memory`, the loop survives a MemoryError, so that it can still send the news.
+        """
         self._thread = threading.get_ident()
         try:
             while not self._stopping:
@@ -210,7 +213,12 @@ class EventLoop:
                         self._wakeup.clear()
                         self._driven_s = 0.0
                     continue
-                self._run_once(self._timeout_s())
+                try:
+                    self._run_once(self._timeout_s())
+                except MemoryError:
+                    if on_out_of_memory is None:
+                        raise
+                    on_out_of_memory()
             deadline_s = time.monotonic() + DRAIN_S
             while any(link.pending_bytes for link in self._links) and time.monotonic() < deadline_s:
                 self._run_once(0.05)

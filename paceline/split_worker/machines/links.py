@@ -22,7 +22,7 @@ import msgspec
 from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.comm.transport import Link
-from paceline.errors import FrameError, PacelineError, ServerLost
+from paceline.errors import FrameError, PacelineError, ServerLost, TrainError
 from paceline.exchange.client.reconnection import ATTEMPT_S, GIVE_UP_FIX, REFUSED_S, UNREACHABLE, Backoff
 from paceline.exchange.client.routes import DIRECT_S
 from paceline.job import Job
@@ -54,7 +54,7 @@ class MachineLinks:
     Attributes:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
         on_server: Receives server 0's `Roster`, `StandBy`, `Abort` and `Shutdown`.
-        on_lost: Receives the error if server 0 stays unreachable.
+        on_lost: Receives the error if server 0 stays unreachable, or if a message does not fit in memory.
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
     """
 
@@ -85,7 +85,9 @@ class MachineLinks:
         self._delayed: defaultdict[int, deque[tuple[m.Segment, memoryview]]] = defaultdict(deque)
         self._ticked_s = time.monotonic()
         self._is_ending = threading.Event()
-        self._thread = threading.Thread(target=self.loop.run, name="paceline-machines", daemon=True)
+        self._thread = threading.Thread(
+            target=self.loop.run, args=(self._on_out_of_memory,), name="paceline-machines", daemon=True
+        )
 
     def start(self) -> None:
         """Greet server 0."""
@@ -94,6 +96,11 @@ class MachineLinks:
         self.loop.call_every(REDIAL_S, self._dial_peers)
         self.loop.call_every(TRAFFIC_S, self._report_traffic)
         self._thread.start()
+
+    def _on_out_of_memory(self) -> None:
+        self._is_ending.set()
+        what = f"the machine on {self._hello.name} ran out of host memory for a message"
+        self.on_lost(TrainError(what, "free memory, or lower `join --memory` so that the model leaves more room"))
 
     def post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
         """Queue a message for a machine or for `SERVER`. Any thread may call this."""
