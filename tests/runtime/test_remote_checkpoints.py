@@ -67,7 +67,9 @@ def _remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         return link, msgspec.structs.replace(welcome, folder=str(tmp_path / "absent"))
 
     monkeypatch.setattr(joined_worker, "request_slot", hide_folder)
-    monkeypatch.setattr(joined_worker, "configure_process", lambda _: 0)  # The workers are threads of this process.
+    monkeypatch.setattr(
+        joined_worker, "configure_process", lambda _, **_options: 0
+    )  # The workers are threads of this process.
 
 
 def test_a_checkpoint_without_worker_files_exports_and_resumes(tmp_path: Path) -> None:
