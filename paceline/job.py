@@ -177,7 +177,7 @@ class Job:
     default of `serve`, saves once a minute, or as much less often as keeps the cost under 2% of the time."""
     keep: int = 2
     """The number of most recent checkpoints to keep."""
-    copy_base: Literal["at_end", "always", "never"] = "at_end"
+    copy_base: Literal["at_end", "always", "never"] = "always"
     """When a run on `machines` copies frozen weights that a pretrained model's files have too. "at_end" puts them only
     into the final weights, "always" also into the checkpoints, and "never" records only their source and hashes."""
     replicas: Literal[0, 1] = 0

@@ -82,7 +82,7 @@ class Trial(contextlib.ExitStack):
         """Kill all commands after the checkpoint, and resume."""
         (self._folder / "pause").touch()
         flags = f"--machines={self._recipe.machines} --threads=1 --save-every={SAVED_STEPS} --start-s=1800 --name=run"
-        commands = self._serve(f"{WORKLOAD}:train", *flags.split())
+        commands = self._serve(f"{WORKLOAD}:train", *flags.split(), "--copy-base=at_end")
         wait(*commands, until=lambda: any(self._run.glob(f"cuts/*/{checkpoint_folder.MANIFEST}")))
         for command in commands:
             command.kill()

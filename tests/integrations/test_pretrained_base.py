@@ -75,7 +75,7 @@ def archive_of(folder):
 
 
 def test_checkpoints_refer_to_the_base_and_the_final_weights_are_whole(base, tmp_path):
-    run, expected = launch(base), train(base=base).state_dict()
+    run, expected = launch(base, copy_base="at_end"), train(base=base).state_dict()
     assert archive_of(run.folder).stat().st_size < SMALL_BYTES
     assert json.loads(archive_of(run.folder).with_name("manifest.json").read_text())["format"] == 5
     assert_weights(load_file(run.folder / "model.safetensors"), expected, 1e-5)
@@ -88,8 +88,8 @@ def test_checkpoints_refer_to_the_base_and_the_final_weights_are_whole(base, tmp
     assert_weights(resumed.weights(), expected, 1e-5)
 
 
-def test_a_run_that_always_copies_needs_no_base(base, tmp_path):
-    run = launch(base, copy_base="always")
+def test_a_run_with_default_settings_needs_no_base(base, tmp_path):
+    run = launch(base)
     shutil.rmtree(base)
     (run.folder / "model.safetensors").unlink()
     export(run.folder, tmp_path / "out.safetensors")
@@ -120,7 +120,9 @@ def test_a_server_on_another_host_ends_with_whole_weights(server, base, tmp_path
         shutil.copytree(base, tmp_path / disk / "own")
     name = "/proc/self/cwd/own" if server == "lacks the base" else str(base)
     with Pool(tmp_path) as machines:
-        serving = machines.serve({"base": name, "removes_base": server == "loses the base"}, save_every=2)
+        serving = machines.serve(
+            {"base": name, "removes_base": server == "loses the base"}, save_every=2, copy_base="at_end"
+        )
         joined = [machines.join(disk) for disk in "ab"]
         assert [each.wait(600) for each in joined] == [0, 0]
         serving.wait()
