@@ -30,6 +30,7 @@ BENCHMARKS = {
     "large_qlora": "large.memory",
     "large_full": "large.memory",
     "large_eight_machines": "large.eight_machines",
+    "large_eight_slower_machines": "large.eight_machines",
     "automatic_steps": "automatic",
     "automatic_choice": "automatic",
     "automatic_overhead": "automatic",

@@ -24,3 +24,10 @@ def large_eight_machines(long: bool = False) -> Rows:
     """A step of LoRA with 16 passes and one of a pipeline with 32, on eight machines at 100 Mbit/s and 20 ms."""
     for job in JOBS.values():
         yield from compare_steps([job], 7 if long else 3)
+
+
+def large_eight_slower_machines(long: bool = False) -> Rows:
+    """The same steps with three times the sleeps, so that eight Trainers leave the host's cores some idle time."""
+    for job in JOBS.values():
+        slower = job._replace(recipe=job.recipe._replace(sleep_s=3 * job.recipe.sleep_s))
+        yield from compare_steps([slower], 7 if long else 3)

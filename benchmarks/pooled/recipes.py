@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from benchmarks.harness import interleave, row
 from benchmarks.pooled.runs import Run, slowed
 from benchmarks.pooled.speed import WHOLE_COMMAND_S, Rows, loss_agreement
-from benchmarks.pooled.tasks import LLAMA_SLEEP_S, MODELS, Recipe
+from benchmarks.pooled.tasks import MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 
 PLAIN, LIMIT, POOLED, DDP = "one process", "the host's limit", "paceline", "DDP"
@@ -223,7 +223,7 @@ def _describe_training(recipe: Recipe) -> list[str]:
         ]
     model = MODELS.get(recipe.model, recipe.model).rpartition("/")[2]
     if recipe.model == "sleeping-llama":
-        model = f"a tiny Llama that sleeps for {LLAMA_SLEEP_S * 1e3:g} ms per token in forward, and again in backward,"
+        model = f"a tiny Llama that sleeps for {recipe.sleep_s * 1e3:g} ms per token in forward, and again in backward,"
     modules = "all linear layers" if recipe.lora_targets == "all-linear" else recipe.lora_targets.replace("+", " and ")
     tokens = f"{recipe.min_tokens} to {recipe.tokens}" if recipe.min_tokens else recipe.tokens
     return [

@@ -28,8 +28,7 @@ SLEEPING_BLOCKS, SLEEP_S = 4, 0.05
 HELD_OUT = 512
 IMAGE_CLASSES = 1000
 TINY_LLAMAS = ("tiny-llama", "sleeping-llama")
-LLAMA_LAYERS, LLAMA_SLEEP_S = 8, 0.002
-"""The sleeping Llama's layers together sleep for LLAMA_SLEEP_S for each token, in forward and again in backward."""
+LLAMA_LAYERS = 8
 BUILT_HERE = ("sleeping", "mlp", "resnet", *TINY_LLAMAS)
 PADDING = {"input_ids": 0, "attention_mask": 0, "labels": -100}
 
@@ -55,6 +54,7 @@ class Recipe(NamedTuple):
         rank: The rank of that adapter, or of the one that the model "lora" always has.
         quantized: Load the language model's weights in bitsandbytes' NF4.
         optim: A trainer's optimizer. The loop uses SGD with momentum for the ResNet, and otherwise fused AdamW.
+        sleep_s: How long the sleeping Llama sleeps for each token, in forward and again in backward.
         parts: The number of processes that divide a step's passes among them without paceline.
         part: Which of them this is, if they never communicate.
         folder: Where the script writes its reports, and reads how many steps it may take.
@@ -77,6 +77,7 @@ class Recipe(NamedTuple):
     rank: int = 8
     quantized: bool = False
     optim: str = "adamw_torch_fused"
+    sleep_s: float = 0.002
     parts: int = 1
     part: int = 0
     folder: str = ""
@@ -131,8 +132,12 @@ class SleepingBlock(nn.LayerNorm):
 
 
 class SleepingActivation(nn.SiLU):
+    def __init__(self, token_s: float) -> None:
+        super().__init__()
+        self.token_s = token_s
+
     def forward(self, x: Tensor) -> Tensor:
-        seconds = LLAMA_SLEEP_S / LLAMA_LAYERS * x.shape[:-1].numel()
+        seconds = self.token_s * x.shape[:-1].numel()
         return Sleep.apply(super().forward(x), seconds, seconds)
 
 
@@ -234,7 +239,7 @@ def _language_model(recipe: Recipe, source: str) -> nn.Module:
     model = AutoModelForCausalLM.from_pretrained(source, **loading)
     if recipe.model == "sleeping-llama":
         for layer in model.model.layers:
-            layer.mlp.act_fn = SleepingActivation()
+            layer.mlp.act_fn = SleepingActivation(recipe.sleep_s / LLAMA_LAYERS)
     if not recipe.lora_targets and recipe.model != "lora":
         return model
 
