@@ -70,7 +70,7 @@ def find_references(model: nn.Module, wanted: Mapping[str, Reference], quantized
     """
     bases: list[Base] = []
     found: dict[str, Reference] = {}
-    for prefix, name in _named_models(model):
+    for prefix, name in named_models(model):
         own = {key: each for key, each in wanted.items() if key.startswith(prefix) and key not in found}
         for folder in _folders(name) if own else ():
             if keys := _match(_open_folder(folder), own):
@@ -136,7 +136,7 @@ class ReferringReader(TensorReader):
         return file
 
 
-def _named_models(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, str]]:
+def named_models(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, str]]:
     """Yield the prefix and the name of each outermost model that `from_pretrained` may have loaded."""
     if (library := sys.modules.get("transformers.modeling_utils")) is None:
         return
@@ -144,7 +144,7 @@ def _named_models(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, st
         yield prefix, str(module.name_or_path)
         return
     for name, child in module.named_children():
-        yield from _named_models(child, f"{prefix}{name}.")
+        yield from named_models(child, f"{prefix}{name}.")
 
 
 def _folders(name: str) -> list[Path]:

@@ -52,9 +52,13 @@ class Span(Struct, frozen=True):
 
 
 class ModelWriter:
-    """Collects one process's model file. Nothing is copied, so the data must not change until it is written."""
+    """Collects one process's model file. Nothing is copied, so the data must not change until it is written.
 
-    def __init__(self, spec: ModelSpec, cuts: Sequence[int] = (), way: str = "") -> None:
+    An accelerator's tensors go to the host at once. If the writer `is_lazy`, each goes there only while it is written.
+    """
+
+    def __init__(self, spec: ModelSpec, cuts: Sequence[int] = (), way: str = "", is_lazy: bool = False) -> None:
+        self._is_lazy = is_lazy
         self._spec, self._metadata = spec, {"cuts": json.dumps(list(cuts))} if cuts else {}
         self._metadata |= {"way": way} if way else {}
         self._items: list[Item] = []
@@ -67,6 +71,11 @@ class ModelWriter:
             shape = tensor.shape if slice_.numel == tensor.numel else (slice_.numel,)
             span = Span(tensor.name, slice_.start, slice_.stop, key="values/", dtype=chunk.dtype)
             self._add(span, tensor, shape, data[slice_.offset * width : (slice_.offset + slice_.numel) * width])
+
+    def add_tensor(self, tensor: TensorSpec | BufferSpec, values: Tensor) -> None:
+        """Add a whole parameter or buffer."""
+        span = Span(tensor.name, 0, tensor.numel, key="values/", dtype=tensor.dtype)
+        self._add(span, tensor, tensor.shape, self._bytes(values))
 
     def add_worker_copy(self, chunk: Chunk, values: Tensor) -> None:
         for slice_ in chunk.slices:
@@ -88,7 +97,9 @@ class ModelWriter:
                     continue
                 span = msgspec.structs.replace(span, key=f"optimizer/{field}/", dtype=dtype_name(value.dtype))
                 is_whole = not once and slice_.numel == tensor.numel
-                self._add(span, tensor, tensor.shape if is_whole else tuple(value.shape), as_bytes(value), keep_alive)
+                self._add(
+                    span, tensor, tensor.shape if is_whole else tuple(value.shape), self._bytes(value), keep_alive
+                )
 
     def add_snapshot(self, optimizer_index: int, data: bytes) -> None:
         """Add the snapshot of a custom optimizer."""
@@ -100,6 +111,9 @@ class ModelWriter:
             key = f"tables/{table}/{name}"
             self._items.append(Item(key, dtype_name(column.dtype), tuple(column.shape), as_bytes(column)))
 
+    def _bytes(self, tensor: Tensor) -> memoryview | Iterator[memoryview]:
+        return map(as_bytes, [tensor]) if self._is_lazy else as_bytes(tensor)
+
     def _tensor(self, chunk: Chunk, index: int) -> TensorSpec | BufferSpec:
         return self._spec.buffers[index] if chunk.kind == "buffer" else self._spec.tensors[index]
 
@@ -108,7 +122,7 @@ class ModelWriter:
         span: Span,
         tensor: TensorSpec | BufferSpec,
         shape: tuple[int, ...],
-        data: memoryview,
+        data: memoryview | Iterator[memoryview],
         keep_alive: object = None,
     ) -> None:
         where = "" if span.stop - span.start == tensor.numel else f"[{span.start}:{span.stop}]"

@@ -14,7 +14,6 @@ from paceline.model.layout import Chunk, Slice
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.serialization.optimizer_state import State
 from paceline.model.spec import FROZEN, ModelSpec
-from paceline.model.tensor_bytes import as_bytes
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.frozen_weights import FrozenWeights
 from paceline.split_worker.exchange.whole_model import WholeModel
@@ -64,13 +63,12 @@ def add_tensors(
             chunk = Chunk(
                 0, 0, "param", tensor.dtype, value.nbytes, (Slice(index, 0, tensor.numel, 0),), tensor.optimizer_index
             )
-            writer.add_values(chunk, as_bytes(value))
+            writer.add_tensor(tensor, value)
             if tensor.group != FROZEN:
                 writer.add_state(chunk, {0: state_of(index)})
-    for index, buffer in enumerate(spec.buffers):
+    for buffer in spec.buffers:
         if (value := values.get(buffer.name)) is not None:
-            chunk = Chunk(0, 0, "buffer", buffer.dtype, value.nbytes, (Slice(index, 0, buffer.numel, 0),))
-            writer.add_values(chunk, as_bytes(value))
+            writer.add_tensor(buffer, value)
 
 
 def add_snapshots(writer: ModelWriter, whole: WholeModel) -> None:

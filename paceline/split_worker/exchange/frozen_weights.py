@@ -8,15 +8,19 @@ from collections.abc import Collection
 from msgspec.structs import replace
 from torch import Tensor
 
+from paceline.costs.units import Bytes
 from paceline.job import Job
+from paceline.log import notice
 from paceline.model.deferred import deferred
 from paceline.model.layout import lay_out
-from paceline.model.serialization.base_weights import Reference, References, find_references
+from paceline.model.serialization.base_weights import Reference, References, find_references, named_models
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel import quantized
 from paceline.protocol.backends.initial_weights import archivable
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.whole_model import WholeModel
+
+LARGE_BASE_BYTES = 10**9
 
 
 class FrozenWeights:
@@ -31,7 +35,7 @@ class FrozenWeights:
         self._names = archivable(whole.spec) if is_final or any(job.saves) else []
         self._known: dict[str, tuple[list[str], str]] = {}
         """The digests of each tensor's shards, and that of the whole tensor."""
-        self._is_final = is_final
+        self._is_final, self._may_refer = is_final, job.backend.saves_stages
         self._hash_shards = commands.register("hash final shards" if is_final else "hash shards", self._on_hash)
 
     def _on_hash(self, names: Collection[str]) -> dict[str, str]:
@@ -59,8 +63,18 @@ class FrozenWeights:
     def references(self) -> References:
         """Return the frozen tensors that the job lets a file leave to the pretrained model."""
         if self.copy_base == "always":
+            self._suggest_references()
             return References()
         model, specs, is_never = self._whole.shards.split.model, self._whole.specs, self.copy_base == "never"
         wanted = {name: Reference(specs[name].dtype, specs[name].shape, each) for name, each in self.digests().items()}
         found = find_references(model, wanted, quantized.weight_names(model) if is_never else ())
         return replace(found, needs_files=not is_never)
+
+    def _suggest_references(self) -> None:
+        prefixes = tuple(prefix for prefix, _ in named_models(self._whole.shards.split.model))
+        nbytes = sum(self._whole.shard(name).nbytes for name in self._names if name.startswith(prefixes))
+        if self._may_refer and nbytes >= LARGE_BASE_BYTES:
+            notice(
+                f"copying {Bytes(nbytes)} of frozen pretrained weights into the run folder; "
+                "with --copy-base never, the run records only their name and hashes"
+            )

@@ -81,7 +81,7 @@ class StageFiles(checkpoints.ShardedFiles):
         whole, file = self._whole, stage_file(self._mesh.machines[self._mesh.rank])
         shards = [whole.shard(name) for name in whole.specs.keys() - set(archived)]
         way = "" if self._adaptive is None else msgspec.json.encode(self._adaptive.arrangement.way_of_machines).decode()
-        writer = ModelWriter(whole.spec, self._pipeline.cuts, way)
+        writer = ModelWriter(whole.spec, self._pipeline.cuts, way, is_lazy=True)
         values = {shard.name: shard.value for shard in shards if shard.is_primary}
         checkpoints.add_tensors(writer, whole.spec, values, whole.shards.state)
         if self._mesh.is_leader:
