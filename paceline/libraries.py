@@ -159,7 +159,8 @@ TRANSFORMERS = Library(
     (5, 27),
     required={
         "transformers.trainer:Trainer": "_build_accelerator_args _evaluate _get_train_sampler _init_training_state "
-        "_load_best_model _load_rng_state _run_epoch _save _save_checkpoint _save_optimizer_and_scheduler "
+        "_load_best_model _load_optimizer_and_scheduler _load_rng_state _run_epoch _save _save_checkpoint "
+        "_save_optimizer_and_scheduler "
         "_save_rng_state compute_loss create_accelerator_and_postprocess evaluation_loop floating_point_ops "
         "get_batch_samples get_resumed_dataloader get_total_train_batch_size get_train_dataloader "
         "is_local_process_zero is_world_process_zero log prediction_step push_to_hub train training_step",

@@ -179,6 +179,10 @@ class ModelState(Protocol):
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
         """Return an optimizer's current `state`."""
 
+    def state_only_on_leader(self) -> AbstractContextManager[object]:
+        """In this block, the other ranks of a split worker help to fetch `optimizer_state`, but need not get it."""
+        return nullcontext()
+
     def switching_mode(self, optimizer_index: int, call: str) -> AbstractContextManager[object]:
         """Surround a `call` of an optimizer's `train()` or `eval()`, which may change its weights and its state."""
         return nullcontext(self.optimizer_state(optimizer_index))

@@ -108,6 +108,9 @@ class LegacyAdapter:
     def save_stages(self, number: int) -> None:
         return None
 
+    def state_only_on_leader(self) -> AbstractContextManager[object]:
+        return nullcontext()
+
     def switching_mode(self, optimizer_index: int, call: str) -> AbstractContextManager[object]:
         return nullcontext(self.optimizer_state(optimizer_index))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
 
@@ -12,6 +12,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from paceline.errors import ModelError
+from paceline.log import TransferProgress
+from paceline.model import scratch
 from paceline.model.replica.cpu import check_buffer
 from paceline.model.spec import BufferSpec
 from paceline.model.tensor_bytes import dtype_name, flat
@@ -236,3 +238,33 @@ class BufferShard(TensorShard):
     @property
     def value(self) -> Tensor:
         return to_local(self.tensor)
+
+
+def state_shard(shard: TensorShard, dtype: torch.dtype, shape: tuple[int, ...]) -> TensorShard:
+    """State is split like its parameter. That of an unsplit parameter may have any shape, as in Adafactor."""
+    like = TensorShard(shard.name, shard.shape, dtype, shard.regions, shard.mesh)
+    if like.is_split:
+        return like
+    return replace(like, shape=shape, regions=tuple(region and Region.whole(shape) for region in shard.regions))
+
+
+def gather_into(
+    shard: TensorShard, local: Tensor | None, whole: Tensor | None, progress: TransferProgress | None = None
+) -> None:
+    """Fill the leader's `whole` from the ranks' `local` parts, one chunk at a time."""
+    for start, stop in shard.chunks():
+        values = shard.gather(local, start, stop)
+        if progress is not None:
+            progress.advance((stop - start) * shard.dtype.itemsize)
+        if whole is not None and values is not None:
+            whole.detach().view(-1)[start:stop] = values
+            scratch.evict(whole)
+
+
+def scatter_from(shard: TensorShard, local: Tensor, whole: Tensor | None) -> None:
+    """Fill the ranks' `local` parts from the leader's `whole`, one chunk at a time."""
+    values = None if whole is None else whole.detach().reshape(-1)
+    for start, stop in shard.chunks():
+        shard.scatter(local, start, stop, None if values is None else values[start:stop])
+        if values is not None:
+            scratch.evict(values)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 from torch import Tensor
@@ -51,6 +51,10 @@ class LibraryLoop:
         """Return the small value of this worker's first process, which does not wait for the others."""
         return value
 
+    def saving_optimizer(self) -> AbstractContextManager[object]:
+        """Surround `optimizer.state_dict()` if all processes of this worker call it, and only the first uses it."""
+        return nullcontext()
+
     def begin_batch(self, epoch: int, share: float | None) -> None:
         """Report for the display that the next micro-batch completes a `share` of an epoch, if that has a length."""
 
@@ -87,7 +91,7 @@ class RunLoop(LibraryLoop):
         self.rank, self.world = rank, world
         self.state, self.loops = context.state, context.loops
         self._in_flight, self._stepper, self._progress = context.in_flight, stepper, context.progress
-        context.in_lockstep = True
+        self._context, context.in_lockstep = context, True
 
     def begin_pass(self) -> bool:
         if self._in_flight.stopped:
@@ -102,6 +106,9 @@ class RunLoop(LibraryLoop):
 
     def from_leader(self, value: Any) -> Any:
         return self._in_flight.from_leader(value)
+
+    def saving_optimizer(self) -> AbstractContextManager[object]:
+        return self._context.exchange.state_only_on_leader()
 
     def begin_batch(self, epoch: int, share: float | None) -> None:
         self._progress.on_batch(epoch, share)

@@ -22,6 +22,7 @@ from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.factory import create_exchange
 from paceline.exchange.interfaces import Exchange, JoinResult
 from paceline.job import Job
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.serialization.weights_file import save_weights
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
@@ -318,7 +319,9 @@ class Worker(BaseWorker):
             with atomic_write(Path(target), synced=False, writer=f"worker-{self.rank}") as own:
                 self._write_weights(own)
 
-    def _write_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
+    def _write_weights(
+        self, path: Destination, archived: Mapping[str, str] | None = None, upload: bool = False
+    ) -> None:
         save_weights(self._context.prepared_model("save"), path, self.version, archived, upload)
 
     def finish(self, failed: PacelineError | None = None, early: bool = False) -> bool:
@@ -377,14 +380,13 @@ class Joined(Worker):
 
 
 def _save_final_weights(
-    context: WorkerContext, folder: RunFolder, write: Callable[[Path, Mapping[str, str], bool], None]
+    context: WorkerContext, folder: RunFolder, write: Callable[[Destination, Mapping[str, str], bool], None]
 ) -> None:
     """Write the weights to the run folder with `write(path, archived, upload)`, and tell the coordinator."""
     client = context.client
 
     def store(archived: Mapping[str, str]) -> None:
-        with folder.atomic_path("model.safetensors", rejoin=False) as file:
-            write(file, archived, not folder.is_local)
+        folder.store("model.safetensors", lambda file: write(file, archived, not folder.is_local))
 
     def save() -> None:
         try:

@@ -159,28 +159,57 @@ def test_an_upload_to_a_full_disk_fails_and_frees_its_space(tmp_path: Path, monk
     assert copy.target.read_bytes() == data
 
 
-def test_a_worker_that_writes_a_file_again_continues_its_upload(tmp_path: Path) -> None:
-    folder, uploads, starts, handlers = RemoteRunFolder(), Uploads(tmp_path), [], []
-    data = random.Random(0).randbytes(3 * (chunk_bytes := transfer.UPLOAD.chunk_bytes))
+@pytest.fixture
+def remote(tmp_path: Path):
+    """A remote run folder whose link loses the third chunk. `starts` lists the chunks that it has sent."""
+    folder, handlers = RemoteRunFolder(), []
+    remote = SimpleNamespace(folder=folder, uploads=Uploads(tmp_path), starts=[])
+    remote.data = random.Random(0).randbytes(3 * transfer.UPLOAD.chunk_bytes - 10)
 
     def send(_server, write, payload):
-        starts.append(write.start // chunk_bytes)
-        if len(starts) != 3:
-            handlers[-1](0, uploads.write(write, payload[0]), b"")
+        remote.starts.append(write.start // transfer.UPLOAD.chunk_bytes)
+        if len(remote.starts) != 3:
+            handlers[-1](0, remote.uploads.write(write, payload[0]), b"")
 
     def wait(ready):
         if not ready():
             raise Dropped
 
     client = SimpleNamespace(can_write=True, protocol=SimpleNamespace(incarnation=0), send_to_server=send, wait=wait)
-    client.route, client.call = lambda _, handler, __: handlers.append(handler), lambda call, *args: call(*args)
+    client.route = lambda _, handler, __: handlers.append(handler)
+    client.call = client.retry = lambda call, *args: call(*args)
     folder.attach(client)
     with contextlib.closing(folder):
-        for outcome in pytest.raises(Dropped), contextlib.nullcontext():
-            with outcome, folder.atomic_path(NAME, rejoin=False) as path:
-                path.write_bytes(data)
-    assert starts == [0, 1, 2, 2]
+        yield remote
+
+
+def test_a_worker_that_writes_a_file_again_continues_its_upload(remote, tmp_path: Path) -> None:
+    for outcome in pytest.raises(Dropped), contextlib.nullcontext():
+        with outcome, remote.folder.atomic_path(NAME) as path:
+            path.write_bytes(remote.data)
+    assert remote.starts == [0, 1, 2, 2]
+    assert (tmp_path / NAME).read_bytes() == remote.data
+
+
+@pytest.mark.parametrize("change", ["", "the contents differ", "the server loses its part"])
+def test_a_stream_continues_or_starts_again(change, remote, tmp_path: Path) -> None:
+    data = memoryview(bytearray(remote.data))
+
+    def write(send):
+        send(len(data), iter([data[:8], data[:0], data[8:1_500_000], data[1_500_000:]]))
+        assert not list(remote.folder.path.iterdir())
+
+    with pytest.raises(Dropped):
+        remote.folder.store(NAME, write)
+    if change == "the contents differ":
+        data[100] ^= 1
+    elif change:
+        next(tmp_path.rglob("*.part")).unlink()
+        remote.uploads = Uploads(tmp_path)
+    remote.folder.store(NAME, write)
+    assert remote.starts == [0, 1, 2, 2] + [0, 1, 2] * bool(change)
     assert (tmp_path / NAME).read_bytes() == data
+    assert not list(tmp_path.rglob("*.part"))
 
 
 def test_a_mirror_continues_an_interrupted_checkpoint(tmp_path: Path) -> None:

@@ -10,6 +10,8 @@ from paceline.parallel.automatic.allocations import Allocations
 from paceline.parallel.automatic.ways import Size
 from paceline.parallel.out_of_memory import missing_bytes
 from tests.devices import fake_device
+from tests.machines.pool import assert_weights
+from tests.machines.test_large_models import save_and_load_state
 
 DEVICE = torch.device("fake", 0)
 
@@ -46,3 +48,11 @@ def test_the_prediction_includes_the_logits(tmp_path, monkeypatch: pytest.Monkey
     run = paceline.launch(train, machines=2, runs=tmp_path, threads=1, progress=False)
     choice = next(iter(replay(run.folder / "events" / "worker-0.jsonl", ev.Arrangement)))
     assert max(choice.predicted_bytes) > 4 * 50 * 5000 * 4
+
+
+def test_loaded_optimizer_state_stays_on_the_host_until_it_is_divided(tmp_path, monkeypatch):
+    for name, value in fake_device.environment(devices=2).items():
+        monkeypatch.setenv(name, value)
+    args = {"is_custom": False, "path": str(tmp_path / "state")}
+    run = paceline.launch(save_and_load_state, machines=2, pipeline=2, runs=tmp_path, args=args, progress=False)
+    assert_weights(run.weights(), save_and_load_state(**args), 1e-5)

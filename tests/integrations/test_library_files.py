@@ -19,6 +19,7 @@ import paceline
 from paceline.errors import Suspended
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
+from paceline.model import scratch
 from tests.integrations.scripts import LanguageModel, gpt, rows, share
 from tests.support.models import difference
 
@@ -29,6 +30,12 @@ EXAMPLES = 23
 class Interrupt(TrainerCallback):
     def __init__(self, worker: Any) -> None:
         self.worker = worker
+
+    def on_train_begin(self, *_: Any, optimizer: Any, **__: Any) -> None:
+        if self.worker.args.get("resumes") and self.worker.job.machines > 1:
+            moments = {str(index): each["exp_avg"] for index, each in enumerate(optimizer.state.values())}
+            assert moments
+            assert not scratch.without_files(moments)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if state.global_step in self.worker.args["stops"]:

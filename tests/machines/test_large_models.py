@@ -130,6 +130,43 @@ def test_a_parameter_stays_in_memory_while_the_script_has_an_alias():
     assert private_weights(model) == 0
 
 
+class OwnAdam(torch.optim.Adam):
+    def step(self):
+        super().step()
+
+
+def save_and_load_state(worker=None, **args):
+    args, model = worker.args if worker else args, build()
+    optimizer, path = (OwnAdam if args["is_custom"] else torch.optim.Adam)(model.parameters(), eps=1e-3), args["path"]
+    if worker:
+        model, optimizer = worker.prepare(model, optimizer)
+    for step in range(3):
+        model(torch.ones(2, WIDTH).to(worker.device if worker else "cpu")).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == 0 and worker:
+            sizes = watch_results(setattr, scratch, "empty")
+            with worker.library_loop().saving_optimizer():
+                state = optimizer.state_dict()
+            assert worker.process_rank == 0 or max(sizes) == 0
+            torch.save(state, f"{path}{worker.process_rank}")
+            assert len(optimizer.state) == 16
+        elif step == 0:
+            torch.save(optimizer.state_dict(), f"{path}0")
+        elif step == 1:
+            optimizer.load_state_dict(torch.load(f"{path}0", "cpu", mmap=True))
+            assert optimizer.state[model[0][0].weight]["exp_avg"].is_cpu
+    return None if worker else model.state_dict()
+
+
+@pytest.mark.parametrize("is_custom", [False, True])
+def test_only_the_writer_gets_the_optimizer_state(is_custom, tmp_path):
+    args = {"is_custom": is_custom, "path": str(tmp_path / "state")}
+    settings = {"machines": 3, "pipeline": 3, "threads": 1, "runs": tmp_path, "progress": False}
+    run = paceline.launch(f"{__file__}:save_and_load_state", args=args, **settings)
+    assert_weights(run.weights(), save_and_load_state(**args), 1e-5)
+
+
 def fail_in_the_links(worker):
     def allocate():
         raise MemoryError

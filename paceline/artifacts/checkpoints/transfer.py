@@ -24,6 +24,9 @@ from paceline.protocol import messages as m
 
 MAX_CHUNK_BYTES = 4 << 20
 
+CRC_BYTES, CRC_RESIDUE = 4, 0x2144DF1C
+"""Any bytes that are followed by their own CRC-32 have this CRC-32."""
+
 
 @dataclass(frozen=True)
 class Pace:
@@ -41,6 +44,43 @@ _attempts = itertools.count(1)
 """Replies repeat the number of their attempt, so that late ones cannot be taken for those of the next."""
 
 
+class Stream:
+    """A file that is produced while it is sent, so that it needs no room. Its checksum follows its contents.
+
+    Attributes:
+        part: Identifies it by its name, its size, its first piece and the sender's `seed`.
+    """
+
+    def __init__(self, name: str, nbytes: int, pieces: Iterator[memoryview], seed: int) -> None:
+        self._pieces = self._with_checksum(pieces)
+        self._piece, self._start = next(self._pieces), 0
+        self.part = m.CheckpointFile(name, nbytes + CRC_BYTES, zlib.crc32(self._piece, seed))
+
+    def read(self, offset: int, nbytes: int) -> bytes:
+        """Return these bytes, or fewer at the end. Raises SaveError if they precede those of an earlier call."""
+        if offset < self._start:
+            raise SaveError(f"the copy of {self.part.file} has lost its first bytes", "check the disk of server 0")
+        data = bytearray()
+        while True:
+            data += self._piece[max(0, offset - self._start) : offset + nbytes - self._start]
+            if len(data) == nbytes:
+                return bytes(data)
+            self._start, self._piece = self._start + len(self._piece), memoryview(b"")
+            try:
+                self._piece = next(self._pieces)
+            except StopIteration:
+                return bytes(data)
+
+    @staticmethod
+    def _with_checksum(pieces: Iterator[memoryview]) -> Iterator[memoryview]:
+        crc = 0
+        for piece in pieces:
+            crc = zlib.crc32(piece, crc)
+            yield piece
+            del piece  # The next one may be a copy of another large tensor.
+        yield memoryview(crc.to_bytes(CRC_BYTES, "little"))
+
+
 class IncomingFile:
     """The receiving end of a copy to `path`. With `is_synced`, the file is on disk before it has its name.
 
@@ -49,8 +89,9 @@ class IncomingFile:
         is_done: Whether the file has its name.
     """
 
-    def __init__(self, path: Path, nbytes: int, crc32: int, is_synced: bool = False) -> None:
-        self._path, self._expected, self._is_synced = path, (nbytes, crc32), is_synced
+    def __init__(self, path: Path, nbytes: int, crc32: int, is_synced: bool = False, is_stream: bool = False) -> None:
+        self._path, self._is_synced, self._is_stream = path, is_synced, is_stream
+        self._expected = nbytes, CRC_RESIDUE if is_stream else crc32
         self._partial = partial_path(path, nbytes, crc32)
         self.position, self._crc32 = integrity.checksum(self._partial) if self._partial.exists() else (0, 0)
         self.is_done = False
@@ -79,6 +120,8 @@ class IncomingFile:
 
     def _finish(self) -> None:
         try:
+            if self._is_stream:
+                os.truncate(self._partial, self.position - CRC_BYTES)
             if self._is_synced:
                 sync(self._partial)
             self._partial.replace(self._path)
@@ -188,7 +231,7 @@ class Uploader:
     receive: Callable[[], m.FileWritten]
     pace: Pace = UPLOAD
 
-    def positions(self, file: BinaryIO, part: m.CheckpointFile, start: int = 0) -> Iterator[int]:
+    def positions(self, file: BinaryIO | Stream, part: m.CheckpointFile, start: int = 0) -> Iterator[int]:
         """Send a file that is not empty, and yield how much of it the peer has, until the file has its name there.
 
         `start` is a guess at what the peer has already, such as the last position of an interrupted attempt. Its first
@@ -203,12 +246,14 @@ class Uploader:
                     return
         raise SaveError(f"the copy of {part.file} keeps losing its bytes", "check the disk of server 0")
 
-    def _exchange(self, file: BinaryIO, part: m.CheckpointFile, window: _Window) -> int:
+    def _exchange(self, file: BinaryIO | Stream, part: m.CheckpointFile, window: _Window) -> int:
         """Fill the window, and return the peer's position after the oldest request."""
         for offset, nbytes in window.requests(part.nbytes, self.pace):
-            if len(data := os.pread(file.fileno(), nbytes, offset)) < nbytes:
+            data = file.read(offset, nbytes) if isinstance(file, Stream) else os.pread(file.fileno(), nbytes, offset)
+            if len(data) < nbytes:
                 raise SaveError(f"{part.file} has fewer than {part.nbytes} bytes", integrity.FIX)
-            self.send(m.WriteFile(part.file, offset, part.nbytes, part.crc32, window.attempt), data)
+            write = m.WriteFile(part.file, offset, part.nbytes, part.crc32, window.attempt, isinstance(file, Stream))
+            self.send(write, data)
         while (reply := self.receive()).attempt != window.attempt:
             pass
         if reply.problem:

@@ -65,7 +65,7 @@ class Uploads:
             if self._is_obsolete(write.name):
                 return m.FileWritten(write.name, write.size, attempt=write.attempt)
             if not path.with_name(MANIFEST).exists():
-                return m.FileWritten(write.name, self._store(part, path, write.start, data), attempt=write.attempt)
+                return m.FileWritten(write.name, self._store(part, path, write, data), attempt=write.attempt)
             problem = f"{path} belongs to a committed checkpoint"
         except PacelineError as error:
             problem = error.what
@@ -83,12 +83,13 @@ class Uploads:
             return False
         return int(match["cut"]) <= self._newest_complete or int(match["cut"]) in self._discarded
 
-    def _store(self, part: m.CheckpointFile, path: Path, start: int, data: memoryview) -> int:
+    def _store(self, part: m.CheckpointFile, path: Path, write: m.WriteFile, data: memoryview) -> int:
         incoming = self._incoming.get(part)
-        if incoming is None or (incoming.is_done and not start):
-            incoming = self._incoming[part] = IncomingFile(path, part.nbytes, part.crc32, part.file != WEIGHTS)
+        if incoming is None or (incoming.is_done and not write.start):
+            incoming = IncomingFile(path, part.nbytes, part.crc32, part.file != WEIGHTS, write.is_stream)
+            self._incoming[part] = incoming
         was_done = incoming.is_done
-        incoming.write(start, data)
+        incoming.write(write.start, data)
         if incoming.is_done and not was_done:
             others = {each: file for each, file in self._incoming.items() if each.file != part.file}
             self._incoming = others | {part: incoming}

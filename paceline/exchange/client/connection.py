@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -12,6 +11,7 @@ import msgspec
 
 from paceline.exchange.client.outbox import Outbox
 from paceline.exchange.client.server_links import ServerLinks
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Await, Command, Coroutine, LeaseExpired, Reconnect, Send
 
@@ -25,11 +25,12 @@ Result = TypeVar("Result")
 class ArchiveFolder(Protocol):
     """The part of `RunFolder` that backends use for the frozen-weight archive."""
 
+    path: Path
     is_local: bool
     archived: dict[str, str]
     stages: Any
 
-    def atomic_path(self, name: str, rejoin: bool = True) -> AbstractContextManager[Path]: ...
+    def store(self, name: str, write: Callable[[Destination], None]) -> None: ...
 
 
 class Client(ServerLinks):

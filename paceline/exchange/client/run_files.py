@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import queue
+import secrets
 import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 from paceline.artifacts.checkpoints import integrity
-from paceline.artifacts.checkpoints.transfer import MAX_CHUNK_BYTES, Uploader
+from paceline.artifacts.checkpoints.transfer import MAX_CHUNK_BYTES, Stream, Uploader
 from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.protocol import messages as m
 
 CLOSE_TIMEOUT_S = 10.0
@@ -55,12 +58,16 @@ class RunFolder:
         return self.path / name
 
     @contextlib.contextmanager
-    def atomic_path(self, name: str, rejoin: bool = True) -> Iterator[Path]:
+    def atomic_path(self, name: str) -> Iterator[Path]:
         """Yield a path for the caller to write atomically. After the block, the run folder has the file as `name`.
 
-        With `rejoin`, a worker that times out during the upload rejoins and retries. Raises SaveError.
+        A worker that times out during the upload rejoins and retries. Raises SaveError.
         """
         yield self.path / name
+
+    def store(self, name: str, write: Callable[[Destination], None]) -> None:
+        """Like `atomic_path`, but an upload needs no temporary file, and does not rejoin. `write` may run twice."""
+        write(self.path / name)
 
     def attach(self, client: Client) -> None:
         """Connect the folder to the worker's client."""
@@ -78,7 +85,7 @@ class RunFolder:
 
 
 class RemoteRunFolder(RunFolder):
-    """A run folder on another host. Files are written to a temporary folder and uploaded."""
+    """A run folder on another host. Logs and checkpoints wait for their upload in a temporary folder."""
 
     is_local = False
 
@@ -92,6 +99,8 @@ class RemoteRunFolder(RunFolder):
         """For each upload in progress. A checkpoint and the final weights may be sent at the same time."""
         self._unfinished: dict[m.CheckpointFile, int] = {}
         """How much server 0 has of each file whose upload is in progress, or was interrupted."""
+        self._stream_seeds: dict[str, int] = {}
+        """By name, what lets `store` continue an interrupted upload."""
         self._thread = 0
         self._reading = threading.Lock()
 
@@ -100,17 +109,35 @@ class RemoteRunFolder(RunFolder):
         return self._local_path(name)
 
     @contextlib.contextmanager
-    def atomic_path(self, name: str, rejoin: bool = True) -> Iterator[Path]:
+    def atomic_path(self, name: str) -> Iterator[Path]:
         path = self._local_path(name)
         try:
             yield path
             assert self._client is not None
-            if rejoin and threading.get_ident() == self._thread:
+            if threading.get_ident() == self._thread:
                 self._client.retry(lambda: self._upload(name, path))
             else:
                 self._upload(name, path)
         finally:
             path.unlink(missing_ok=True)
+
+    def store(self, name: str, write: Callable[[Destination], None]) -> None:
+        is_continued = name in self._stream_seeds
+        seed = self._stream_seeds.setdefault(name, secrets.randbits(32))
+
+        def send(nbytes: int, pieces: Iterator[memoryview]) -> None:
+            stream = Stream(name, nbytes, pieces, seed)
+            self._send(stream, stream.part)
+
+        try:
+            write(send)
+        except SaveError:
+            del self._stream_seeds[name]
+            if not is_continued:
+                raise
+            self.store(name, write)  # The server has lost the earlier bytes, or they differ from the present ones.
+        else:
+            del self._stream_seeds[name]
 
     def attach(self, client: Client) -> None:
         super().attach(client)
@@ -152,8 +179,12 @@ class RemoteRunFolder(RunFolder):
         return path
 
     def _upload(self, name: str, path: Path) -> None:
+        with path.open("rb") as file:
+            self._send(file, m.CheckpointFile(name, *integrity.checksum(path)))
+
+    def _send(self, file: BinaryIO | Stream, part: m.CheckpointFile) -> None:
         """Send a file, and wait until the server has written it."""
-        client, part = self._client, m.CheckpointFile(name, *integrity.checksum(path))
+        client, name = self._client, part.file
         assert client is not None
         incarnation = client.protocol.incarnation
         replies = self._replies[name] = queue.SimpleQueue()
@@ -164,9 +195,8 @@ class RemoteRunFolder(RunFolder):
 
         uploader = Uploader(lambda *chunk: client.call(send, *chunk), lambda: self._next_reply(replies, incarnation))
         try:
-            with path.open("rb") as file:
-                for position in uploader.positions(file, part, self._unfinished.get(part, 0)):
-                    self._unfinished[part] = position
+            for position in uploader.positions(file, part, self._unfinished.get(part, 0)):
+                self._unfinished[part] = position
         finally:
             del self._replies[name]
         del self._unfinished[part]

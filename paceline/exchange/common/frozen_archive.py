@@ -86,10 +86,11 @@ class FrozenArchive:
         """Return the problem, if there is one."""
         tensors = self._replica.named_tensors()
         frozen = {name: tensors[name] for name in archivable(self._replica.spec) if name not in references.tensors}
+        folder, header = self._client.folder, references.metadata or header_reserve(tensors)
         try:
-            with self._client.folder.atomic_path(ARCHIVE, rejoin=False) as path:
-                write_tensors(frozen, path, references.metadata or header_reserve(tensors), synced=False)
+            folder.store(ARCHIVE, lambda file: write_tensors(frozen, file, header, synced=False))
         except SaveError as error:
             return error.what
+        path = folder.path / ARCHIVE
         threading.Thread(target=start_writeback, args=(path,), name="paceline-archive", daemon=True).start()
         return ""

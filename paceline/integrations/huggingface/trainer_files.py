@@ -61,10 +61,15 @@ class TrainerFiles(Base):
         self.state.best_model_checkpoint = lockstep.broadcast("checkpoint", self.state.best_model_checkpoint)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        if self._writes:
-            super()._save_optimizer_and_scheduler(output_dir)
-        else:
-            self.optimizer.state_dict()
+        with self._lockstep.loop.saving_optimizer():
+            if self._writes:
+                super()._save_optimizer_and_scheduler(output_dir)
+            else:
+                self.optimizer.state_dict()
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        with self._lockstep.mapping_files(checkpoint):
+            super()._load_optimizer_and_scheduler(checkpoint)
 
     def _save_rng_state(self, output_dir: str) -> None:
         if self._writes:

@@ -49,7 +49,10 @@ def _write_fallback(tensors: Mapping[str, Tensor], name: str, metadata: Mapping[
 
 
 def write_tensors(
-    tensors: Mapping[str, Tensor], path: Path, metadata: Mapping[str, str] | None = None, synced: bool = True
+    tensors: Mapping[str, Tensor],
+    path: tensor_writer.Destination,
+    metadata: Mapping[str, str] | None = None,
+    synced: bool = True,
 ) -> None:
     """Write the file atomically, copying at most one tensor at a time. Raises SaveError."""
     items = [

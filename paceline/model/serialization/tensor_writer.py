@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from io import FileIO
 from math import prod
@@ -40,6 +40,9 @@ NOTHING = memoryview(b"")
 CHUNK_BYTES = 1 << 22
 """The size of one write, small enough to stay in the CPU cache for the checksum."""
 
+Destination = Path | Callable[[int, Iterator[memoryview]], None]
+"""A file, or a function that takes the file's size and its bytes. The header is the first piece."""
+
 
 @dataclass(slots=True)
 class Item:
@@ -53,10 +56,10 @@ class Item:
 
 
 def write(
-    path: Path, items: Iterable[Item], metadata: Mapping[str, str], synced: bool = False, checksum: bool = True
+    path: Destination, items: Iterable[Item], metadata: Mapping[str, str], synced: bool = False, checksum: bool = True
 ) -> tuple[int, int]:
-    """Write a file atomically. Return its size in bytes and its CRC-32 (0 without `checksum`). Each item's memory is
-    released once it is written. Raises SaveError."""
+    """Write a file atomically. Return its size in bytes and its CRC-32 (0 without `checksum` or a path). Each
+    item's memory is released once it is written. Raises SaveError."""
     waiting = sorted(items, key=lambda item: -ITEMSIZES[item.dtype])  # keeps every tensor aligned
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     end = 0
@@ -72,13 +75,22 @@ def write(
     text = json.dumps(header).encode()
     text += b" " * (-(8 + len(text)) % 64)
     head = len(text).to_bytes(8, "little") + text
-    with atomic_write(path, synced) as temporary, temporary.open("wb", buffering=0) as file:
-        crc = _write(file, memoryview(head), 0, checksum)
-        for item in waiting:
-            for data in [item.data] if isinstance(item.data, memoryview) else item.data:
+    pieces, crc = _pieces(head, waiting), 0
+    if callable(path):
+        path(len(head) + end, pieces)
+    else:
+        with atomic_write(path, synced) as temporary, temporary.open("wb", buffering=0) as file:
+            for data in pieces:
                 crc = _write(file, data, crc, checksum)
-            data, item.data, item.keep_alive = NOTHING, NOTHING, None
+                del data  # The next piece may be a copy of another large tensor.
     return len(head) + end, crc
+
+
+def _pieces(head: bytes, items: Iterable[Item]) -> Iterator[memoryview]:
+    yield memoryview(head)
+    for item in items:
+        yield from [item.data] if isinstance(item.data, memoryview) else item.data
+        item.data, item.keep_alive = NOTHING, None
 
 
 def _write(file: FileIO, data: memoryview, crc: int, checksum: bool) -> int:

@@ -16,8 +16,9 @@ from paceline.model.deferred import address_of, deferred
 from paceline.model.serialization import tensor_writer
 from paceline.model.serialization.base_weights import References, ReferringReader
 from paceline.model.serialization.frozen_archive import extend_archive
-from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors
+from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors, write_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.tensor_bytes import dtype_name, dtype_of
 from paceline.model.tensor_hashes import digest_of
 
@@ -28,7 +29,7 @@ REFERRING_VERSION = 2
 
 
 def save_weights(
-    model: nn.Module, path: Path, version: int, archived: Mapping[str, str] | None = None, upload: bool = False
+    model: nn.Module, path: Destination, version: int, archived: Mapping[str, str] | None = None, upload: bool = False
 ) -> None:
     """Write the model's state dict atomically, including extra state that JSON can hold. Raises SaveError.
 
@@ -42,7 +43,7 @@ def save_weights(
 
 def write_weights(
     values: Mapping[str, Any],
-    path: Path,
+    path: Destination,
     version: int,
     archived: Mapping[str, str],
     upload: bool,
@@ -59,8 +60,8 @@ def write_weights(
     aliases = _aliases(tensors)
     plain = {name: value for name, value in values.items() if not isinstance(value, Tensor)}
     for name in [name for name, value in plain.items() if not _is_plain(value)]:
-        kind = type(plain.pop(name)).__name__
-        logging.getLogger(__name__).warning(f"{path.name} leaves out {name}: a {kind} is neither a tensor nor JSON")
+        kind, file = type(plain.pop(name)).__name__, "model.safetensors" if callable(path) else path.name
+        logging.getLogger(__name__).warning(f"{file} leaves out {name}: a {kind} is neither a tensor nor JSON")
     pairs = [name for name, tensor in tensors.items() if tensor.dtype == torch.complex128]  # the format has none
     metadata = {"version": version, "aliases": aliases, "plain": plain, "complex128": pairs}
     tensors = {name: tensor for name, tensor in tensors.items() if name not in references.tensors}
@@ -75,7 +76,9 @@ def write_weights(
     header = encode_header(metadata)
     if references.tensors:
         header |= references.metadata | {FORMAT_KEY: str(REFERRING_VERSION)}
-    if upload or not archived or not extend_archive(tensors, path, header, archived):
+    if callable(path):
+        write_tensors(tensors, path, header)
+    elif upload or not archived or not extend_archive(tensors, path, header, archived):
         save_tensors(tensors, path, header)
 
 

@@ -7,7 +7,7 @@ from typing import Any, Literal
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 10
+PROTOCOL = 11
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 
@@ -134,6 +134,7 @@ class WriteFile(Message, frozen=True, tag="Write"):
     """Write the payload to a file in the run folder. The reply repeats `attempt`.
 
     A file with a `size` appears once it is whole and has the checksum `crc32`. Other files grow.
+    If it `is_stream`, its checksum follows its contents, and `crc32` only tells it from other streams.
     """
 
     name: str
@@ -141,6 +142,7 @@ class WriteFile(Message, frozen=True, tag="Write"):
     size: int = 0
     crc32: int = 0
     attempt: int = 0
+    is_stream: bool = False
 
 
 class FileWritten(Message, frozen=True, tag="Written"):

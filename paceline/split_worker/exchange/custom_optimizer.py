@@ -22,7 +22,7 @@ from paceline.model.optimizers.small_copy import empty_like
 from paceline.model.serialization.optimizer_state import State, is_per_element, parse_header, state_header
 from paceline.model.spec import FROZEN
 from paceline.model.tensor_bytes import Bytes, as_bytes, from_bytes
-from paceline.parallel.shards import ParameterShard
+from paceline.parallel.shards import ParameterShard, gather_into, state_shard
 from paceline.parallel.sharing.memory import state_ratio
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.state_view import state_digest
@@ -206,10 +206,10 @@ class CustomOptimizer:
         moved = {key: value.to(self._mesh.device) for key, value in state.items() if is_per_element(key, value)}
         snapshot.load_flat_state(self._optimizer, shard.handle, state | moved)
 
-    def open_state(self) -> None:
+    def open_state(self, on_all: bool = True) -> None:
         """Add copies of the other stages' state until the next step. `take_edits` applies the leader's edits."""
         self._mesh.check_in("optimizer.state")
-        for shard, state in () if self.coupling else self._receive_states():
+        for shard, state in () if self.coupling else self._receive_states(on_all):
             snapshot.load_flat_state(self._optimizer, shard.handle, state)
         self.is_open = True
         self._digests = [state_digest(self.state(shard)) for shard in self.shards if self._mesh.is_leader]
@@ -229,20 +229,23 @@ class CustomOptimizer:
             if not mesh.is_leader:
                 self.set_state(shards[index], state)
 
-    def _receive_states(self) -> Iterator[tuple[ParameterShard, State]]:
-        """Send this stage's state to the others, and yield theirs in file-backed tensors."""
-        for shard in (each for each in self.shards if not each.is_replicated):
-            state = self._broadcast_state(shard, shard.holders[0])
-            if not shard.is_held:
+    def _receive_states(self, on_all: bool = True) -> Iterator[tuple[ParameterShard, State]]:
+        """Send this stage's state to all others or to the leader, and yield theirs in file-backed tensors."""
+        for shard in (each for each in self.shards if not each.is_replicated and (on_all or 0 not in each.holders)):
+            state = self._broadcast_state(shard, shard.holders[0], on_all)
+            if not shard.is_held and (on_all or self._mesh.is_leader):
                 yield shard, state
 
-    def _broadcast_state(self, shard: ParameterShard, source: int) -> State:
+    def _broadcast_state(self, shard: ParameterShard, source: int, on_all: bool = True) -> State:
         mesh, is_source = self._mesh, self._mesh.rank == source
         own = self.state(shard) if is_source else {}
         state, tensors = parse_header(mesh.broadcast(state_header(own), source, name="optimizer.state"))
-        for key, (dtype, shape) in tensors.items():
+        for key, (dtype, shape) in tensors.items() if on_all or is_source or mesh.is_leader else ():
             state[key] = own[key] if is_source else scratch.empty(shape, dtype)
-            mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8), source)
+            if on_all:
+                mesh.broadcast_bytes(state[key].view(-1).view(torch.uint8), source)
+            else:
+                gather_into(state_shard(shard, dtype, shape), own.get(key), None if is_source else state[key])
             scratch.evict(state[key])
         return state
 

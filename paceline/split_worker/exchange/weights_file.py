@@ -9,13 +9,16 @@ from typing import Any
 from msgspec.structs import replace
 from torch import Tensor
 
+from paceline.errors import Stopped
 from paceline.job import Job
 from paceline.model.deferred import name_of
 from paceline.model.serialization.base_weights import Reference, References
 from paceline.model.serialization.tensor_file import write_tensors
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.serialization.weights_file import bare_names, encode_header, write_weights
 from paceline.model.tensor_bytes import dtype_name
 from paceline.model.tensor_hashes import digest_of
+from paceline.protocol.worker.requests import LeaseExpired
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.frozen_weights import FrozenWeights
 from paceline.split_worker.exchange.whole_model import WholeModel
@@ -32,23 +35,29 @@ class WeightsFile:
             "save state dict", lambda: self._split.state_dicts.write(self._split.model, self._write_state)
         )
 
-    def write(self, path: Path, version: int, archived: Mapping[str, str] | None, upload: bool) -> None:
+    def write(self, path: Destination, version: int, archived: Mapping[str, str] | None, upload: bool) -> None:
         """See `save_weights`. `archived` is None for a file of the script's own, which always has all weights."""
         refers = archived is not None and self._frozen.copy_base == "never"
         digests = self._frozen.digests(archived) if upload and archived else {}
         references = self._frozen.references() if refers else References()
+        interruptions: list[BaseException] = []
 
         def write(state: dict[str, Any]) -> None:
             bare = bare_names(self._split.model)
             values = {bare[key]: value for key, value in state.items()}
             names = {key: name_of(value) for key, value in values.items()}
             left_out = _by_key(references, names, values)
-            write_weights(
-                values, path, version, archived or {}, upload, lambda key: digests.get(names[key], ""), left_out
-            )
+            try:
+                write_weights(
+                    values, path, version, archived or {}, upload, lambda key: digests.get(names[key], ""), left_out
+                )
+            except (LeaseExpired, Stopped) as error:  # These interrupt an upload, and leave the ranks in step.
+                interruptions.append(error)
 
         self._write_state = write
         self._stream()
+        if interruptions:
+            raise interruptions[0]
 
     def write_own(self, path: Path, version: int) -> tuple[int, int]:
         """Write the tensors that this rank holds, without the other ranks. Return their number and the model's.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -14,8 +13,7 @@ from paceline.model.replica.cpu import unversioned
 from paceline.model.serialization.optimizer_state import State, parse_header, state_header
 from paceline.model.spec import FROZEN, BufferSpec, TensorSpec
 from paceline.model.tensor_bytes import Bytes, dtype_of
-from paceline.parallel.region import Region
-from paceline.parallel.shards import TensorShard
+from paceline.parallel.shards import TensorShard, gather_into, scatter_from, state_shard
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.rank_shards import RankShards
@@ -114,7 +112,7 @@ class WholeModel:
         progress = TransferProgress("collecting the weights", sum(each.nbytes for each in distant))
         for shard in shards:
             local = self.shards.parameters[self._indices[shard.name]].grad if gradients else shard.value
-            _gather(shard, local, tensors.get(shard.name), progress if shard in distant else None)
+            gather_into(shard, local, tensors.get(shard.name), progress if shard in distant else None)
 
     def _copy_spares(
         self, spares: SpareWeights, shards: list[TensorShard], tensors: Mapping[str, Tensor]
@@ -149,7 +147,7 @@ class WholeModel:
         for name in names:
             shard, index = self.shard(name), self._indices[name]
             local = self.shards.parameters[index] if index < len(self.spec.tensors) else unversioned(shard.value)
-            _scatter(shard, local, tensors.get(name))
+            scatter_from(shard, local, tensors.get(name))
         self.shards.mark_written([self._indices[name] for name in names if isinstance(self.specs[name], TensorSpec)])
 
     # Optimizer state --------------------------------------------------------------------------------------------------
@@ -179,9 +177,9 @@ class WholeModel:
         headers = self._mesh.all_gather("optimizer state", state_header(local) if local else b"")
         state, tensors = parse_header(next(filter(None, headers), state_header({})))
         for key, (dtype, shape) in tensors.items():
-            like = _state_shard(shard, dtype, shape)
+            like = state_shard(shard, dtype, shape)
             state[key] = scratch.empty(like.shape, dtype) if self._mesh.is_leader else None
-            _gather(like, local.get(key), state[key])
+            gather_into(like, local.get(key), state[key])
         self._state = state if self._mesh.is_leader else {}
 
     def _scatter_state(self, index: int) -> None:
@@ -189,36 +187,8 @@ class WholeModel:
         self.shards.set_state(index, {})
         state, tensors = parse_header(self._mesh.broadcast(state_header(whole)))
         for key, (dtype, shape) in tensors.items():
-            like = _state_shard(self.shards.state_placement(index, self._split.shards[index]), dtype, shape)
+            like = state_shard(self.shards.state_placement(index, self._split.shards[index]), dtype, shape)
             local_shape = (0,) if like.region is None else like.region.local_shape
             state[key] = torch.empty(local_shape, dtype=dtype, device=self._mesh.device)
-            _scatter(like, state[key], whole.get(key))
+            scatter_from(like, state[key], whole.get(key))
         self.shards.set_state(index, state)
-
-
-def _state_shard(shard: TensorShard, dtype: torch.dtype, shape: tuple[int, ...]) -> TensorShard:
-    """State is split like its parameter. That of an unsplit parameter may have any shape, as in Adafactor."""
-    like = TensorShard(shard.name, shard.shape, dtype, shard.regions, shard.mesh)
-    if like.is_split:
-        return like
-    return replace(like, shape=shape, regions=tuple(region and Region.whole(shape) for region in shard.regions))
-
-
-def _gather(
-    shard: TensorShard, local: Tensor | None, whole: Tensor | None, progress: TransferProgress | None = None
-) -> None:
-    for start, stop in shard.chunks():
-        values = shard.gather(local, start, stop)
-        if progress is not None:
-            progress.advance((stop - start) * shard.dtype.itemsize)
-        if whole is not None and values is not None:
-            whole.detach().view(-1)[start:stop] = values
-            scratch.evict(whole)
-
-
-def _scatter(shard: TensorShard, local: Tensor, whole: Tensor | None) -> None:
-    values = None if whole is None else whole.detach().reshape(-1)
-    for start, stop in shard.chunks():
-        shard.scatter(local, start, stop, None if values is None else values[start:stop])
-        if values is not None:
-            scratch.evict(values)

@@ -25,6 +25,7 @@ from paceline.exchange.servers.backend_choice import may_propose, memory_obstacl
 from paceline.job import Job
 from paceline.model import scratch
 from paceline.model.serialization.model_checkpoint import ModelWriter
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.sparse.embedding import refuse_embeddings
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
@@ -70,6 +71,7 @@ class SplitExchange(Exchange):
         self._mirror: Mirror | None = None
         self._share_buffers: Callable[[], object] = lambda: None
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
+        self._is_state_for_all = True
         self._evaluations: list[contextlib.ExitStack] = []
         self._status: Sequence[Any] = 0, True, []
         """The leader's `version`, `can_checkpoint`, names of `stateful`, `steps_locally` and `optimizer_home`."""
@@ -216,7 +218,7 @@ class SplitExchange(Exchange):
     def load_final(self, versions: Sequence[int]) -> None:
         self._load("load final weights", lambda: self._inner.load_final(versions))
 
-    def save_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
+    def save_weights(self, path: Destination, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
         """Write the whole model to the leader's `path`, like `weights_file.save_weights`."""
         self._commands.lead(lambda: self._file.write(path, self.version, archived, upload), None, "save")
 
@@ -227,6 +229,7 @@ class SplitExchange(Exchange):
     def close(self) -> None:
         scratch.is_offloading = False
         if self._is_attached:
+            self._view.remove_hooks()
             self._inner.close()
 
     # Steps ------------------------------------------------------------------------------------------------------------
@@ -309,10 +312,25 @@ class SplitExchange(Exchange):
         if (custom := self._shards.custom.get(optimizer_index)) is not None:
             if not custom.is_open:
                 self._whole.refresh_locally()
-                custom.open_state()
+                custom.open_state(self._is_state_for_all)
         elif optimizer_index not in self._view.open_optimizers:
             self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
         return self._shards.split.optimizers[optimizer_index].state
+
+    @contextlib.contextmanager
+    def state_only_on_leader(self) -> Iterator[None]:
+        custom = self._shards.custom.values()
+        if self._view.open_optimizers or any(each.is_open for each in custom):  # The script may still be using it.
+            yield
+            return
+        self._is_state_for_all = False
+        try:
+            yield
+        finally:
+            self._is_state_for_all = True
+            self._view.drop()
+            for each in custom:
+                each.close_state()
 
     def switching_mode(self, optimizer_index: int, call: str) -> contextlib.AbstractContextManager[object]:
         if (custom := self._shards.custom.get(optimizer_index)) is None:
@@ -324,12 +342,11 @@ class SplitExchange(Exchange):
         indices = self._shards.trained(optimizer_index)
         if self._mirror is not None and self.optimizer_home == "servers":
             fetched = self._inner.optimizer_state(optimizer_index)
-            self._view.open(
-                optimizer_index, {index: fetched.get(self._mirror.parameters[index], {}) for index in indices}
-            )
+            states = {index: fetched.get(self._mirror.parameters[index], {}) for index in indices}
         else:
             self._whole.refresh()
-            self._view.open(optimizer_index, {index: self._whole.read_state(index) for index in indices})
+            states = {index: self._whole.read_state(index) for index in indices}
+        self._view.open(optimizer_index, states, self._is_state_for_all)
 
     def publish_edits(self) -> None:
         self._lead("publish edits", self._inner.publish_edits)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from paceline.errors import PacelineError, ScriptError
 from paceline.exchange.client.all_gather import all_gather, check_plain
 from paceline.job import Job
 from paceline.model import trees
+from paceline.model.serialization.tensor_writer import Destination
 from paceline.parallel.file_backed import file_backed_beyond
 from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
@@ -150,7 +150,9 @@ class SplitWorker(Worker):
         self._mesh.barrier("worker.save()")
         self._commands.lead(functools.partial(super().save, path, folder=folder), None, "worker.save()")
 
-    def _write_weights(self, path: Path, archived: Mapping[str, str] | None = None, upload: bool = False) -> None:
+    def _write_weights(
+        self, path: Destination, archived: Mapping[str, str] | None = None, upload: bool = False
+    ) -> None:
         assert isinstance(self._context.exchange, SplitExchange)
         self._context.exchange.save_weights(path, archived, upload)
 

@@ -8,11 +8,13 @@ import itertools
 import os
 import socket
 import tempfile
+import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from torch.utils.serialization import config as serialization
 
 from paceline.errors import DataError, SaveError, WorkerLost
 from paceline.exchange.client.all_gather import ROUND_BYTES
@@ -134,6 +136,14 @@ class Peers:
                 (copy / name).parent.mkdir(parents=True, exist_ok=True)
                 (copy / name).symlink_to((path / name).resolve())
             yield path if self.is_writer else copy
+
+    def mapping_files(self, folder: str | Path | None) -> contextlib.AbstractContextManager[object]:
+        """Let `torch.load` map a checkpoint's files on a split worker, whose ranks may lack the memory to read them."""
+        files = [each for each in Path(folder).glob("*") if each.suffix in (".pt", ".bin", ".pkl")] if folder else []
+        is_mappable = all(map(zipfile.is_zipfile, files))  # PyTorch's old format is not.
+        if is_mappable and self.worker.job.parallel.ranks > 1:
+            return serialization.patch({"load.mmap": True})  # type: ignore[attr-defined]
+        return contextlib.nullcontext()
 
     def _receive(self, source: Path, target: Path) -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
