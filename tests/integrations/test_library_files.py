@@ -31,22 +31,27 @@ class Interrupt(TrainerCallback):
     def __init__(self, worker: Any) -> None:
         self.worker = worker
 
-    def on_train_begin(self, *_: Any, optimizer: Any, **__: Any) -> None:
-        if self.worker.args.get("resumes") and self.worker.job.machines > 1:
-            moments = {str(index): each["exp_avg"] for index, each in enumerate(optimizer.state.values())}
-            assert moments
-            assert not scratch.without_files(moments)
-
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if state.global_step in self.worker.args["stops"]:
             self.worker._context.client.suspend()
+
+
+class MappingTrainer(Trainer):
+    """Checks that machines do not read the optimizer's file into memory."""
+
+    def _load_optimizer_and_scheduler(self, checkpoint: Any) -> None:
+        super()._load_optimizer_and_scheduler(checkpoint)
+        if checkpoint and self._lockstep.worker.job.machines > 1:
+            moments = {str(index): each["exp_avg"] for index, each in enumerate(self.optimizer.state.values())}
+            assert moments
+            assert not list(scratch.without_files(moments))
 
 
 def with_trainer(worker: Any, resumes: bool) -> None:
     """Without enough data ranks, the global batch of 6 takes two micro-batches."""
     settings = {"per_device_train_batch_size": 3, "gradient_accumulation_steps": 2 // worker.data_world}
     args = TrainingArguments("out", learning_rate=0.01, adam_epsilon=1e-3, save_steps=6, use_cpu=True, **settings)
-    trainer = distributed(Trainer, worker)(gpt(), args, train_dataset=rows(24), callbacks=[Interrupt(worker)])
+    trainer = distributed(MappingTrainer, worker)(gpt(), args, train_dataset=rows(24), callbacks=[Interrupt(worker)])
     trainer.train(resume_from_checkpoint="out/checkpoint-6" if resumes else None)
 
 
