@@ -75,7 +75,12 @@ def join(
     devices: Annotated[
         str | None, Parameter(help="With machines: how many GPUs to offer, or all. Each counts as a machine.")
     ] = None,
-    memory: Annotated[str | None, Parameter(help="With machines: memory per device, as 8GB; default: free.")] = None,
+    memory: Annotated[
+        str | None,
+        Parameter(
+            help="With machines: memory for training on each device, as 8GB, beside Python's own; default: free."
+        ),
+    ] = None,
     stage_folder: Annotated[
         str, Parameter(help="With machines: where to save this stage; default: runs/.stages.")
     ] = "",

@@ -77,7 +77,7 @@ class SplitModel:
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
         self._trained_dtypes = {tensor.name: tensor.dtype for tensor in self.spec.tensors if tensor.group != FROZEN}
         _equalize(model, self.spec, mesh)
-        self._memory = MemoryPlan(model, optimizers, dtypes, mesh) if isinstance(mesh, LinkMesh) else None
+        self.memory = MemoryPlan(model, optimizers, dtypes, mesh) if isinstance(mesh, LinkMesh) else None
         slots = find_slots(model, dtypes)
         gradients = [slot.parameter.grad for slot in slots]
         model.zero_grad()
@@ -185,15 +185,15 @@ class SplitModel:
         local_blocks = blocks
         is_adaptive = isinstance(mesh, LinkMesh) and bool(job.chooses_split or parallel.shares or parallel.turns)
         if parallel.pipeline > 1:
-            options = self._memory, job.codec == "int8", job.precision != "fp16", is_adaptive
+            options = self.memory, job.codec == "int8", job.precision != "fp16", is_adaptive
             self.pipeline = Pipeline(model, list(blocks.values()), mesh, parallel, *options)
             shared = self.shared = self.pipeline.shared
             shared.gradients.may_wait = (
                 isinstance(mesh, LinkMesh) and job.backend.acts_as_one_process and job.precision != "fp16"
             )
             self.pipeline.enable_balancing(self._update_regions)
-        if self.pipeline is not None and self._memory is not None and is_adaptive:
-            self.adaptive = AdaptiveModel(self.pipeline, self.optimizers, job, self._memory)
+        if self.pipeline is not None and self.memory is not None and is_adaptive:
+            self.adaptive = AdaptiveModel(self.pipeline, self.optimizers, job, self.memory)
         elif self.pipeline is not None:
             local_blocks = {name: block for name, block in blocks.items() if block in self.pipeline.local_blocks}
         for name, buffer in model.named_buffers():

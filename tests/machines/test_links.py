@@ -42,6 +42,16 @@ def test_no_order_is_faster():
         assert order_stages(range(6), table, 0) == min(times, key=times.get)
 
 
+def test_one_small_grant_limits_the_probes():
+    def rank(mesh):
+        sizes, mesh.memory_bytes = [], 500_000_000 if mesh.rank else None
+        links.probe_link = lambda _, given: sizes.extend(given) or (1.0, 1.0)
+        links.measure_links(mesh)
+        return sizes
+
+    assert max(run_ranks({"pipeline": 2}, rank, links=True)[0]) == 4 << 20
+
+
 def test_all_ranks_learn_every_link_from_small_probes():
     def rank(mesh):
         links.PROBE_BYTES, links.FOLLOWER_PROBE_BYTES = (100_000,), (10_000,)

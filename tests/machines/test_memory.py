@@ -156,3 +156,23 @@ def test_joined_machines_repeat_the_first_step(tmp_path, expected):
         assert [each.wait(240) for each in processes] == [0, 0]
         pool.assert_weights(machines.serving.wait().weights(), expected, 1e-10)
         assert "ran out of memory in step 1" in machines.output("a")
+
+
+def train_with_state(worker):
+    model = nn.Sequential(*[nn.Linear(2048, 2048) for _ in range(2)])
+    optimizer = torch.optim.Adam(model.parameters())
+    model, optimizer = worker.prepare(model, optimizer)
+    moments = dict.fromkeys(("exp_avg", "exp_avg_sq"), torch.zeros(2048, 2048))
+    for layer in model:
+        optimizer.state[layer.weight] = {"step": torch.ones(()), **moments}
+    worker._context.exchange.publish_edits()
+    split = worker._stepper.split
+    own_bytes = sum(shard.nbytes for shard in split.shards if shard.is_held)
+    split.memory.used_bytes = lambda: 3 * own_bytes + 5 * MB
+    model(torch.ones(2, 2048)).sum().backward()
+    optimizer.step()
+    assert {round(each.overhead_bytes / MB) for each in split.adaptive.chooser._profile.machines} == {5}
+
+
+def test_loaded_optimizer_state_is_not_counted_again_as_overhead(tmp_path):
+    paceline.launch(f"{__file__}:train_with_state", machines=2, threads=1, runs=tmp_path, progress=False)

@@ -15,6 +15,9 @@ PROBE_BYTES = (64 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)
 FOLLOWER_PROBE_BYTES = PROBE_BYTES[:3]
 """Most pairs lack the leader. Their probes only need to find slow links."""
 
+GRANT_SHARE = 0.01
+"""The limit of the larger probes, because each exists about five times in a machine's memory."""
+
 NOISE, NOISE_S = 2.0, 0.003
 """Two links count as equal unless a transfer differs by this factor and this time, since probes disturb each other."""
 
@@ -39,11 +42,13 @@ def measure_links(mesh: LinkMesh) -> list[list[Link]]:
 
     In each round, every rank has at most one partner, so the time grows with the ranks and not with the pairs.
     """
-    mesh.barrier("measuring the link")
+    grant = min(each or math.inf for each in mesh.all_gather("measuring the link", mesh.memory_bytes))
+    limit = max(GRANT_SHARE * grant, *FOLLOWER_PROBE_BYTES)
+    sizes = [each for each in PROBE_BYTES if each <= limit] if mesh.is_leader else FOLLOWER_PROBE_BYTES
     ranks, own = range(mesh.size), [Link()] * mesh.size
     for peer in ((turn - mesh.rank) % mesh.size for turn in ranks):
         if peer > mesh.rank:
-            own[peer] = _measure_link(mesh, peer)
+            own[peer] = _measure_link(mesh, peer, sizes)
         elif peer < mesh.rank:
             while payload := mesh.take(peer, TOPIC):
                 mesh.post(peer, TOPIC, payload)
@@ -51,12 +56,12 @@ def measure_links(mesh: LinkMesh) -> list[list[Link]]:
     return [[found[min(one, other)][max(one, other)] for other in ranks] for one in ranks]
 
 
-def _measure_link(mesh: LinkMesh, peer: int) -> Link:
+def _measure_link(mesh: LinkMesh, peer: int, sizes: Sequence[int]) -> Link:
     def echo(payload: bytes) -> None:
         mesh.post(peer, TOPIC, payload)
         mesh.take(peer, TOPIC)
 
-    bytes_per_s, round_trip_s = probe_link(echo, PROBE_BYTES if mesh.is_leader else FOLLOWER_PROBE_BYTES)
+    bytes_per_s, round_trip_s = probe_link(echo, sizes)
     mesh.post(peer, TOPIC, b"")
     return Link(round_trip_s / 2, 8 * bytes_per_s)
 

@@ -127,7 +127,7 @@ class Profiler:
     def measure(self, work: Workload, is_fresh: bool) -> Profile:
         """Return the same profile on all ranks. All raise ModelError if the trial passes fail on one of them.
 
-        A model that `is_fresh` has no gradients or optimizer state, so all memory beside its weights is overhead.
+        A model that `is_fresh` has no gradients, so all memory beside its weights and loaded state is overhead.
         """
         mesh, links, rows = self._mesh, measure_links(self._mesh), count_rows(work.batch)
         own: Trial | str
@@ -149,7 +149,8 @@ class Profiler:
         model, limit, began_s = self._placement.model, self._memory.limits[self._mesh.rank], time.monotonic()
         smallest = min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size)))
         own_bytes, borrows = sum(each.nbytes for each in model.parameters()), not self._placement.sharers
-        before_bytes, self._max_rows = own_bytes if is_fresh else self._memory.used_bytes(), math.inf
+        before_bytes = own_bytes + self._memory.state_bytes() if is_fresh else self._memory.used_bytes()
+        self._max_rows = math.inf
         if is_tight := not self._memory.fits_whole(MARGINS[0] / 2):
             self._memory.set_tight()
         first = self._first_pass(work, [1, smallest] if is_tight else [smallest, 1], rows)

@@ -21,7 +21,7 @@ Machines on one host count only a share of its memory each, so with more machine
 
 UNKNOWN_BYTES = 1e15
 
-FIX = "; or ".join(["use smaller batches and `accumulate`, or worker.backward()", *REMEDIES])
+FIX = "; or ".join(["use smaller batches with gradient accumulation, or worker.backward()", *REMEDIES])
 
 
 def may_fit(profile: Profile, way: Prediction) -> bool:

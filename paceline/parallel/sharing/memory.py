@@ -13,7 +13,7 @@ import functools
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
@@ -66,6 +66,7 @@ class MemoryPlan:
         activations: The bytes that each unit keeps for one micro-batch. It is empty until they are measured.
         in_flight: The number of micro-batches whose activations each rank must hold at once.
         loss_bytes: What the code after the last unit needs on each rank.
+        state_bytes: Returns the memory of the optimizer state that this rank has now.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class MemoryPlan:
         self.activations: dict[Unit, float] = {}
         self.in_flight, self.loss_bytes = [0] * mesh.size, [0.0] * mesh.size
         self._mesh, self.is_ample = mesh, False
+        self.state_bytes: Callable[[], int] = lambda: 0
         copies = {
             parameter: parameter.requires_grad * (1 + state)
             for optimizer in optimizers

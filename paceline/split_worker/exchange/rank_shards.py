@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from paceline.errors import ModelError
 from paceline.exchange.common.optimizer_control import clip_, step_optimizer
 from paceline.exchange.local_sgd.anchor import parent_module
-from paceline.model import dirty_tracking
+from paceline.model import dirty_tracking, scratch
 from paceline.model.layout import lay_out
 from paceline.model.replica.cpu import Replica
 from paceline.model.serialization.optimizer_state import State, is_per_element
@@ -149,6 +149,17 @@ class RankShards:
         optimizer = self.optimizers[self.split.spec.tensors[index].optimizer_index]
         found: State = optimizer.state.get(self.parameters[index], {})
         return found
+
+    def state_bytes(self) -> int:
+        """Return the memory that the optimizer state takes on this rank's device."""
+        tensors = {
+            f"{index} {key}": value
+            for optimizer_index in range(len(self.optimizers))
+            for index in self.trained(optimizer_index)
+            for key, value in self.state(index).items()
+            if isinstance(value, torch.Tensor) and value.device.type == self.mesh.device.type
+        }
+        return sum(each.nbytes for each in scratch.without_files(tensors).values())
 
     def set_state(self, index: int, state: State) -> None:
         """Replace a parameter's optimizer state. Of tensors with the whole shape, keep this rank's elements."""

@@ -92,6 +92,8 @@ class SplitExchange(Exchange):
             self._share_buffers = commands.register_one_way("share buffers", split.pipeline.buffers.after_loading)
         if split.adaptive is not None:
             split.adaptive.arrangement.on_rearranged["optimizer state"] = whole.follow_machines
+        if split.memory is not None:
+            split.memory.state_bytes = self._shards.state_bytes
         self._inner: Exchange
         if on_servers and self._chooses_allreduce(split):
             on_servers, context = False, (jobs.job(job, via="allreduce"), self._client, self._meter)
