@@ -1,6 +1,7 @@
 """Loading, saving and exporting hold neither the whole model nor copies of what is in files already."""
 
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -8,14 +9,18 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import paceline
+from paceline.artifacts.checkpoints.transfer import Stream
 from paceline.artifacts.export import export
 from paceline.errors import PacelineError, SaveError
+from paceline.exchange.client.run_files import RemoteRunFolder
 from paceline.model import scratch
 from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.weights_file import save_weights
 from paceline.parallel import state_stream
 from paceline.parallel.file_backed import file_backed_beyond
+from paceline.protocol.worker.requests import LeaseExpired
+from tests.machines import pool
 from tests.machines.pool import assert_weights
 from tests.support.ways import run_way
 
@@ -165,6 +170,33 @@ def test_only_the_writer_gets_the_optimizer_state(is_custom, tmp_path):
     settings = {"machines": 3, "pipeline": 3, "threads": 1, "runs": tmp_path, "progress": False}
     run = paceline.launch(f"{__file__}:save_and_load_state", args=args, **settings)
     assert_weights(run.weights(), save_and_load_state(**args), 1e-5)
+
+
+def interrupt_the_upload(worker):
+    def store_twice(folder, name, write):
+        with mock.patch.object(Stream, "read", read_and_fail), pytest.raises(LeaseExpired):
+            store(folder, name, write)
+        store(folder, name, write)
+        print(f"sent {name} again", flush=True)
+
+    def read_and_fail(stream, offset, nbytes):
+        data = read(stream, offset, nbytes)
+        if offset:
+            raise LeaseExpired
+        return data
+
+    model, _ = worker.prepare(model := build(), torch.optim.SGD(model.parameters()))
+    model.load_state_dict({key: value + 1 for key, value in build().state_dict().items()})
+    store, read, RemoteRunFolder.store = RemoteRunFolder.store, Stream.read, store_twice
+
+
+def test_machines_stay_in_step_when_the_final_upload_is_interrupted(tmp_path, monkeypatch):
+    monkeypatch.setattr(pool, "TARGET", f"{__file__}:interrupt_the_upload")
+    with pool.Pool(tmp_path) as machines:
+        serving = machines.serve()
+        assert [each.wait(240) for each in [machines.join(disk) for disk in "ab"]] == [0, 0]
+        assert_weights(serving.wait().weights(), {key: value + 1 for key, value in build().state_dict().items()})
+        assert "sent model.safetensors again" in machines.output("a") + machines.output("b")
 
 
 def fail_in_the_links(worker):

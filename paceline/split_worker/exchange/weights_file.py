@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 from torch import Tensor
 
-from paceline.errors import Stopped
+from paceline.errors import ServerLost, Stopped
 from paceline.job import Job
 from paceline.model.deferred import name_of
 from paceline.model.serialization.base_weights import Reference, References
@@ -51,7 +51,7 @@ class WeightsFile:
                 write_weights(
                     values, path, version, archived or {}, upload, lambda key: digests.get(names[key], ""), left_out
                 )
-            except (LeaseExpired, Stopped) as error:  # These interrupt an upload, and leave the ranks in step.
+            except (LeaseExpired, ServerLost, Stopped) as error:  # These end an upload, and leave the ranks in step.
                 interruptions.append(error)
 
         self._write_state = write
