@@ -1,5 +1,6 @@
 """Loading, saving and exporting hold neither the whole model nor copies of what is in files already."""
 
+import gc
 import weakref
 from unittest import mock
 
@@ -18,9 +19,12 @@ from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.weights_file import save_weights
 from paceline.parallel import state_stream
+from paceline.parallel.automatic.ways import Way
 from paceline.parallel.file_backed import file_backed_beyond
+from paceline.parallel.pipeline import stage_assignment
 from paceline.protocol.worker.requests import LeaseExpired
-from tests.machines import pool
+from paceline.split_worker.exchange.rank_shards import RankShards
+from tests.machines import pool, tour
 from tests.machines.pool import assert_weights
 from tests.support.ways import run_way
 
@@ -170,6 +174,42 @@ def test_only_the_writer_gets_the_optimizer_state(is_custom, tmp_path):
     settings = {"machines": 3, "pipeline": 3, "threads": 1, "runs": tmp_path, "progress": False}
     run = paceline.launch(f"{__file__}:save_and_load_state", args=args, **settings)
     assert_weights(run.weights(), save_and_load_state(**args), 1e-5)
+
+
+def trade_stages(worker=None):
+    """Half of the matrices are frozen. No machine may ever hold more weights or much more state than one stage has."""
+    model, alive, weights, states = build(), weakref.WeakSet(), [], []
+    model[::2].requires_grad_(False)
+    optimizer = torch.optim.Adam([each for each in model.parameters() if each.requires_grad], eps=1e-3)
+
+    def count_weights(*args, call=stage_assignment.set_values):
+        call(*args)
+        alive.add(args[-1].untyped_storage())
+        weights.append(sum(each.nbytes() >= WEIGHT_BYTES for each in alive))
+
+    def count_states(shards, *args, call=RankShards.set_state):
+        call(shards, *args)
+        states.append(shards.state_bytes() // (2 * WEIGHT_BYTES))
+
+    if worker:
+        gc.disable()
+        worker._mesh.memory_bytes = 18 * WEIGHT_BYTES  # They start in stages, and trade right after the first trials.
+        tour.follow([Way("pipeline", ranks, cuts=(4,), micro_batches=2) for ranks in ((1, 0), (0, 1))])
+        model, optimizer = worker.prepare(model, optimizer)
+        worker._stepper.split.memory.limits = [1e10] * 2
+        alive.update(each.value.untyped_storage() for each in worker._stepper.split.shards)
+        stage_assignment.set_values, RankShards.set_state = count_weights, count_states
+    for _ in range(5):
+        model(torch.ones(2, WIDTH)).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert not worker or (len(weights), max(weights), max(states) <= 3) == (16, 4, True), (weights, states)
+    return None if worker else model.state_dict()
+
+
+def test_machines_trade_stages_without_holding_both(tmp_path):
+    run = paceline.launch(f"{__file__}:trade_stages", machines=2, threads=1, runs=tmp_path, progress=False)
+    assert_weights(run.weights(), trade_stages(), 1e-5)
 
 
 def interrupt_the_upload(worker):

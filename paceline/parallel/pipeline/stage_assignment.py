@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -107,6 +107,7 @@ class StageAssignment:
 
     Attributes:
         may_move: Whether the blocks may leave their first cuts.
+        on_released: Is called when this rank has emptied parameters, whose memory must then be freed.
         on_moved: Is called when tensors have moved to other ranks. Optimizer state stays where it was.
     """
 
@@ -119,6 +120,7 @@ class StageAssignment:
         memory: MemoryPlan | None,
     ) -> None:
         self.may_move = False
+        self.on_released: Callable[[], None] = lambda: None
         self.on_moved: Callable[[], None] = lambda: None
         self._placement, self._channel, self._parallel, self._memory = placement, channel, parallel, memory
         self._balancer = Balancer(placement, interceptor, channel, memory)
@@ -131,24 +133,31 @@ class StageAssignment:
         before = {name: placement.holders(name) for name in named}
         reassign()
         gained = {name: sorted({*placement.holders(name)} - {*before[name]}) for name in named}
-        moved: Sequence[tuple[str, Tensor, int]] = [(n, named[n], before[n][0]) for n in named if gained[n]]
-        from_spares = []
+        own = {name: each for name, each in named.items() if gained[name] and before[name][0] == channel.rank}
+        gradients, devices = {name: each.grad for name, each in own.items()}, {n: x.device for n, x in own.items()}
+        outgoing = self._release(own)  # The old and the new stage may not fit together.
+        moved = [(name, outgoing.get(name, each), before[name][0]) for name, each in named.items() if gained[name]]
         for (name, tensor, source), known in zip(moved, placement.spares.compare("moving blocks", moved), strict=True):
+            gradient = gradients.pop(name, None)
             for target in gained[name]:
                 if channel.rank == source:
-                    channel.send((None if target in known else tensor.data, tensor.grad), target)
+                    channel.send((None if target in known else tensor.to(devices[name]), gradient), target)
                 elif channel.rank == target:
                     values, gradient = channel.receive(source)
                     if values is None:
-                        from_spares.append((name, tensor, gradient))
-                    else:
-                        set_values(placement.model, name, tensor, values)
-                        tensor.grad = gradient
-        placement.release_foreign_parameters(channel.rank)  # The old and the new stage may not fit together.
-        for name, tensor, gradient in from_spares:
-            set_values(placement.model, name, tensor, placement.spares.copy(name, tensor.dtype, channel.device))
-            tensor.grad = gradient
+                        values = placement.spares.copy(name, tensor.dtype, channel.device)
+                    set_values(placement.model, name, tensor, values)
+                    tensor.grad = gradient
         self.on_moved()
+
+    def _release(self, wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Free what this rank no longer holds. Return the values of `wanted`, from the spares for the emptied ones."""
+        placement, values = self._placement, {name: each.data for name, each in wanted.items()}
+        placement.release_foreign_parameters(self._channel.rank)
+        self.on_released()
+        emptied = [name for name, each in wanted.items() if each.numel() < values[name].numel()]
+        spares = placement.spares
+        return values | {name: spares.view(name).to(values[name].dtype) for name in emptied if placement.keeps_spares}
 
     def restore_cuts(self, cuts: tuple[int, ...]) -> bool:
         """Return to the cuts of a checkpoint, and return whether the settings and the memory allow that."""

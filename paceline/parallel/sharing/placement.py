@@ -173,7 +173,7 @@ class Placement:
                 empty = torch.empty(0, dtype=parameter.dtype, device=parameter.device)
                 parameter.grad = None
                 if type(parameter.data) is Tensor:
-                    if self.keeps_spares and parameter.numel():
+                    if self.keeps_spares and parameter.numel() and not self._has_spare(name, parameter):
                         released[name] = parameter.data
                     set_values(self.model, name, parameter, empty)
                 else:  # A DTensor cannot be emptied.
@@ -181,6 +181,10 @@ class Placement:
                     replacement = replacements.setdefault(parameter, nn.Parameter(empty, parameter.requires_grad))
                     setattr(self.model.get_submodule(path), attribute, replacement)
         self.spares.keep(released)
+
+    def _has_spare(self, name: str, parameter: nn.Parameter) -> bool:
+        """A frozen weight's spare usually maps the pretrained file, and a new one would take temporary space."""
+        return self.spares.are_lasting and not parameter.requires_grad and self.spares.equals(name, parameter.data)
 
     def _find_owners(self) -> dict[Tensor, Unit]:
         users: dict[Tensor, list[Unit | None]] = defaultdict(list)

@@ -62,6 +62,8 @@ class RankShards:
         self._stamps = [self._stamp(index) for index in range(len(self.parameters))]
         self._follow_script()
         self._describe()
+        if split.pipeline is not None:
+            split.pipeline.assignment.on_released = self._free_emptied
 
     # Following the script's objects -----------------------------------------------------------------------------------
 
@@ -72,6 +74,13 @@ class RankShards:
         if has_moved := any(old.regions != new.regions for old, new in pairs):
             self._describe()
         return has_moved
+
+    def _free_emptied(self) -> None:
+        """Let go of the weights that are leaving this rank, because their successors arrive before `refresh`."""
+        for index, (shard, own) in enumerate(zip(self.split.shards, self.parameters, strict=True)):
+            if own.numel() and not shard.parameter.numel():
+                own.data, self._stamps[index] = own.new_empty(0), ()
+                self._aliases[index] = self._watch(shard.parameter)
 
     def _follow_script(self) -> None:
         copy_hyperparameters(self.split.optimizers, self.optimizers)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -17,6 +18,9 @@ from paceline.parallel.shards import TensorShard, gather_into, scatter_from, sta
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.rank_shards import RankShards
+
+Move = tuple[int, TensorShard, TensorShard]
+"""A parameter's index, and the old and the new placement of its optimizer state."""
 
 
 class WholeModel:
@@ -56,9 +60,7 @@ class WholeModel:
             with_state = {
                 index for indices in self._mesh.all_gather("moving optimizer state", own) for index in indices
             }
-            for index, old, new in places:
-                if index not in with_state:
-                    continue
+            for index, old, new in _in_balanced_order([each for each in places if each[0] in with_state]):
                 if new.is_split or not {*new.holders} <= {*old.holders}:
                     self._gather_state(index, old)
                     self._scatter_state(index)
@@ -192,3 +194,22 @@ class WholeModel:
             state[key] = torch.empty(local_shape, dtype=dtype, device=self._mesh.device)
             scatter_from(like, state[key], whole.get(key))
         self.shards.set_state(index, state)
+
+
+def _in_balanced_order(moves: Sequence[Move]) -> Iterator[Move]:
+    """Let ranks that trade stages take turns, so that none holds the state of its old and its new stage together."""
+    room, queues = Counter[int](), defaultdict[tuple[int, ...], deque[Move]](deque)
+
+    def count(move: Move, sign: int) -> None:
+        _, old, new = move
+        room.update(dict.fromkeys(new.holders, sign * new.nbytes))
+        room.subtract(dict.fromkeys(old.holders, sign * old.nbytes))
+
+    for move in moves:
+        count(move, 1)
+        queues[tuple(rank for rank in move[2].holders if rank not in move[1].holders)].append(move)
+    room = +room  # A rank has room for what it gains in the end.
+    while waiting := [receivers for receivers, queue in queues.items() if queue]:
+        roomiest = max(waiting, key=lambda receivers: min((room[rank] for rank in receivers), default=float("inf")))
+        count(move := queues[roomiest].popleft(), -1)
+        yield move
