@@ -219,6 +219,8 @@ class Job:
     stop_s: float = 60.0
     """After SIGTERM, SIGHUP or Ctrl-C, workers get this many seconds to reach their next batch, where the checkpoint is
     taken. Twice the longest time between two updates so far is added. A worker that takes longer counts as hung."""
+    command: list[str] = field(default_factory=list)
+    """The program of `paceline run` with its arguments, in place of `script`. Give it after `--`."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.

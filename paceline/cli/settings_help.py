@@ -38,7 +38,19 @@ GROUPS = {
     "Addresses": ("listen", "advertise", "host", "port", "tls"),
     "Communication": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),
     "Monitoring": ("log_with",),
-    "This run": ("args", "batch_size", "name", "runs", "seed", "threads", "slow", "script", "argv", "patch_torch"),
+    "This run": (
+        "args",
+        "batch_size",
+        "name",
+        "runs",
+        "seed",
+        "threads",
+        "slow",
+        "script",
+        "argv",
+        "command",
+        "patch_torch",
+    ),
 }
 """Settings that are not listed here appear under "More"."""
 
