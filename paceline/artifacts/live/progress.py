@@ -79,7 +79,7 @@ class Progress:
         self.print_lines(name, [text])
 
     def print_lines(self, name: str, lines: Sequence[str]) -> None:
-        """Show lines of a process's output under its name. Identical paceline diagnostics are shown only once."""
+        """Show lines of a process's output under its name, if it has one. Identical diagnostics are shown once."""
         for is_diagnostic, texts in itertools.groupby(lines, lambda text: text.startswith(PREFIX)):
             if is_diagnostic:
                 for text in texts:
@@ -89,7 +89,7 @@ class Progress:
             elif not self._console.quiet:
                 for text in texts:
                     if text not in self._unfinished.get(name, ()):  # not printed yet
-                        print(f"{name} {CONTROL.sub('', text)}", file=self._console.file)  # much faster than rich
+                        print(_prefix(name) + CONTROL.sub("", text), file=self._console.file)  # much faster than rich
 
     def _print_diagnostic(self, text: str) -> None:
         if text.startswith((LOST, UNRECORDED)):
@@ -209,11 +209,15 @@ def _new_events(follower: LogFollower) -> Iterator[ev.TypedEvent]:
             yield from events
 
 
+def _prefix(name: str) -> str:
+    return f"{name} " if name else ""
+
+
 def _prefixed(name: str, text: str) -> Text:
     """Prefix a line with its process's name. Colours are kept, and other control sequences are removed."""
     kept = CONTROL.sub(lambda found: found[0] if COLOUR.fullmatch(found[0]) else "", text)
     shown = Text.from_ansi(kept) if "\x1b" in kept else Text(kept)
-    return Text.assemble((f"{name} ", STYLES[sum(name.encode()) % len(STYLES)]), shown)
+    return Text.assemble((_prefix(name), STYLES[sum(name.encode()) % len(STYLES)]), shown)
 
 
 def _bars(unfinished: Mapping[str, Sequence[str]]) -> Iterator[Text]:
