@@ -221,6 +221,9 @@ class Job:
     taken. Twice the longest time between two updates so far is added. A worker that takes longer counts as hung."""
     command: list[str] = field(default_factory=list)
     """The program of `paceline run` with its arguments, in place of `script`. Give it after `--`."""
+    offer_project: bool = False
+    """Let machines download the working directory with `paceline join --fetch`. Dotfiles, ignored files and keys are
+    left out."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.

@@ -45,7 +45,7 @@ def serve_announcer() -> Callable[[Launcher], None]:
     return report if ready.is_awaited else print_join_command
 
 
-def join(words: Sequence[str], flags: Mapping[str, object]) -> int:
+def join(words: Sequence[str], flags: Mapping[str, object], log_folder: Path = Path("runs")) -> int:
     """Find the invitation while there is a terminal to prompt on, and start the worker in the background."""
     from paceline.runtime.cluster import invitation
 
@@ -53,13 +53,18 @@ def join(words: Sequence[str], flags: Mapping[str, object]) -> int:
     variables = {invitation.VARIABLE: str(invitation.find(words[0] if has_place else ""))}
     rest = words[1:] if has_place and not invitation.HOST_PORT.fullmatch(words[0]) else words
     try:
-        started = detach.start(["join", *_as_words(flags), "--", *rest], Path("runs"), "join", variables)
+        started = detach.start(join_words(rest, flags), log_folder, "join", variables)
     except detach.StartFailed as failed:
         return failed.exit_code
     detach.record(started)
     _say(f"The worker is process {started.pid}, and its output is in {started.log}")
     _say(f"It ends with the run. To leave sooner, use `paceline stop {started.log}`")
     return 0
+
+
+def join_words(words: Sequence[str], flags: Mapping[str, object]) -> list[str]:
+    """Return the arguments of `paceline` that join with these words and parsed flags."""
+    return ["join", *_as_words(flags), "--", *words]
 
 
 def _as_words(flags: Mapping[str, object]) -> list[str]:

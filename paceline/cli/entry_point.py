@@ -138,8 +138,10 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
                 out.extend([value] if (value := next(rest, "")) else [])
             continue
         path = flag[2:].replace("-", "_")
-        if path in ("no_patch_torch", "no_autotune", "no_recompute") and not equals:
+        if path in ("no_patch_torch", "no_autotune", "no_recompute", "no_offer_project") and not equals:
             path, value = path.removeprefix("no_"), "false"
+        elif path == "offer_project" and not equals:
+            value = "true"
         elif not equals:
             value = next(rest, "")
             if not value or value.startswith("--"):

@@ -49,6 +49,7 @@ GROUPS = {
         "script",
         "argv",
         "command",
+        "offer_project",
         "patch_torch",
     ),
 }
@@ -61,6 +62,7 @@ FORMS = {
     "slow": ".WORKER TIMES",
     "parallel": ".KEY VALUE",
     "recompute": " [K]",
+    "offer_project": "",
 }
 """What follows the flag, where its type does not say it."""
 

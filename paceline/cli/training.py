@@ -85,6 +85,10 @@ def join(
         str, Parameter(help="With machines: where to save this stage; default: runs/.stages.")
     ] = "",
     mirror: Annotated[str, Parameter(help="Copy each checkpoint to this folder, for `serve --resume` here.")] = "",
+    fetch: Annotated[
+        bool, Parameter(negative=(), help="Download the run's project into a new folder, and join from there.")
+    ] = False,
+    yes: Annotated[bool, Parameter(negative=(), help="With --fetch, do not ask first.")] = False,
     detach: Detach = False,
 ) -> int:
     """Join a served run as a worker: `paceline join HOST:PORT script.py:train`.
@@ -94,11 +98,16 @@ def join(
     """
     flags = {"parallel": parallel, "fsdp": fsdp, "pipeline": pipeline, "micro_batches": micro_batches}
     split = {key: value for key, value in flags.items() if value is not None}
+    own: dict[str, object] = {"rank": rank, "memory": memory, "stage-folder": stage_folder, "mirror": mirror}
+    own |= {"devices": devices, **split}
+    if fetch:
+        from paceline.cli.fetch import fetch_and_join
+
+        return fetch_and_join([word for word in (where, target, *argv) if word], own, not yes, detach)
     if detach:
         from paceline.cli import background
 
-        own: dict[str, object] = {"rank": rank, "memory": memory, "stage-folder": stage_folder, "mirror": mirror}
-        return background.join([word for word in (where, target, *argv) if word], own | split | {"devices": devices})
+        return background.join([word for word in (where, target, *argv) if word], own)
     from paceline.runtime.api import join as joining
 
     options = joining.MachineOptions.parse(memory, stage_folder, devices)

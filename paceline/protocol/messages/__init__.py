@@ -14,6 +14,7 @@ from paceline.protocol.messages.gather import *
 from paceline.protocol.messages.machines import *
 from paceline.protocol.messages.mirror import *
 from paceline.protocol.messages.progress import *
+from paceline.protocol.messages.project import *
 from paceline.protocol.messages.relay import *
 from paceline.protocol.messages.shard_control import *
 from paceline.protocol.messages.tensors import *
@@ -35,7 +36,8 @@ MESSAGES = (
     | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
     | StandBy | ProposeBackend | BackendChosen | Mismatch | Version | RelayRequest | RelayReply | Unreachable | Notice
-    | RandomStates | UnweightedRows | RunStatus | MachineTraffic
+    | RandomStates | UnweightedRows | RunStatus | MachineTraffic | RequestProject | ProjectOffer | ProjectFileChanged
+    | RequestLibraries | Libraries
 )  # fmt: skip
 
 Compared = Announce | EndStage | Finished | RandomStates | UnweightedRows

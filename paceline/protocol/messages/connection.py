@@ -7,7 +7,7 @@ from typing import Any, Literal
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 11
+PROTOCOL = 12
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 
@@ -114,7 +114,7 @@ class Heartbeat(Message, frozen=True, tag="Beat"):
 
 
 class ReadFile(Message, frozen=True, tag="Read"):
-    """Request a part of a file of the resumed checkpoint, or of a mirror's offer. The reply repeats `attempt`."""
+    """Request a part of a file of the resumed checkpoint, a mirror or the project. The reply repeats `attempt`."""
 
     file: str
     start: int

@@ -133,9 +133,12 @@ def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
     script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
     command = f"paceline join {script}:{launcher.script.name or 'train'}"
+    place = "the script's folder"
+    if job.offer_project and (job.script or job.command):
+        command, place = "paceline join --fetch", "any folder"
     if shows_invitation:
         invited = shlex.quote(launcher.invitation) if "[" in launcher.invitation else launcher.invitation
-        how = f"run this in the script's folder:\n\n    {VARIABLE}={invited} {command}\n"
+        how = f"run this in {place}:\n\n    {VARIABLE}={invited} {command}\n"
     else:
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
     if not (launcher.script.path or launcher.script.module):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import follower_log
+from paceline.runtime.project.rules import STARTED_IN
 from paceline.split_worker.machines.group import MachineGroup
 from paceline.split_worker.machines.stage_store import StageStore, stored_stages
 from paceline.train.device import count_devices
@@ -83,7 +85,8 @@ def join_machine(
         PacelineError: The run is unreachable, full or over.
     """
     run, job = Invitation.read(invited), jobs.job(**welcome.job)
-    own_folder = Path(options.stage_folder or STAGE_FOLDER, welcome.run).absolute()
+    default_folder = Path(os.environ.get(STARTED_IN, ""), STAGE_FOLDER)
+    own_folder = Path(options.stage_folder or default_folder, welcome.run).absolute()
     configure_process(job.threads)
     device, sockets = (process.device, process.folder) if process else (None, "")
     group = MachineGroup(job, run.address, run.token, stored_stages(own_folder), device=device, socket_folder=sockets)

@@ -42,6 +42,7 @@ from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.process.fork_client import ensure_fork_server
 from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.project import offer
 from paceline.runtime.script.loading import Script
 from paceline.simulate.prediction import prediction_log
 
@@ -108,6 +109,7 @@ class Launcher:
 
     def _run(self) -> Run:
         began_s, stolen, is_served = time.monotonic(), StealCounter(), not self._local_workers
+        project = offer.prepare(self.job, self._resume)
         with (
             hosts_of(self.job, self.say) as self._hosts,
             self._hosts.listeners(self._earlier) as (listeners, addresses),
@@ -118,6 +120,7 @@ class Launcher:
         ):
             folder, self._addresses, self._sockets = self.folder, addresses, listeners
             ensure_fork_server()
+            offer.publish(project, self.job, folder, self.say)
             self._log = EventLog(folder / "events" / "launcher.jsonl")
             self._log.write("job", **jobs.to_table(self.job))
             if self.job.network:

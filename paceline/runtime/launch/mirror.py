@@ -150,12 +150,12 @@ class Mirror:
 
 
 def _served_here(job: jobs.Job, own_host: str) -> jobs.Job:
-    """Replace the addresses that belong to the serving machine."""
+    """Replace the addresses that belong to the serving machine. This machine's user has offered no folder."""
     host, port = job.place(0)
     if job.listen and host not in transport.WILDCARD_HOSTS and not transport.is_loopback(host):
         own = transport.own_address() if transport.is_loopback(own_host) else own_host
         job = jobs.job(job, listen=str(Endpoint(own, port)))
-    return jobs.job(job, advertise="")
+    return jobs.job(job, advertise="", offer_project=False)
 
 
 def _remove_other_files(folder: Path, parts: tuple[m.CheckpointFile, ...]) -> None:

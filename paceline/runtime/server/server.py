@@ -41,6 +41,7 @@ from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.machine_hub import MachineHub
 from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.peer_state import Peer
+from paceline.runtime.server.project_feed import ProjectFeed
 from paceline.runtime.server.reception import Reception
 from paceline.runtime.server.shard_driver import FromWorker, ShardDriver
 from paceline.runtime.server.status_feed import StatusFeed
@@ -107,6 +108,7 @@ class Server:
         self._reception: Reception | None = None
         self._hub: MachineHub | None = None
         self._mirrors: MirrorFeed | None = None
+        self._project = ProjectFeed(job, folder, self._soon)
         if index == 0:
             if checkpoint is not None and checkpoint.manifest.archived:
                 link_file(checkpoint.folder / ARCHIVE, folder / ARCHIVE)
@@ -155,6 +157,7 @@ class Server:
             self._loop.run()
         finally:
             self._owner.close()
+            self._project.close()
             if self._coordinator is not None:
                 with contextlib.suppress(OSError):  # Checkpoints have their own links to the archive.
                     (self._folder / ARCHIVE).unlink()
@@ -253,6 +256,8 @@ class Server:
                 link.send(self._reception.answer_rejoin(message))
             case m.RelayRequest() if self.index == 0:
                 self._connections.receive(link, message)
+            case _ if peer is None and self.index == 0 and self._project.handles(message):
+                self._project.receive(link, message)
             case m.NextCheckpoint() | m.ReadFile() if self._mirrors is not None and peer is None:
                 self._mirrors.receive(link, message)
             case m.FindLeader(key) if self._reception is not None:

@@ -1,0 +1,54 @@
+"""The messages with which a machine fetches the project and compares libraries, before it joins."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from paceline.protocol.messages.base import Message
+
+PROJECT_PREFIX = "project/"
+"""`ReadFile` names a project's file as `project/PATH/SHA256`. The server only looks that up in its list."""
+
+
+class RequestProject(Message, frozen=True, tag="RequestProject"):
+    """Ask server 0, without `Hello`, for its `ProjectOffer`."""
+
+
+class ProjectFile(Struct, frozen=True):
+    """An offered file. `path` is relative to the project's folder."""
+
+    path: str
+    nbytes: int
+    crc32: int
+    sha256: str
+    is_executable: bool = False
+
+
+class ProjectOffer(Message, frozen=True, tag="ProjectOffer"):
+    """The project in the folder called `name`. It has no `files` if the run offers nothing.
+
+    `command` is the job's. If that is empty, `script` has the train function and its arguments. `withheld` has lines of
+    text that say what stays on the serving machine.
+    """
+
+    name: str = ""
+    files: tuple[ProjectFile, ...] = ()
+    command: tuple[str, ...] = ()
+    script: tuple[str, ...] = ()
+    withheld: tuple[str, ...] = ()
+    run: str = ""
+
+
+class ProjectFileChanged(Message, frozen=True, tag="ProjectFileChanged"):
+    """The reply to `ReadFile` if the server no longer has a file as it was offered."""
+
+
+class RequestLibraries(Message, frozen=True, tag="RequestLibraries"):
+    """Ask server 0, without `Hello`, for its `Libraries`."""
+
+
+class Libraries(Message, frozen=True, tag="Libraries"):
+    """The serving machine's versions by distribution name. Those `from_source` did not come from a package index."""
+
+    versions: dict[str, str]
+    from_source: tuple[str, ...] = ()
