@@ -222,8 +222,7 @@ class Job:
     command: list[str] = field(default_factory=list)
     """The program of `paceline run` with its arguments, in place of `script`. Give it after `--`."""
     offer_project: bool = False
-    """Let machines download the working directory with `paceline join --fetch`. Dotfiles, ignored files and keys are
-    left out."""
+    """Let joining machines fetch the working directory, without its dotfiles, ignored files and keys."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
