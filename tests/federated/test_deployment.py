@@ -24,7 +24,7 @@ from paceline.federated import messages as m
 from paceline.federated.deployment import keys, server_driver, wire
 from paceline.federated.deployment.connection import Connection, handshake
 from paceline.federated.run_folder import RunFolder
-from paceline.protocol.messages import NextCheckpoint
+from paceline.protocol.messages import NextCheckpoint, RequestProject
 from tests.support import raw_events
 from tests.support.deployment import WAIT_S, in_background, wait_for
 
@@ -123,6 +123,7 @@ INVALID = {
     "a second join": frame(wire.Join(wire.VERSION, "a")),
     "a file": frame({"type": "fetch", "name": "credentials"}),
     "a mirror's request": frame(NextCheckpoint()),
+    "a request for the project": frame(RequestProject()),
     "a server's frame": frame(wire.Refused("stop", "")),
     "a large payload": frame(wire.Answer(1), nbytes=10**7),
     "a large frame": frame({"type": "heartbeat", "padding": bytes(5000)}),

@@ -25,7 +25,7 @@ def train(worker):
     if args.get("loader", True):
         loader = DataLoader(data, 2, shuffle=True, num_workers=args.get("num_workers", 0))
         model, optimizer, loader = worker.prepare(model, optimizer, loader, shard=args.get("shard", True))
-        epochs = worker.epochs(EPOCHS)
+        epochs = worker.epochs(args.get("epochs", EPOCHS))
     else:
         (model, optimizer), loader, epochs = worker.prepare(model, optimizer), data.split(2), range(EPOCHS)
     for _ in epochs:
