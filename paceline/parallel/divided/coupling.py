@@ -26,7 +26,7 @@ def find_coupling(
     It is empty if they do not, and also if the call fails on a part of the batch, which other trials report.
     """
     rows = min(3, count_rows(work.batch))
-    with contextlib.suppress(Exception), undone(model, work.function), huggingface.restoring_collected():
+    with contextlib.suppress(Exception), undone(model, work.function), huggingface.restoring_collected(model):
         for runs_functions in (False, True):
             tracker = None
             for size in (rows, rows - 1):

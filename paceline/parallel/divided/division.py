@@ -103,7 +103,7 @@ def find_division(
     attempts = [(each, parts or [slice(0, 1), slice(1, min(3, rows))]) for each in choices]
     for batched, ranges in attempts if not parts or mesh.rank == auditor else ():
         try:
-            with _without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected():
+            with _without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected(model):
                 found = trials.verify(batched, ranges, known)
             break
         except ModelError as error:

@@ -20,7 +20,7 @@ from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Call, Plan, StageFinished
-from paceline.parallel.sharing import huggingface
+from paceline.parallel.sharing import capture_wrappers, huggingface
 from paceline.parallel.sharing.comparison import (
     HALF_TOLERANCE,
     LOSS_TOLERANCE,
@@ -131,6 +131,7 @@ class Probe:
             trial_pass(model, device, carries_over=True) as trial.changes,
             full_precision(device),
             self._interceptor.routed_to(trial),
+            capture_wrappers.removed_afterwards(self._interceptor.modules),
             contextlib.suppress(StageFinished),
         ):
             trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss, self._can_send)

@@ -22,7 +22,7 @@ from paceline.model.random_states import seed_python
 from paceline.parallel.pipeline.plan import Call, Plan, StageFinished
 from paceline.parallel.pipeline.probe import changed_path_error
 from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
-from paceline.parallel.sharing import huggingface, randomness
+from paceline.parallel.sharing import capture_wrappers, huggingface, randomness
 from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.messages import Channel, TransferQueue
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
@@ -94,7 +94,8 @@ class StageRunner:
         replay = Replay(self.plan.calls, known, stop, self.channel.device)
         randomness.seed_torch(work.seed + micro_batch, self.channel.device)
         seed_python(work.seed + (micro_batch if work.is_loss else 0))
-        with self._interceptor.routed_to(replay), contextlib.suppress(StageFinished):
+        unwrapping = capture_wrappers.removed_afterwards(self._interceptor.modules)
+        with self._interceptor.routed_to(replay), unwrapping, contextlib.suppress(StageFinished):
             result = work.function(batch)
         replay.check_complete()
         return result if stop is None else replay.outputs

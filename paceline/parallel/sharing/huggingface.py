@@ -14,6 +14,7 @@ from torch import nn
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.sharing import capture_wrappers
 from paceline.parallel.sharing.dataflow import WITHOUT_STAGES
 from paceline.parallel.sharing.interception import Invocation
 
@@ -36,7 +37,8 @@ def check_requested_outputs(module: nn.Module, kwargs: Mapping[str, Any]) -> Non
         default = getattr(getattr(module, "config", None), flag, False)
         if default if kwargs.get(flag) is None else kwargs[flag]:
             what = f"{flag}=True collects tensors from inside the blocks, which run on different pipeline stages"
-            raise ModelError(what, f"set {flag}=False, or {WITHOUT_STAGES}")
+            upgrade = "" if can_share_outputs() or torch.is_grad_enabled() else "install transformers 5.2 or later, "
+            raise ModelError(what, f"set {flag}=False, {upgrade}or {WITHOUT_STAGES}")
 
 
 def can_share_outputs() -> bool:
@@ -51,11 +53,12 @@ def collected_outputs() -> dict[str, list[Any]]:
 
 
 @contextlib.contextmanager
-def restoring_collected() -> Iterator[None]:
+def restoring_collected(model: nn.Module) -> Iterator[None]:
     """Surround a trial inside a running model, and remove what its hooks have collected meanwhile."""
     lists = [(items, len(items)) for items in collected_outputs().values()]
     try:
-        yield
+        with capture_wrappers.suspended(model.modules()):
+            yield
     finally:
         for items, length in lists:
             del items[length:]
@@ -80,6 +83,7 @@ def check_planned_outputs(planned: Set[str]) -> None:
 
 def record_output(invocation: Invocation, output: Any) -> None:
     """Run the hooks behind `output_hidden_states` for a block that another rank has computed."""
+    capture_wrappers.record(invocation.unit.module, invocation.args, output)
     for hook in invocation.unit.module._forward_hooks.values():
         if _is_recorder(hook):
             hook(invocation.unit.module, invocation.args, output)
@@ -91,7 +95,8 @@ def without_recording(module: nn.Module) -> Iterator[None]:
     hooks = module._forward_hooks
     module._forward_hooks = OrderedDict((key, hook) for key, hook in hooks.items() if not _is_recorder(hook))
     try:
-        yield
+        with capture_wrappers.suspended([module]):
+            yield
     finally:
         module._forward_hooks = hooks
 
