@@ -30,6 +30,7 @@ class Library:
     Attributes:
         required: The names without which paceline would fail or train wrongly.
         optional: The names that only some scripts need. They are checked if their module has been imported.
+        recent: Optional names that older versions lack and do not need. They are checked from `newest` on.
     """
 
     name: str
@@ -37,6 +38,7 @@ class Library:
     newest: tuple[int, int]
     required: Names = field(default_factory=dict)
     optional: Names = field(default_factory=dict)
+    recent: Names = field(default_factory=dict)
 
     @property
     def version(self) -> str:
@@ -44,8 +46,13 @@ class Library:
         return str(getattr(importlib.import_module(self.name), "__version__", "of an unknown version"))
 
     @property
+    def release(self) -> tuple[int, ...]:
+        """The major and minor number of `version`."""
+        return tuple(map(int, re.findall(r"\d+", self.version)[:2]))
+
+    @property
     def is_tested(self) -> bool:
-        return self.oldest <= tuple(map(int, re.findall(r"\d+", self.version)[:2])) <= self.newest
+        return self.oldest <= self.release <= self.newest
 
     @property
     def tested(self) -> str:
@@ -70,7 +77,8 @@ class Library:
     def check(self) -> None:
         """Raise VersionError if this version is unusable, and print one notice if it is untested."""
         self.require(self.required)
-        loaded = {owner: names for owner, names in self.optional.items() if owner.partition(":")[0] in sys.modules}
+        wanted = {**self.optional, **(self.recent if self.release >= self.newest else {})}
+        loaded = {owner: names for owner, names in wanted.items() if owner.partition(":")[0] in sys.modules}
         if missing := _missing(loaded):
             _notice_once(f"{self.name} {self.version} lacks {missing}, so some scripts may fail; {self.fix}")
         elif not self.is_tested:
@@ -155,23 +163,27 @@ TORCH = Library(
 
 TRANSFORMERS = Library(
     "transformers",
-    (5, 27),
+    (4, 57),
     (5, 27),
     required={
-        "transformers.trainer:Trainer": "_build_accelerator_args _evaluate _get_train_sampler _init_training_state "
-        "_load_best_model _load_optimizer_and_scheduler _load_rng_state _run_epoch _save _save_checkpoint "
-        "_save_optimizer_and_scheduler "
-        "_save_rng_state compute_loss create_accelerator_and_postprocess evaluation_loop floating_point_ops "
-        "get_batch_samples get_resumed_dataloader get_total_train_batch_size get_train_dataloader "
-        "is_local_process_zero is_world_process_zero log prediction_step push_to_hub train training_step",
-        "transformers.trainer_pt_utils": "BatchRebalanceSampler",
+        "transformers.trainer": "Accelerator skip_first_batches",
+        "transformers.trainer:Trainer": "_evaluate _get_train_sampler _inner_training_loop _load_best_model "
+        "_load_optimizer_and_scheduler _load_rng_state _maybe_log_save_evaluate _save _save_checkpoint "
+        "_save_optimizer_and_scheduler _save_rng_state compute_loss create_accelerator_and_postprocess evaluation_loop "
+        "floating_point_ops get_batch_samples get_total_train_batch_size get_train_dataloader is_local_process_zero "
+        "is_world_process_zero log prediction_step push_to_hub save_model set_initial_training_values train "
+        "training_step",
         "transformers.training_args:TrainingArguments": "_setup_devices",
+    },
+    recent={
+        "transformers.trainer:Trainer": "get_resumed_dataloader",
+        "transformers.trainer_pt_utils": "BatchRebalanceSampler",
     },
 )
 
 ACCELERATE = Library(
     "accelerate",
-    (1, 16),
+    (1, 11),
     (1, 16),
     required={
         "accelerate.state:AcceleratorState": "_shared_state",
@@ -180,13 +192,13 @@ ACCELERATE = Library(
     },
 )
 
-PEFT = Library("peft", (0, 22), (0, 22), required={"peft": "PeftModel get_peft_model_state_dict"})
+PEFT = Library("peft", (0, 18), (0, 22), required={"peft": "PeftModel get_peft_model_state_dict"})
 
 TRL = Library(
     "trl",
+    (0, 24),
     (1, 20),
-    (1, 20),
-    optional={
+    recent={
         "trl.trainer.dpo_trainer": "create_model_from_path",
         "trl.trainer.dpo_trainer:DPOTrainer": "_precompute_ref_logps",
         "trl.trainer.kto_trainer:KTOTrainer": "_precompute_ref_logps",

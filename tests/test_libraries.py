@@ -23,7 +23,8 @@ def test_the_ranges_follow_the_declared_and_pinned_versions(library: libraries.L
     pinned = re.search(rf"(?m)^{library.name}==(\d+)\.(\d+)", (ROOT / "constraints.txt").read_text())
     assert library.newest == tuple(map(int, pinned.groups()))
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    declared = re.search(rf"'{library.name}>=(\d+)\.(\d+)", str(project)) or pinned
+    installed = re.search(rf"\b{library.name}==(\d+)\.(\d+)", (ROOT / "tests/versions/run.sh").read_text())
+    declared = re.search(rf"'{library.name}>=(\d+)\.(\d+)", str(project)) or installed or pinned
     assert library.oldest == tuple(map(int, declared.groups()))
     assert f"| `{library.name}` | {library.tested} |" in (ROOT / "docs/reference/versions.md").read_text()
 

@@ -14,8 +14,9 @@ import msgspec
 from torch import Tensor, nn
 
 from paceline.atomic_files import atomic_write
-from paceline.errors import SaveError
+from paceline.errors import SaveError, VersionError
 from paceline.federated.model_tensors import ModelTensors
+from paceline.libraries import PEFT
 from paceline.log import notice
 from paceline.model.serialization.tensor_file import write_tensors
 
@@ -31,7 +32,7 @@ UNUSED = ".original_module."
 """Marks the tensors that `modules_to_save` has replaced with copies."""
 
 PEFT_VERSION = "0.22.0"
-"""The oldest supported peft. If a file names no version, peft doubles some weights of `nn.MultiheadAttention`."""
+"""If a file names no version or an earlier one, peft doubles some weights of `nn.MultiheadAttention`."""
 
 SITE_KEYS = frozenset(
     [
@@ -77,6 +78,9 @@ def describe(model: nn.Module, sent: Collection[str] = ()) -> str:
     Args:
         model: A model that is or holds a `PeftModel`, or a transformers model after its `add_adapter`.
         sent: The names in the global model. These count as trained even if this round freezes them.
+
+    Raises:
+        VersionError: The adapter means something else in this version of peft than in an exported file.
     """
     if (peft := sys.modules.get("peft")) is None:
         return ""
@@ -88,6 +92,11 @@ def describe(model: nn.Module, sent: Collection[str] = ()) -> str:
     active = owner.active_adapters() if _has_own_adapter(owner) else owner.active_adapters
     if not active:
         return ""
+    from peft.tuners.lora.layer import MultiheadAttention as LoraAttention
+
+    if PEFT.release < (0, 22) and any(isinstance(each, LoraAttention) for each in owner.modules()):
+        what = f"peft {PEFT.version} applies LoRA twice in nn.MultiheadAttention, so the exported adapter would differ"
+        raise VersionError(what, "pip install 'peft>=0.22'")
     config = owner.peft_config[active[0]]
     defaults = {field.name: field.default for field in dataclasses.fields(config) if field.name not in REQUIRED_KEYS}
     table = {key: value for key, value in config.to_dict().items() if value != defaults.get(key, dataclasses.MISSING)}

@@ -18,7 +18,8 @@ from paceline.integrations.huggingface import distributed
 from paceline.integrations.huggingface.trainer import DistributedTrainer
 
 ALL = [each for each in vars(libraries).values() if isinstance(each, libraries.Library)]
-LISTED = {name for each in ALL for names in (each.required | each.optional).items() for name in names[1].split()}
+TABLES = [table for each in ALL for table in (each.required, each.optional, each.recent)]
+LISTED = {name for table in TABLES for names in table.values() for name in names.split()}
 FOLDER = Path(paceline.integrations.__file__).parent
 
 INSTANCE_STATE = {
@@ -48,13 +49,15 @@ def is_private(name: str) -> bool:
 def test_the_pinned_version_has_all_names(library: libraries.Library) -> None:
     assert library.is_tested
     library.require(library.required | library.optional)
+    library.require(library.recent)
 
 
 def test_every_override_of_the_trainer_is_listed() -> None:
     methods = {name for base in DistributedTrainer.__mro__[:-1] for name, each in vars(base).items() if callable(each)}
     overrides = {name for name in methods if hasattr(transformers.Trainer, name) and not name.endswith("__")}
-    assert "_run_epoch" in overrides
-    assert not overrides - set(libraries.TRANSFORMERS.required["transformers.trainer:Trainer"].split())
+    assert "_inner_training_loop" in overrides
+    tables = libraries.TRANSFORMERS.required, libraries.TRANSFORMERS.recent
+    assert not overrides - {name for table in tables for name in table["transformers.trainer:Trainer"].split()}
 
 
 def test_every_private_override_is_listed() -> None:
@@ -88,9 +91,9 @@ def test_every_private_name_of_a_library_is_listed() -> None:
 @pytest.mark.parametrize(
     ("package", "owner", "name"),
     [
-        ("huggingface", "transformers:Trainer", "_run_epoch"),
+        ("huggingface", "transformers:Trainer", "_inner_training_loop"),
         ("huggingface", "accelerate.utils.operations", "_gpu_gather"),
-        ("huggingface", "transformers.trainer_pt_utils", "BatchRebalanceSampler"),
+        ("huggingface", "transformers.trainer", "skip_first_batches"),
         ("lightning", "lightning.pytorch.loops:_TrainingEpochLoop", "_broadcast_sigterm_tensor"),
     ],
 )

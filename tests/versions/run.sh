@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install paceline as a user of conda would, beside the oldest declared PyTorch, and run this folder's tests there.
+# Install paceline as a user of conda would, beside the oldest declared libraries, and run this folder's tests there.
 # Arguments go to pytest. The environment in build/versions is reused until this file or the requirements change.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -20,12 +20,18 @@ if [ "$(cat "$place/ready" 2>/dev/null)" != "$wanted" ]; then
   # The solver takes the newest Python for which this CPU build exists.
   micromamba create --quiet --yes --root-prefix "$place/mamba" --prefix "$place/env" \
     --override-channels --channel conda-forge "pytorch=$torch.*=cpu_generic*" pip
-  # Keep conda's packages, and pin the others.
-  "$python" -m pip list --format freeze | sed 's/==.*/==/; s/^/^/' | grep -ivf - constraints.txt >"$place/constraints.txt"
-  "${pip[@]}" install --no-compile -c "$place/constraints.txt" '.[huggingface]' pytest pytest-timeout pytest-xdist
+  # The oldest Hugging Face libraries, and a TRL of their time. Its datasets fails with the newest pyarrow.
+  mapfile -t oldest < <(grep '^huggingface = ' pyproject.toml | grep -oE '[a-z]+>=[0-9.]+' | sed 's/>=/==/; s/$/.*/')
+  oldest+=(trl==0.24.0 datasets==4.0.0 dill==0.3.8 multiprocess==0.70.16 fsspec==2025.3.0 pyarrow==22.0.0)
+  oldest+=(huggingface_hub==0.36.2 tokenizers==0.22.2)
+  # Keep those and conda's packages, and pin the others.
+  { "$python" -m pip list --format freeze && printf '%s\n' "${oldest[@]}"; } | sed 's/==.*/==/; s/^/^/' |
+    grep -ivf - constraints.txt >"$place/constraints.txt"
+  "${pip[@]}" install --no-compile -c "$place/constraints.txt" '.[huggingface]' "${oldest[@]}" \
+    pytest pytest-timeout pytest-xdist
   echo "$wanted" >"$place/ready"
 else
   "${pip[@]}" install --no-compile --no-deps --force-reinstall .
 fi
 cd tests/versions
-exec "$python" -m pytest -n 2 "$@"
+exec "$python" -m pytest -n 2 --dist loadgroup "$@"

@@ -71,13 +71,16 @@ class WorkerAccelerator(accelerate.Accelerator):
 
     @contextlib.contextmanager
     def building_training_loader(self) -> Iterator[None]:
-        """Leave the loaders of this block whole, for a `ShardedLoader`."""
-        self.is_building_training_loader = True
+        """Leave the loaders of this block whole, for a `ShardedLoader`.
+
+        Nothing is gathered meanwhile, because a pass over such a loader covers all rows. TRL 0 makes one for DPO.
+        """
+        self.is_building_training_loader, self._is_alone, was_alone = True, True, self._is_alone
         try:
             with process_state.as_one_process():
                 yield
         finally:
-            self.is_building_training_loader = False
+            self.is_building_training_loader, self._is_alone = False, was_alone
 
     def start_training(self, models: Sequence[nn.Module], wrappers: Sequence[Any]) -> None:
         """Start training together, and put the prepared optimizers into accelerate's `wrappers`."""

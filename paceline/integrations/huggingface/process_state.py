@@ -80,6 +80,17 @@ def as_one_process(is_main: bool | None = None) -> Iterator[None]:
         _update(before)
 
 
+@contextlib.contextmanager
+def replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    """Temporarily replace a name in a library's module."""
+    original = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
 def _update(values: dict[str, Any]) -> None:
     for shared in (PartialState._shared_state, AcceleratorState._shared_state):
         if shared:

@@ -12,15 +12,15 @@ from typing import Any, TypeVar, cast
 import torch
 import transformers
 from torch import Tensor
-from transformers.trainer_pt_utils import BatchRebalanceSampler
+from transformers import trainer_pt_utils
 
 from paceline.errors import ScriptError
 from paceline.federated.repetition import has_repeated
 from paceline.integrations.huggingface import devices, fused_head, process_state
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
-from paceline.integrations.huggingface.trainer_files import TrainerFiles
-from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount
+from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount, weighted_smoother
+from paceline.integrations.huggingface.trainer_resume import TrainerResume
 from paceline.integrations.huggingface.trl_metrics import DeferredMetrics, has_library_loss
 from paceline.integrations.workers import lockstep_for
 from paceline.libraries import TRL
@@ -30,7 +30,6 @@ from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints
 
 T = TypeVar("T")
 
-OWN_CHECKPOINT = "the checkpoint of the run"
 LOGGED_AT_EACH_STEP = ("loss", "learning_rate")
 SEEDS_PER_ROUND = 1000
 """Trainer adds the epoch to the seed of its sampler."""
@@ -103,11 +102,13 @@ def _sharding(build: Callable[[Any], Any]) -> Callable[[Any], ShardedLoader]:
     return get_train_dataloader
 
 
-class DistributedTrainer(TrainerFiles):
+class DistributedTrainer(TrainerResume):
     """The overrides that `distributed` adds to a Trainer class."""
 
     worker: BaseWorker
     _divide_evaluation: bool
+    _skips_epoch = False
+    """Whether the worker had stopped when the epoch began. Trainer would notice that only after a step."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -125,6 +126,7 @@ class DistributedTrainer(TrainerFiles):
         with process_state.launcher_hidden(), devices.loading_on_one_device(type(self), self.worker):
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self))
+        self.label_smoother: Any = weighted_smoother(self.label_smoother, self._lockstep)
         self._deferred = DeferredMetrics(self, self._lockstep)
         self._has_library_loss = self.worker.job.backend.acts_as_one_process and has_library_loss(self)
         if self.worker.job.parallel.pipeline > 1 and not self._lockstep.is_prepared:
@@ -144,19 +146,16 @@ class DistributedTrainer(TrainerFiles):
         if hasattr(args, "steps_per_generation"):
             _count_all_generations(args, lockstep.world)
 
-    def _build_accelerator_args(self, **kwargs: Any) -> dict[str, Any]:
-        self._accelerator_args: dict[str, Any] = super()._build_accelerator_args(**kwargs)
-        return self._accelerator_args
-
     def create_accelerator_and_postprocess(self) -> None:
         self._configure(self.args)
-        with process_state.as_one_process():
-            super().create_accelerator_and_postprocess()
         # Trainer offers no way to choose the Accelerator class.
-        self.accelerator = TrainerAccelerator(self._lockstep, self._divide_evaluation, **self._accelerator_args)
+        build = functools.partial(TrainerAccelerator, self._lockstep, self._divide_evaluation)
+        with process_state.as_one_process(), process_state.replaced(transformers.trainer, "Accelerator", build):
+            super().create_accelerator_and_postprocess()
+        if not isinstance(self.accelerator, TrainerAccelerator):
+            fix = "keep the one of super().create_accelerator_and_postprocess()"
+            raise ScriptError(f"{type(self).__name__} creates its own Accelerator, which would train alone", fix)
         self.accelerator.weigh = self._weigh
-        uses_objects = self.args.eval_use_gather_object
-        self.gather_function = functools.partial(self.accelerator.gather_for_metrics, use_gather_object=uses_objects)
         if self._lockstep.loop.round:
             seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
             self.accelerator.dataloader_config.data_seed = seed + self._seed_offset
@@ -168,7 +167,8 @@ class DistributedTrainer(TrainerFiles):
 
     def _get_train_sampler(self, *args: Any, **kwargs: Any) -> Any:
         sampler = super()._get_train_sampler(*args, **kwargs)
-        if isinstance(sampler, BatchRebalanceSampler):  # It ignores data_seed.
+        rebalancing: Any = getattr(trainer_pt_utils, "BatchRebalanceSampler", ())
+        if isinstance(sampler, rebalancing):  # It ignores data_seed.
             sampler.seed += self._seed_offset
         return sampler
 
@@ -190,13 +190,18 @@ class DistributedTrainer(TrainerFiles):
         return size // self._lockstep.world if self.accelerator.split_batches else size
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
+        if self._skips_epoch:
+            return [], None
         batches, tokens = super().get_batch_samples(epoch_iterator, num_batches, device)
+        if not batches:  # Trainer keeps asking after a stream has ended.
+            self._lockstep.end_batch()
+            return batches, tokens
         pending = self.callback_handler.train_dataloader.pending
         self._window, self._ops_per_element = deque(pending.popleft() for _ in batches), None
         real = [batch for batch, info in zip(batches, self._window, strict=True) if info.examples]
         if tokens is not None and 0 < len(real) < len(batches):
             _, tokens = super().get_batch_samples(iter(real), len(real), device)
-        is_token_mean = tokens is not None and self.loss_is_scaled_for_ga is not False
+        is_token_mean = tokens is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False
         self._window_tokens = float(tokens) * bool(real) if is_token_mean else None
         inherited = super().compute_loss.__func__
         is_overridden = type(self).compute_loss is not DistributedTrainer.compute_loss
@@ -251,43 +256,11 @@ class DistributedTrainer(TrainerFiles):
         self._losses.add(loss.detach() * factor if factor else 0.0, weight)
         return factor
 
-    # Resuming ---------------------------------------------------------------------------------------------------------
-
-    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
-        start = super()._init_training_state(*args, **kwargs)
-        state, lockstep = self.state, self._lockstep
-        if (saved := self._checkpoints.saved) is None:
-            state.best_model_checkpoint = lockstep.broadcast("the best checkpoint", state.best_model_checkpoint)
-            return start
-        if (before := saved["state"]["accumulation"]) != self.args.gradient_accumulation_steps:
-            self._checkpoints.keep_global_batch(before, self.args.gradient_accumulation_steps)
-        self._progress.load_progress(saved["state"])
-        self._warn_if_best_model_is_missing()
-        return saved["state"]["epoch"], saved["drawn"]
-
-    def _run_epoch(self, **kwargs: Any) -> None:
-        if self.worker.stopped:  # as in a federation's evaluation
-            self.control.should_training_stop = True
-            return
-        loader, self._progress.epoch = kwargs["train_dataloader"], kwargs["epoch"]
-        loader.open_pass = self._checkpoints.batches
-        self._lockstep.keep(self.lr_scheduler, self.accelerator.scaler)
-        if self._checkpoints.saved is not None:
-            kwargs["resume_from_checkpoint"] = OWN_CHECKPOINT  # Trainer then counts from the saved batch.
-        elif loader.epoch + 1 < kwargs["epoch"]:
-            loader.seek(0, kwargs["epoch"], [])
-        super()._run_epoch(**kwargs)
-
-    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        """Return the same loader, which skips the completed batches itself."""
-        dataloader.skipped = num_batches
-        return dataloader
-
-    def _load_rng_state(self, checkpoint: Any) -> None:
-        if checkpoint is not OWN_CHECKPOINT:  # Otherwise the random state is part of the worker state.
-            super()._load_rng_state(checkpoint)
-
     # Evaluation and logging -------------------------------------------------------------------------------------------
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        if not self._skips_epoch:
+            super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         if self._checkpoints.saved is not None:
@@ -333,8 +306,16 @@ class LockstepCallback(transformers.TrainerCallback):
         self._trainer, self._lockstep, self._losses = trainer, trainer._lockstep, trainer._losses
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._trainer.resume_state()
         self._lockstep.worker.expect_steps(state.max_steps)
         self._trainer.accelerator.start_training([kwargs["model"]], [kwargs["optimizer"]])
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._trainer._skips_epoch = self._lockstep.worker.stopped
+        if self._trainer._skips_epoch:
+            control.should_training_stop = True
+        else:
+            self._trainer.position_loader(kwargs["train_dataloader"])
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._lockstep.loop.begin_step(state.global_step + 1, state.max_steps)
@@ -348,7 +329,8 @@ class LockstepCallback(transformers.TrainerCallback):
         control.should_training_stop |= self._lockstep.worker.stopped
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._lockstep.end_epoch()
+        if not self._trainer._skips_epoch:
+            self._lockstep.end_epoch()
         control.should_training_stop |= self._lockstep.worker.stopped
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -29,6 +29,7 @@ class TrainerFiles(Base):
     """The overrides for saving and loading. All ranks of a split worker take part in gathering the model."""
 
     _lockstep: Lockstep
+    _has_saved = False
 
     @property
     def _writes(self) -> bool:
@@ -43,10 +44,23 @@ class TrainerFiles(Base):
     def _has_writer(self) -> bool:
         return any(self._lockstep.loop.from_all_ranks(self._writes))
 
+    def save_model(self, *args: Any, **kwargs: Any) -> Any:
+        """Let every rank join the writer's `_save`, which older versions of Transformers call only there."""
+        outer, self._has_saved = self._has_saved, False  # push_to_hub() calls this method again.
+        result = super().save_model(*args, **kwargs)
+        if not self._has_saved:
+            self._save_together(False, None)
+        self._has_saved = outer
+        return result
+
     def _save(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
-        if self._has_writer():
+        self._has_saved = True
+        self._save_together(self._writes, output_dir, *args, **kwargs)
+
+    def _save_together(self, writes: bool, output_dir: str | None, *args: Any, **kwargs: Any) -> None:
+        if any(self._lockstep.loop.from_all_ranks(writes)):
             with tempfile.TemporaryDirectory() as unused:
-                folder = output_dir if self._writes else unused
+                folder = output_dir if writes else unused
                 with as_one_process(is_main=True):
                     super()._save(folder, *args, **kwargs)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from typing import Any
 
@@ -9,6 +10,7 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ScriptError
+from paceline.model.trees import IGNORE_INDEX
 from paceline.train.lockstep import Lockstep
 
 
@@ -22,6 +24,19 @@ class ObservedCount(Tensor):
         cls.was_used = True
         with torch._C.DisableTorchFunctionSubclass():
             return func(*args, **(kwargs or {}))
+
+
+def weighted_smoother(smoother: Any, lockstep: Lockstep) -> Any:
+    """Make the label smoother of older Transformers versions state its weight. It averages over one batch's tokens."""
+    if smoother is None or lockstep.world == 1 or "num_items_in_batch" in inspect.signature(smoother).parameters:
+        return smoother
+
+    def smooth(output: Any, labels: Tensor, shift_labels: bool = False) -> Any:
+        if torch.is_grad_enabled():
+            lockstep.worker.weight(int((labels[..., int(shift_labels) :] != IGNORE_INDEX).sum()))
+        return smoother(output, labels, shift_labels=shift_labels)
+
+    return smooth
 
 
 class LossHistory:

@@ -115,7 +115,8 @@ def _loss_module(trainer: Any) -> str | None:
         return None
     for owner in (trainer, *type(trainer).__mro__):
         if owner is not trainer and owner.__module__ in (*COUNTS, "transformers.trainer"):
-            return str(owner.__module__)
+            # The DPOTrainer of older TRL versions stores its metrics elsewhere.
+            return None if hasattr(trainer, "_stored_metrics") else str(owner.__module__)
         is_known = owner is not trainer and owner.__module__.startswith(("paceline.", "transformers.trainer_seq2seq"))
         if LOSS_METHODS & vars(owner).keys() and not is_known:
             return None
