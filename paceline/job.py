@@ -183,7 +183,7 @@ class Job:
     replicas: Literal[0, 1] = 0
     """1 writes an unsynced checkpoint after every update, from which the run recovers when a server fails."""
     name: str = ""
-    """The name of the run's folder under `runs`. The default is made from the time and the policy."""
+    """The name of the run's folder under `runs`. The default is made from the time and the policy, or "machines"."""
     runs: str = "runs"
     """The folder that holds run folders."""
     args: dict[str, Any] = field(default_factory=dict)

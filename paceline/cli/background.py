@@ -27,7 +27,7 @@ def serve(target: str, flags: Mapping[str, object], sets: Sequence[str], log_fol
     with contextlib.suppress(OSError):
         log = log.replace(Path(folder, "log", log.name))
     _say(for_terminals if sys.stderr.isatty() else for_logs)
-    _say(f"The server is process {started.pid}, and its output is in {log}")
+    _say(f"The run is process {started.pid}, and its output is in {log}")
     _say(f"Follow the run with `paceline watch {folder}`, and end it with `paceline stop {folder}`")
     return 0
 
@@ -57,7 +57,7 @@ def join(words: Sequence[str], flags: Mapping[str, object], log_folder: Path = P
     except detach.StartFailed as failed:
         return failed.exit_code
     detach.record(started)
-    _say(f"The worker is process {started.pid}, and its output is in {started.log}")
+    _say(f"This `paceline join` is process {started.pid}, and its output is in {started.log}")
     _say(f"It ends with the run. To leave sooner, use `paceline stop {started.log}`")
     return 0
 

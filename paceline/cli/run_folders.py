@@ -14,7 +14,10 @@ from paceline.errors import JobError
 def show(folder: str, /, *, json_: Json = False) -> int:
     """Summarise and plot a run. FOLDER is runs/NAME."""
     from paceline.artifacts.events.best_effort_file import to_json
-    from paceline.artifacts.report import plots, summary_tables
+    from paceline.artifacts.events.event_types import Arrangement
+    from paceline.artifacts.events.reader import replay
+    from paceline.artifacts.live.progress import CONTROL
+    from paceline.artifacts.report import machines, plots, summary_tables
     from paceline.artifacts.report.summary import load_summary
 
     if not (Path(folder) / "events").is_dir():
@@ -29,6 +32,8 @@ def show(folder: str, /, *, json_: Json = False) -> int:
         print(to_json(summary))
         return 0
     console = plain_console()
+    for line in machines.choice_lines(replay(Path(folder, machines.LEADER_LOG), Arrangement)):
+        summary_tables.print_text(console, CONTROL.sub("", line))
     summary_tables.show(summary, console)
     summary_tables.show_weights(Path(folder), console)
     picture = Path(folder) / "run.png"

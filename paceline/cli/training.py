@@ -231,7 +231,7 @@ def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") ->
 
 def _show(run: Run, as_json: bool) -> None:
     from paceline.artifacts.events.best_effort_file import to_json
-    from paceline.artifacts.report import summary_tables
+    from paceline.artifacts.report import machines, summary_tables
     from paceline.artifacts.report.summary import load_summary
 
     summary = load_summary(run.folder)
@@ -239,6 +239,9 @@ def _show(run: Run, as_json: bool) -> None:
         print(to_json(summary))
         return
     console = plain_console()
+    if run.job.is_pooled:
+        summary_tables.print_text(console, "\n".join(machines.closing_lines(run.folder, summary)))
+        return
     summary_tables.show(summary, console)
     summary_tables.show_weights(run.folder, console)
     console.print(f"run folder: {run.folder}", highlight=False, soft_wrap=True)

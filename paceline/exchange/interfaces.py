@@ -288,7 +288,8 @@ class SwitchableExchange(Exchange):
 def check_finite(job: Job, rank: int, step: int, bad: str | None) -> None:
     """Raise NonFiniteError if `bad` names a non-finite gradient and the job has `on_nan="stop"`."""
     if bad is not None and job.on_nan == "stop":
+        who = "" if job.is_pooled else f"worker {rank}: "
         raise NonFiniteError(
-            f"worker {rank}: the gradient of {bad} is not finite at step {step}",
+            f"{who}the gradient of {bad} is not finite at step {step}",
             'lower the learning rate, or set on_nan="skip" to leave such batches out',
         )

@@ -43,6 +43,16 @@ def count_devices() -> int:
     return 0 if found is None else torch.accelerator.device_count()
 
 
+def describe_device(index: int | None) -> str:
+    """Name an accelerator without selecting it, or the CPU. Without an `index`, name each kind that this host has."""
+    found = None if _is_cpu_only() else torch.accelerator.current_accelerator(check_available=True)
+    if found is None:
+        return "CPU"
+    name_of = getattr(torch.get_device_module(found), "get_device_name", lambda _: found.type)
+    indices = range(count_devices()) if index is None else [index % count_devices()]
+    return " or ".join(dict.fromkeys(map(name_of, indices)))
+
+
 def assign_device(local_rank: int) -> None:
     """Let `.cuda()` and `device="cuda"` mean this process's own device. Call it before the script runs.
 

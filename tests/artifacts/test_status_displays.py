@@ -7,7 +7,9 @@ import pytest
 from rich.console import Console
 
 from paceline import cli
-from paceline.artifacts.live.progress import Progress
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.live.machines_progress import MachinesProgress
+from paceline.artifacts.report.machines import speed_line
 from paceline.artifacts.watch import terminal
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.artifacts.watch.web import prometheus_metrics
@@ -40,7 +42,7 @@ class Logs:
 
     def served(self):
         """Return the launcher's status line, and what it has printed above that."""
-        with Progress(self.folder, Console(file=(out := io.StringIO()))) as progress:
+        with MachinesProgress(self.folder, Console(file=(out := io.StringIO()))) as progress:
             progress.update()
             return progress._line(), out.getvalue()
 
@@ -56,7 +58,7 @@ def test_a_run_with_a_dead_machine_is_paused_everywhere(tmp_path):
     assert (run.workers[0].status, run.figures["examples_per_second"], run.is_over) == ("paused", 0, False)
     assert 'state="paused"} 1.0' in prometheus_metrics(run)
     line, said = logs.served()
-    assert line.endswith(" 0 examples/s; step 21 of 100, 21%; workers: #0 paused")
+    assert line == "paused: waiting for machine 1; step 21 of 100, 21%"
     assert said == "paceline: paused: waiting for machine 1\n"
 
 
@@ -105,16 +107,48 @@ def test_nothing_describes_the_machines_from_before_a_resume(tmp_path):
     logs.add("worker-0", "arrangement", way="old-way")
     for pid, process in enumerate(("worker-0", "server-0")):
         logs.add(process, "memory", host="old-host", pid=pid, rank=1)
-    assert logs.watched().count("old-") == 4
+    assert logs.watched().count("old-") == 5
     for process in "worker-0", "server-0":
         logs.add(process, "resume")
     assert "old-" not in logs.watched()
 
 
-def test_the_server_shows_the_candidates_of_joined_machines(tmp_path):
+def test_the_server_shows_the_choice_and_watch_the_candidates(tmp_path, capsys):
     logs = Logs(tmp_path)
-    logs.add("worker-0", "arrangement", way="a", choosing_s=1, is_joined=True, candidates=["* 1 s a", "  2 s b"])
-    assert logs.served()[1] == "* 1 s a\n  2 s b\nchosen: a\n"
+    logs.add("worker-0", "arrangement", text="a is chosen", is_joined=True, candidates=["* 1 s a", "  2 s b"])
+    assert logs.served()[1] + capsys.readouterr().err == "paceline: a is chosen\n"
+    assert "* 1 s a\n  2 s b\n" in logs.watched()
+
+
+def test_a_pipe_gets_each_status_once_and_lines_by_machine(tmp_path):
+    Logs(tmp_path, {"compute_s": 1000.0})
+    with MachinesProgress(tmp_path, Console(file=(out := io.StringIO()))) as progress:
+        for name in "worker-0", "worker-0-rank-1", "":
+            progress._polled_s = progress._printed_s = float("-inf")
+            progress.update()
+            progress.print_line(name, "text")
+    status, *lines = out.getvalue().splitlines()
+    assert 0 < float(status.removesuffix(" examples/s").split()[-1]) < 0.5
+    assert lines == ["machine-0 text", "machine-1 text", "text"]
+
+
+@pytest.mark.parametrize(
+    ("figures", "expected"),
+    [
+        ({"alone_s": 3.0}, "2.00 s, about 1.5 times as fast as the fastest single machine (3.00 s, estimated"),
+        ({"alone_s": 1.0}, "about 2.0 times slower than"),
+        ({"alone_s": 2.02}, "about as fast as"),
+        ({"alone_s": 3.0, "measured_s": 1.0}, "2.00 s. Around step 5 it took 1.00 s, about 3.0 times"),
+        ({"alone_s": None}, "fit on none of these machines"),
+        ({"computing": 1}, "One machine trained the model alone"),
+        ({}, "not compared"),
+    ],
+)
+def test_the_speed_claims_only_what_is_known(figures, expected):
+    events = [ev.Step(0, compute_s=9), ev.Arrangement(0), ev.Step(0, compute_s=2)]
+    events.append(ev.Arrangement(0, step=5, **{"measured_s": 2.1} | figures))
+    assert expected in speed_line(events)
+    assert "not compared" in speed_line([*events, ev.Resume(0), ev.Step(0, compute_s=2)])
 
 
 def test_the_summary_of_machines_has_their_traffic_and_weights_and_no_servers(tmp_path, capsys):

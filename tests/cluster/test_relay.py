@@ -18,7 +18,7 @@ from tests.support.models import HANGS_S, difference, wait_for
 from tests.support.processes import descendants, signal_all
 
 SCRIPT = f"{ROOT}/tests/scripts/relayed.py:train"
-SAID = "so server 0 relays the traffic"
+SAID = " relays the traffic"
 
 pytestmark = pytest.mark.skipif(not shutil.which("nft"), reason="nftables is not installed")
 

@@ -83,6 +83,7 @@ def train(worker):
     else:
         measurement.measure_links = tour.equal_links(*LINK)
         logging.getLogger("paceline").addHandler(logging.FileHandler(folder / "messages"))
+        logging.getLogger("paceline.parallel.automatic").setLevel(logging.DEBUG)
     machine = worker.process_rank
     torch.manual_seed(0)
     DATA.manual_seed(args["data_seed"])

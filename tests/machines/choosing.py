@@ -72,7 +72,7 @@ def on_machines(script, ways=(), memory=(None, None), watches=False, bits_per_s=
         if watches:
             whole_step.cannot_be_repeated = cannot_be_repeated
         logging.getLogger("paceline").addHandler(machine := Machine(mesh))
-        logging.getLogger("paceline").setLevel(logging.INFO)
+        logging.getLogger("paceline").setLevel(logging.DEBUG)
         with contextlib.suppress(LeftOut):
             return run(machine), machine.ways, machine.lines
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 from pathlib import Path
 
 import torch
@@ -34,7 +35,7 @@ class Pool(contextlib.ExitStack):
     def serve(self, args=None, **settings):
         settings = with_machines(settings) | {"runs": self.root, "name": "run", "script": TARGET}
         args = {"gates": str(self.root)} | (args or {})
-        self.serving = self.enter_context(paceline.serve(progress=False, args=args, **settings))
+        self.serving = self.enter_context(paceline.serve(args=args, **settings))
         self.invitation = self.serving.invitation
         return self.serving
 
@@ -82,6 +83,13 @@ class Pool(contextlib.ExitStack):
 def launch(folder: Path, args=None, **settings):
     settings = with_machines(settings) | {"runs": folder}
     return paceline.launch(TARGET, progress=False, args=args or {}, **settings)
+
+
+def assert_speaks_only_of_machines(*outputs):
+    """Tracebacks, file names, flags and the script's `worker.` calls may use the other words."""
+    lines = [line for output in outputs for line in output.splitlines() if not re.match(r"    |  File ", line)]
+    names = re.compile(r"\S*/\S*|--workers|worker\.\w+")
+    assert not [line for line in lines if re.search(r"(?i)\b(worker|rank|server|bsp)s?\b", names.sub("", line))]
 
 
 def assert_weights(found, expected, tolerance=0.0):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import time
 
@@ -10,9 +11,11 @@ import torch
 from torch import nn
 
 import paceline
+from paceline import cli
+from paceline.cli.training import _show
 from paceline.parallel.automatic.ways import Way
 from tests.machines import script, tour
-from tests.machines.pool import Pool, assert_weights, launch
+from tests.machines.pool import Pool, assert_speaks_only_of_machines, assert_weights, launch
 from tests.support.deployment import wait_for
 
 
@@ -126,21 +129,31 @@ def train_sleeping(worker=None):
 
 
 def test_the_faster_machine_gets_more_rows_and_the_choice_is_printed(tmp_path, capfd):
-    run = paceline.launch(train_sleeping, machines=2, threads=1, runs=tmp_path, progress=False)
+    run = paceline.launch(train_sleeping, machines=2, threads=1, runs=tmp_path)
     chosen, measured = arrangements(run.folder)[:2]
     fast, slow = map(int, chosen["flags"].removeprefix("--machines 2 --shares ").split(","))
     assert fast + slow == 16
     assert fast > slow
     assert measured["measured_s"] >= max(fast, 3 * slow) * 0.04
-    printed = "".join(capfd.readouterr())
-    for text in "machine 0 alone", "a pipeline of machines 0 and 1", "a step takes", chosen["flags"]:
-        assert text in printed
+    _show(run, as_json=False)
+    closing, live = capfd.readouterr()
+    assert f"divide each batch, and compute {fast} and {slow} of its rows" in live
+    assert re.fullmatch(
+        r"Trained 6 steps .*\nA step took .*\nThe model is in \S+-machines/model.safetensors\n", closing
+    )
+    assert_speaks_only_of_machines(live, closing)
+    assert cli.run(["show", str(run.folder)]) == 0
+    shown = capfd.readouterr().out
+    for text in "machine 0 alone", "a pipeline of machines 0 and 1", "predicted for", "--machines 2 --shares":
+        assert text in shown
+        assert text not in live
 
 
-def test_batch_norm_keeps_its_whole_batch_and_is_explained(tmp_path, capfd):
+def test_batch_norm_keeps_its_whole_batch_and_is_explained(tmp_path):
     run = paceline.launch(train_sleeping, machines=2, threads=1, runs=tmp_path, progress=False, args={"norm": True})
     assert_weights(run.weights(), train_sleeping().state_dict(), 1e-6)
-    assert "because the forward pass updates the buffer 1.running_mean, as batch norm" in "".join(capfd.readouterr())
+    candidates = "".join(arrangements(run.folder)[0]["candidates"])
+    assert "because the forward pass updates the buffer 1.running_mean, as batch norm" in candidates
 
 
 class Changing(nn.Module):

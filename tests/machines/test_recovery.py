@@ -14,7 +14,7 @@ from paceline.errors import NoPlace, Suspended, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.state_machine import Event
 from tests.machines import script
-from tests.machines.pool import TARGET, Pool, assert_weights, launch
+from tests.machines.pool import TARGET, Pool, assert_speaks_only_of_machines, assert_weights, launch
 from tests.support.deployment import in_background, wait_for
 from tests.support.flaky_relay import FlakyRelay
 from tests.support.raw_events import stream
@@ -25,6 +25,15 @@ RANDOM = {"dropout": 0.2, "frozen": True}
 @pytest.fixture(scope="module")
 def uninterrupted(tmp_path_factory):
     return launch(tmp_path_factory.mktemp("uninterrupted"), RANDOM).weights()
+
+
+@pytest.fixture(autouse=True)
+def check_words(tmp_path, capfd):
+    """Every terminal, and every error that a run ends or restarts with, speaks only of machines."""
+    yield
+    print(*(printed := capfd.readouterr()))
+    events = stream(tmp_path / "run" / "events" / "launcher.jsonl")
+    assert_speaks_only_of_machines(*printed, *(event.get("error") or event.get("lost", "") for event in events))
 
 
 def restarts(pool):
@@ -58,7 +67,7 @@ def test_dropped_links_only_pause_training(tmp_path, uninterrupted):
         assert_weights(run.weights(), uninterrupted)
         assert run.metrics["updates"] == script.STEPS
         assert not restarts(pool)
-        assert "reconnected to server 0" in pool.output("a")
+        assert "reconnected to the run" in pool.output("a")
 
 
 def test_a_spare_machine_leaves_the_place_to_one_that_returns_with_its_disk(tmp_path, uninterrupted):
@@ -167,13 +176,14 @@ def test_ctrl_c_on_any_machine_saves_the_weights_of_a_whole_step(tmp_path):
         run = pool.serving.wait()
         assert [near.wait(60), far.wait(60)] == [130, 0]
     assert "machine 1 got Ctrl-C" in pool.output("near")
-    assert all("has ended this worker early" in pool.output(disk) for disk in ("near", "far"))
-    assert any("Ctrl-C on machine 1 has ended" in mark.text for mark in Monitor(pool.folder).complete().timeline)
+    assert all("has ended training early" in pool.output(disk) for disk in ("near", "far"))
+    marks = [mark.text for mark in Monitor(pool.folder).complete().timeline]
+    assert any("Ctrl-C on machine 1 has ended" in text and f"--resume {pool.folder}" in text for text in marks)
     assert 2 <= run.metrics["updates"] < script.STEPS
     assert_weights(run.weights(), script.train(steps=run.metrics["updates"]).state_dict(), 1e-10)
 
     (tmp_path / "slow").unlink()
-    with Pool(tmp_path) as again, paceline.serve(resume=pool.folder, progress=False) as serving:
+    with Pool(tmp_path) as again, paceline.serve(resume=pool.folder) as serving:
         assert serving.invitation == pool.invitation
         for disk in "near", "far":
             again.join(disk, is_far=disk == "far", invitation=pool.invitation)
@@ -196,7 +206,7 @@ def test_a_checkpoint_of_ctrl_c_resumes_before_it_has_reached_the_server(tmp_pat
         assert all("done: training was stopped" in pool.output(disk) for disk in "ab")
         assert pool.saved_steps(is_complete=True) == 0 < pool.saved_steps(is_complete=False) < script.STEPS
     (tmp_path / "slow").unlink()
-    with Pool(tmp_path) as pool, paceline.serve(resume=pool.folder, progress=False) as serving:
+    with Pool(tmp_path) as pool, paceline.serve(resume=pool.folder) as serving:
         machines = [pool.join(disk, invitation=serving.invitation) for disk in "ba"]
         assert_weights(serving.wait().weights(), uninterrupted)
         assert [process.wait(60) for process in machines] == [0, 0]

@@ -10,7 +10,7 @@ from paceline import job as jobs
 from paceline.comm.emulation import namespaces
 from paceline.errors import JobError, ModelError
 from tests.machines import script
-from tests.machines.pool import Pool, assert_weights, launch
+from tests.machines.pool import Pool, assert_speaks_only_of_machines, assert_weights, launch
 from tests.support.deployment import wait_for
 
 PORT = 7000
@@ -34,7 +34,7 @@ def admit_only_the_servers_port(host):
 
 
 @pytest.mark.skipif(bool(namespaces.why_unavailable()), reason=namespaces.why_unavailable())
-@pytest.mark.parametrize(("has_firewall", "route"), [(True, "through the server"), (False, "directly")])
+@pytest.mark.parametrize(("has_firewall", "route"), [(True, "through the serving machine"), (False, "directly")])
 def test_two_hosts_equal_one_process_with_one_open_port(tmp_path, alone, has_firewall, route):
     with namespaces.star(3, 100e6, [0.005] * 3) as hosts, Pool(tmp_path) as pool:
         for host in hosts if has_firewall else ():
@@ -48,7 +48,7 @@ def test_two_hosts_equal_one_process_with_one_open_port(tmp_path, alone, has_fir
         assert f"reached {route}" in pool.output(hosts[1]) + pool.output(hosts[2])
 
 
-def test_a_model_that_cannot_fit_is_refused_and_the_run_waits_for_larger_machines(tmp_path, alone):
+def test_a_model_that_cannot_fit_is_refused_and_the_run_waits_for_larger_machines(tmp_path, alone, capfd):
     with Pool(tmp_path) as pool:
         pool.serve()
         for disk, process in {disk: pool.join(disk, "--memory", "300kB") for disk in "ab"}.items():
@@ -58,6 +58,10 @@ def test_a_model_that_cannot_fit_is_refused_and_the_run_waits_for_larger_machine
         for disk in "ab":
             pool.join(disk, "--memory", "10MB")
         assert_weights(pool.serving.wait().weights(), alone, 1e-10)
+    joined, served = capfd.readouterr()
+    assert re.search("could not start: the machines lack .* Fix: .*add a machine.* The run waits", served)
+    assert served.count("(CPU) has joined") == 4
+    assert_speaks_only_of_machines(joined, served)
 
 
 def test_machines_sets_the_defaults_of_workers_and_pipeline(tmp_path):

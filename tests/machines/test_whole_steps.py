@@ -80,7 +80,7 @@ def test_a_loop_of_single_rows_is_watched_for_a_step_and_then_computed_in_turn(t
     ((step, flags),) = choices(run)
     assert step == 1
     assert sum(map(int, flags.removeprefix("--machines 2 --turns ").split(","))) == PASSES
-    assert "machines 0 and 1 in turn, with" in "".join(capfd.readouterr())
+    assert "machines 0 and 1 take turns" in "".join(capfd.readouterr())
 
 
 def test_a_loop_that_only_one_machine_can_differentiate_stays_on_one(tmp_path, capfd):

@@ -16,6 +16,7 @@ from paceline.errors import FrameError, JobError
 from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.launch.mirror import Mirror
+from tests.machines.pool import assert_speaks_only_of_machines
 from tests.scripts.left_running import BATCHES, EPOCHS, SLOW_FROM
 from tests.support.machines import Machines, saved_updates
 from tests.support.models import HANGS_S, wait_for
@@ -64,6 +65,7 @@ def test_the_mirror_gets_the_last_checkpoint_of_a_preempted_pipeline(machines):
     machines.wait_until_training()
     server.terminate()
     assert [process.wait(HANGS_S) for process in (server, *joined)] == [75, 75, 75]
+    assert_speaks_only_of_machines(*map(machines.output, ("server", "near", "far")))
     assert saved_updates(machines.root / "far" / "copy") == saved_updates(machines.folder) >= SLOW_FROM
 
 
@@ -142,7 +144,7 @@ def test_a_machine_keeps_its_stage_and_waits_on_when_the_other_one_gets_sigterm(
     leader, follower = lose_server(machines, "--pipeline", 2)
     follower.terminate()
     assert follower.wait(HANGS_S) == 143
-    wait_for(lambda: "restarting this worker" in machines.output("a") + machines.output("b"))
+    wait_for(lambda: "restarting the script" in machines.output("a") + machines.output("b"))
     assert leader.poll() is None
     assert_all_weights_were_kept(machines, 2)
 

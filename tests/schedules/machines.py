@@ -115,7 +115,7 @@ class Hub(Primary):
     def on_closed(self, link: Link) -> None:
         if link in self.members.values() and self.run.phase not in ("gathering", "ended"):
             error = "ServerLost" if self.job.restarts_servers else "WorkerLost"
-            self._execute(self.run.abort(error, "the worker has left"))
+            self._execute(self.run.abort(error, "the machines have left"))
         super().on_closed(link)
 
     def _stop(self, error: PacelineError | None) -> None:

@@ -270,10 +270,16 @@ class Arrangement(_Tagged):
     choosing_s: float = 0.0
     idle: list[str] = []
     candidates: list[str] = []
-    """The printed lines that compare the machines and the ways."""
+    """The lines that compare the machines and the ways."""
     is_joined: bool = False
     predicted_bytes: list[int] = []
     """Each machine's expected peak memory, above what it had used without the model before `prepare`."""
+    text: str = ""
+    """The choice or the measurement, in a sentence."""
+    computing: int = 0
+    """The number of machines that run the script."""
+    alone_s: float | None = 0.0
+    """Beside `measured_s`, the estimated step of the fastest machine that fits the model, or None if none does."""
 
 
 # Servers
@@ -288,6 +294,13 @@ class Code(_Tagged):
     """The hashes of the script and its local imports when training began or resumed, by file name."""
 
     files: dict[str, str] = {}
+
+
+class Machine(_Tagged):
+    """One of the `machines` has arrived."""
+
+    host: str = ""
+    device: str = ""
 
 
 class MachineTraffic(_Tagged):
@@ -524,7 +537,7 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend | Memory | Progress | Slot | Status | MachineTraffic | Code | EndedEarly),
+    | (TrainingStage | Backend | Memory | Progress | Slot | Status | Machine | MachineTraffic | Code | EndedEarly),
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

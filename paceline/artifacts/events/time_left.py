@@ -44,7 +44,7 @@ class Estimate(Struct):
         if self.ratio is not None:  # It is rounded down, so that only the end is 100%.
             found.append(f"{int(100 * self.ratio + 1e-9)}%" + " of this epoch" * (self.scope == "epoch"))
         if self.seconds_left is not None:
-            found.append(f"{_rounded(self.seconds_left)} left" + " in this epoch" * (self.scope == "epoch"))
+            found.append(f"{rounded_duration(self.seconds_left)} left" + " in this epoch" * (self.scope == "epoch"))
         return found
 
 
@@ -112,7 +112,7 @@ def _loop(position: ev.Position) -> tuple[str, int]:
     return position.unit, position.total
 
 
-def _rounded(seconds: float) -> str:
+def rounded_duration(seconds: float) -> str:
     if (minutes := round(seconds / 60)) < 2:
         return f"{seconds:.0f} s"
     if (hours := round(seconds / 3600)) >= 48:

@@ -13,7 +13,6 @@ from typing import Any
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
 from paceline.artifacts.events import event_types as ev
@@ -23,7 +22,7 @@ from paceline.artifacts.events.logged_status import RELEVANT, logged_status
 from paceline.artifacts.events.reader import LogFollower, numbered
 from paceline.artifacts.events.time_left import estimate_run
 from paceline.artifacts.events.totals import ProcessTotals, RunTotals
-from paceline.artifacts.report.summary_tables import table
+from paceline.artifacts.report.summary_tables import in_rate, table
 from paceline.log import PREFIX, notice
 from paceline.protocol.status import Status
 
@@ -72,7 +71,7 @@ class Progress:
             self._poll()
         if self._live is not None:
             self._status = Status("done")
-            self._live.update(self._table(), refresh=True)  # a notebook keeps it
+            self._live.update(self._view(), refresh=True)  # a notebook keeps it
             self._live.stop()
 
     def print_line(self, name: str, text: str) -> None:
@@ -80,16 +79,21 @@ class Progress:
 
     def print_lines(self, name: str, lines: Sequence[str]) -> None:
         """Show lines of a process's output under its name, if it has one. Identical diagnostics are shown once."""
+        label = self._label(name)
         for is_diagnostic, texts in itertools.groupby(lines, lambda text: text.startswith(PREFIX)):
             if is_diagnostic:
                 for text in texts:
                     self._print_diagnostic(text)
             elif self._live is not None:  # Each call redraws the table.
-                self._console.print(Text("\n").join(_prefixed(name, text) for text in texts), soft_wrap=True)
+                self._console.print(Text("\n").join(_prefixed(label, text) for text in texts), soft_wrap=True)
             elif not self._console.quiet:
                 for text in texts:
                     if text not in self._unfinished.get(name, ()):  # not printed yet
-                        print(_prefix(name) + CONTROL.sub("", text), file=self._console.file)  # much faster than rich
+                        print(_prefix(label) + CONTROL.sub("", text), file=self._console.file)  # much faster than rich
+
+    def _label(self, name: str) -> str:
+        """Return what the user calls a process."""
+        return name
 
     def _print_diagnostic(self, text: str) -> None:
         if text.startswith((LOST, UNRECORDED)):
@@ -117,32 +121,37 @@ class Progress:
         self._poll()
         unfinished = unfinished or {}
         if self._live is not None:
-            self._live.update(Group(self._table(), *_bars(unfinished)), refresh=self._is_read())
+            bars = _bars({self._label(name): lines for name, lines in unfinished.items()})
+            self._live.update(Group(self._view(), *bars), refresh=self._is_read())
         elif now_s - self._printed_s > PLAIN_PERIOD_S:
             self._printed_s = now_s
-            self._print(self._line())
+            self._print_status()
             for name, lines in unfinished.items():
                 self.print_lines(name, lines)
             self._unfinished = unfinished
+
+    def _print_status(self) -> None:
+        self._print(self._line())
 
     def _poll(self) -> None:
         for name, path in paths(self._folder).items():
             follower = self._followers.setdefault(name, LogFollower(path))
             news: list[tuple[str, str]] = []
+            choices: list[str] = []
             for event in _new_events(follower):
                 self._totals.add(name, event)
                 if isinstance(event, RELEVANT.get(name, ())):
                     self._status_events[name] = event
                 if isinstance(event, ev.Resume):  # An earlier command has shown what came before.
-                    news.clear()
+                    news, choices = [], []
                 elif name == "server-0":
                     news += self._announcements(event)
-                elif isinstance(event, ev.Arrangement) and event.is_joined and event.choosing_s:
-                    news += [(line, "") for line in event.candidates]
-                    news.append((f"chosen: {event.way}", "green"))
-                    news += [(line, "yellow") for line in event.idle]
+                elif isinstance(event, ev.Arrangement) and event.is_joined and not event.measured_s:
+                    choices += filter(None, [event.text, *event.idle])
             for text, style in news:
                 self._print(text, style)
+            for text in choices:  # The leader prints the same lines, and its output may be shown here too.
+                self._print_diagnostic(PREFIX + CONTROL.sub("", text))
         before, self._status = self._status, logged_status(*self._status_events.values())
         if self._status != before and "paused" in (before.state, self._status.state):  # It outlasts the live table.
             self._print(f"{PREFIX}{self._status}", "yellow" if self._status.state == "paused" else "green")
@@ -157,8 +166,12 @@ class Progress:
             case ev.Join() if event.incarnation or self._totals.versions:
                 yield f"worker {event.worker} has joined{' again' if event.incarnation else ''}", "green"
 
+    @property
+    def _updates(self) -> int:
+        return self._totals.earlier_updates + sum(self._totals.versions.values())
+
     def _headline(self, separator: str) -> str:
-        updates = self._count.format(self._totals.earlier_updates + sum(self._totals.versions.values()))
+        updates = self._count.format(self._updates)
         return f"{CONTROL.sub('', str(self._status))}; {time.monotonic() - self._began_s:.0f} s{separator} {updates}"
 
     def _progress(self) -> str:
@@ -168,7 +181,7 @@ class Progress:
         found = estimate_run(training, [each.clock for each in workers])
         return "" if found is None else f"; {found}"
 
-    def _table(self) -> Table:
+    def _view(self) -> RenderableType:
         title = self._headline(",") + self._progress()
         shown = table(title, "worker", "epoch", "step", "loss", "examples/s", "activity")
         shown.min_width = min(len(title), self._console.width)  # The title would wrap at the table's width.
@@ -178,7 +191,7 @@ class Progress:
             loss = "-" if worker.loss is None else f"{worker.loss:.4f}"
             since_s = time.time() - worker.since_s
             doing = self._activity(worker) + (f" {since_s:.0f} s" if since_s >= 2 else "")
-            shown.add_row(str(rank), str(epoch), str(steps), loss, f"{self._rate(worker):.0f}", doing)
+            shown.add_row(str(rank), str(epoch), str(steps), loss, in_rate(self._rate(worker)), doing)
         return shown
 
     def _line(self) -> str:
@@ -186,9 +199,9 @@ class Progress:
         present = [worker for worker in workers.values() if not worker.has_left]
         losses = [worker.loss for worker in present or workers.values() if worker.loss is not None]
         loss = f", loss {sum(losses) / len(losses):.4f}" if losses else ""
-        rate = sum(map(self._rate, workers.values()))
+        rate = in_rate(sum(map(self._rate, workers.values())))
         doing = ", ".join(f"#{rank} {self._activity(worker)}" for rank, worker in workers.items())
-        return f"{self._headline(':')}, {rate:.0f} examples/s{loss}{self._progress()}; workers: {doing or 'none yet'}"
+        return f"{self._headline(':')}, {rate} examples/s{loss}{self._progress()}; workers: {doing or 'none yet'}"
 
     def _activity(self, worker: ProcessTotals) -> str:
         if self._status.state == "paused" and not worker.has_left:

@@ -14,7 +14,7 @@ from rich.console import Console
 from paceline.artifacts.events.best_effort_file import to_json
 from paceline.artifacts.report.loss_curves import WINDOW, Curve, curve, next_update_s, time_to
 from paceline.artifacts.report.summary import load_summary, shares
-from paceline.artifacts.report.summary_tables import in_bytes, in_seconds, print_text, show_table, table
+from paceline.artifacts.report.summary_tables import in_bytes, in_rate, in_seconds, print_text, show_table, table
 
 
 class Row(Struct):
@@ -102,7 +102,7 @@ class Comparison(Struct):
         if any(row.sent_bytes is not None for row in rows):
             columns["sent"] = ["-" if row.sent_bytes is None else in_bytes(row.sent_bytes) for row in rows]
         columns["updates"] = [str(row.updates) for row in rows]
-        columns["ex/s"] = [f"{row.examples_per_s:.0f}" for row in rows]
+        columns["ex/s"] = [in_rate(row.examples_per_s) for row in rows]
         columns["waiting"] = [f"{100 * row.shares['waiting']:.0f}%" for row in rows]
         if any(row.max_staleness for row in rows):
             columns["staleness mean, max"] = [f"{row.mean_staleness:.1f}, {row.max_staleness}" for row in rows]

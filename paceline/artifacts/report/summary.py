@@ -129,9 +129,9 @@ def summarise(folder: Path) -> Summary:
         seconds=round(totals.applied.seconds, 3),
         updates=totals.updates,
         examples=sum(totals.used.values()),
-        examples_per_s=round(totals.applied.mean(), 1),
+        examples_per_s=_rounded_rate(totals.applied.mean()),
         weight=sum(totals.weights.values()),
-        weight_per_s=round(totals.applied_weight.mean(), 1),
+        weight_per_s=_rounded_rate(totals.applied_weight.mean()),
         mean_staleness=round(sum(tau * n for tau, n in staleness.items()) / count, 3) if count else 0.0,
         max_staleness=max(staleness, default=0),
         staleness=dict(sorted(staleness.items())),
@@ -180,6 +180,10 @@ def training_start_s(files: dict[str, Path]) -> float | None:
     return min((step.t - step.seconds for step in firsts if step), default=None)
 
 
+def _rounded_rate(per_s: float) -> float:
+    return round(per_s, 1) if per_s >= 1 else float(f"{per_s:.2g}")
+
+
 def _policy(totals: RunTotals) -> str:
     when = totals.job.when
     if totals.job.autotune:
@@ -208,9 +212,9 @@ def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
         status=_status(worker, totals.left.get(rank)),
         steps=worker.steps,
         examples=examples,
-        examples_per_s=round(per_second(examples, sum(spent_s.values())), 1),
+        examples_per_s=_rounded_rate(per_second(examples, sum(spent_s.values()))),
         weight=weight,
-        weight_per_s=round(per_second(weight, sum(spent_s.values())), 1),
+        weight_per_s=_rounded_rate(per_second(weight, sum(spent_s.values()))),
         discarded=totals.discards[rank],
         loss=worker.loss,
         not_finite=worker.not_finite,

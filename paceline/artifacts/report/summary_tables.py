@@ -59,6 +59,14 @@ def number(count: float) -> str:
     return f"{count:.0f}" if count >= 100 or count == round(count) else f"{count:.3g}"
 
 
+def in_rate(per_s: float) -> str:
+    """
+    >>> in_rate(1234.5), in_rate(2.46), in_rate(0.0312), in_rate(0)
+    ('1234', '2.5', '0.031', '0')
+    """
+    return f"{per_s:.0f}" if per_s >= 10 else f"{per_s:.2g}"
+
+
 def times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
 

@@ -140,6 +140,8 @@ class Snapshot(Struct):
     pipelines: list[PipelineState] = []
     charts: list[Chart] = []
     timeline: list[Mark] = []
+    choice: list[str] = []
+    """The lines that explain how `machines` have chosen to share the work."""
     notes: list[str] = []
     scanning: bool = False
 

@@ -65,6 +65,8 @@ def _sections(run: Snapshot) -> Iterator[RenderableType]:
             for row in rows:
                 shown.add_row(*map(_plain, row.values()))
             yield from ("", shown)
+    if run.choice:
+        yield from map(_plain, ["", *run.choice])
     yield ""
     for mark in run.timeline[-6:]:
         at = f"round {mark.at:.0f}" if run.axis == "round" else duration(mark.at)

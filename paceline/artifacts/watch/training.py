@@ -14,6 +14,7 @@ from paceline.artifacts.events.logged_status import RELEVANT, logged_status
 from paceline.artifacts.events.reader import numbered
 from paceline.artifacts.events.time_left import LoopClock, estimate_run
 from paceline.artifacts.events.totals import DEPARTED, Throughput
+from paceline.artifacts.report.machines import choice_lines
 from paceline.artifacts.watch import machines, metrics
 from paceline.artifacts.watch.curves import Axes, averaged, slopes
 from paceline.artifacts.watch.diagnosis import diagnose
@@ -80,6 +81,8 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     is_training = run.status == "running" and run.state in ("", "starting", "training")
     training = [w.worker for w in run.workers if is_training and w.status not in DEPARTED]
     run.progress = estimate_run([clocks[rank] for rank in training], clocks.values())
+    if 0 in workers and workers[0].current(ev.Arrangement):
+        run.choice = choice_lines(workers[0].rare(ev.Arrangement))
     memory = machines.memory_history(workers, servers)
     run.memory = [machines.memory_state(name, samples[-1]) for name, samples in memory.items()]
     run.figures = {

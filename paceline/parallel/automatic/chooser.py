@@ -232,8 +232,7 @@ class Chooser:
         self.keeps_way &= not self._memory.has_restarted
         if self.keeps_way and memory_limits.may_keep(profile, kept := prediction.predict(profile, way)):
             self._profile, profile.may_accumulate = profile, False
-            self._say(f"continuing as the checkpoint did: {self._describe(kept.way)}")
-            self._adopt(kept, began_s)
+            self._adopt(kept, began_s, "continuing as the checkpoint did: ")
             return True
         can_watch = whole_step.can_watch(profile) and not self._memory.has_restarted
 
@@ -248,7 +247,7 @@ class Chooser:
                 self._take_first(found, began_s)
                 return True
         self._arrangement.compute_everywhere()
-        self._say("every machine computes the first step, because the choice depends on all that the script does in it")
+        self._debug("every machine computes the first step, because the choice depends on all that it does")
         return False
 
     def _first_ranking(self, profile: Profile) -> list[Prediction]:
@@ -335,24 +334,24 @@ class Chooser:
         """Explain a choice, and adopt it."""
         profile, machines = self._profile, self._mesh.machines
         assert profile is not None
-        self._say(f"choosing again after {cause}" if cause else "choosing how to use the machines")
         lines: list[str] = []
         if self._mesh.is_leader:
             lines += [*report.machine_lines(profile, machines), *report.candidate_lines(profile, chosen.way, machines)]
             lines += [*report.side_lines(profile, chosen.way), *report.hints(profile, chosen, machines)]
-        self._say(*lines, f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
-        self._adopt(chosen, began_s, lines)
+        self._debug(*lines, f"chosen in {Seconds(time.monotonic() - began_s)}: {self._describe(chosen.way)}")
+        self._adopt(chosen, began_s, f"choosing again after {cause}: " if cause else "", lines)
 
-    def _adopt(self, chosen: Prediction, began_s: float, candidates: Sequence[str] = ()) -> None:
+    def _adopt(self, chosen: Prediction, began_s: float, preface: str, candidates: Sequence[str] = ()) -> None:
         assert self._profile is not None
         idle = report.idle_lines(self._profile, chosen.way, self._mesh.machines) if self._mesh.is_leader else []
-        self._say(*idle)
+        text = preface + report.choice_sentence(chosen.way, self._mesh.machines)
+        self._say(text, *idle)
         self._memory.on_chosen(self._profile, chosen)
         choosing_s = time.monotonic() - began_s
         peaks = dict(zip(self._mesh.machines, peak_memory.peaks(self._profile, chosen.way), strict=True))
         predicted_bytes = [round(peaks.get(machine, 0)) for machine in range(self._count)]
         figures = {"predicted_s": chosen.step_s, "predicted_bytes": predicted_bytes, "choosing_s": choosing_s}
-        self._event(chosen.way, **figures, idle=idle, candidates=candidates)
+        self._event(chosen.way, **figures, text=text, idle=idle, candidates=candidates)
         self._arrangement.adopt(chosen, self._profile)
         self._arrangement.share_side_calls(prediction.side_shares(self._profile, chosen.way))
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
@@ -368,27 +367,33 @@ class Chooser:
         if observed[0].passes not in (0, self._profile.passes):
             predicted_s = prediction.predict(step_watch.recounted(self._profile, observed), way).step_s
             subject += f" for its {observed[0].passes:g} pass{'es' * (observed[0].passes > 1)}"
-        profile = step_watch.corrected(self._profile, way, observed)
-        alone_s = min(prediction.predict(profile.of_ranks([rank]), Way("alone")).step_s for rank in way.ranks)
-        self._event(way, predicted_s=predicted_s, measured_s=step_s)
-        alone = f". The fastest machine alone would take about {Seconds(alone_s)}" if len(way.ranks) > 1 else ""
+        alone_s = step_watch.fastest_alone_s(self._profile, way, observed) if len(way.ranks) > 1 else 0.0
+        alone = f". The fastest machine alone would take about {Seconds(alone_s)}" if alone_s else ""
         if len(way.ranks) == 1 and prediction.MIN_GAIN * step_s < prediction.ALONE_S:
             alone = f". A plain process would be faster, because paceline adds about {Seconds(prediction.ALONE_S)}"
         names = report.listed([self._mesh.machines[rank] for rank in way.ranks])
         place = f" on machine{'s' * (len(way.ranks) > 1)} {names}" if len(way.ranks) < self._count else ""
         repeat = f"To repeat this without measuring, use {way.flags}{place}"
-        self._say(f"a step takes {Seconds(step_s)}; {subject} was {Seconds(predicted_s)}{alone}. {repeat}")
+        text = f"a step takes {Seconds(step_s)}; {subject} was {Seconds(predicted_s)}{alone}. {repeat}"
+        self._debug(text)
+        self._event(way, predicted_s=predicted_s, measured_s=step_s, alone_s=alone_s, text=text)
 
     def _describe(self, way: Way) -> str:
         return report.describe(way, self._mesh.machines)
 
     def _event(self, way: Way, **figures: Any) -> None:
         if self._mesh.is_leader:
-            self.on_event(way=self._describe(way), flags=way.flags, step=self._steps, **figures)
+            self.on_event(
+                way=self._describe(way), flags=way.flags, step=self._steps, computing=len(way.members), **figures
+            )
 
     def _say(self, *lines: str) -> None:
         for line in lines if self._mesh.is_leader else ():
             logger.info(line)
+
+    def _debug(self, *lines: str) -> None:
+        for line in lines if self._mesh.is_leader else ():
+            logger.debug(line)
 
 
 def _blamed(way: Way) -> str:

@@ -52,6 +52,24 @@ def describe(way: Way, machines: Sequence[int]) -> str:
     return text + (", with recomputation" if way.recomputes else "")
 
 
+def choice_sentence(way: Way, machines: Sequence[int]) -> str:
+    """Say in plain words how the machines share the work.
+
+    >>> choice_sentence(Way("divided", (0, 1), shares=(5, 3)), [0, 1])
+    'machines 0 and 1 divide each batch, and compute 5 and 3 of its rows'
+    """
+    names = listed([machines[rank] for rank in way.ranks])
+    if len(way.ranks) == 1:
+        text = f"machine {names} trains alone"
+    elif way.kind == "turns":
+        text = f"machines {names} take turns, and compute {listed(way.shares)} of each step's passes"
+    elif way.kind == "divided":
+        text = f"machines {names} divide each batch, and compute {listed(way.shares)} of its rows"
+    else:
+        text = f"machines {names} form a pipeline, and each holds a part of the model"
+    return text + (", with recomputation to save memory" if way.recomputes else "")
+
+
 def listed(numbers: Sequence[float]) -> str:
     *first, last = (f"{number:g}" for number in numbers)
     return f"{', '.join(first)} and {last}" if first else last

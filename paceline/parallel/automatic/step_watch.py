@@ -124,6 +124,20 @@ def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Prof
     return replace(profile, machines=machines)
 
 
+def fastest_alone_s(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> float | None:
+    """Estimate the step of the fastest machine that fits the model alone. Return None if none does.
+
+    Sharing the work can slow a machine's passes, which would flatter the run. So its earlier passes count if they were
+    faster than the observed ones.
+    """
+    now, found = corrected(profile, way, observed), []
+    for rank, (earlier, machine) in enumerate(zip(profile.machines, now.machines, strict=True)):
+        for passes_s in earlier.passes_s, machine.passes_s:
+            alone = replace(now.of_ranks([rank]), machines=[replace(machine, passes_s=passes_s)])
+            found += [each.step_s for each in prediction.candidates(alone) if each.load <= 1]
+    return min(found, default=None)
+
+
 def improvements(profile: Profile, way: Way, step_s: float) -> list[Prediction]:
     """Return the ways that fit no worse and should be faster than the current one, which takes `step_s`.
 

@@ -193,7 +193,7 @@ def describe_machines(
         facts += [f"about {Bytes(need)} of its {Bytes(memory.limits[rank])}"] if need else []
         facts += [f"{1 / slowdowns[rank]:.2f} times the speed of machine 0"] if slowdowns and rank else []
         if rank != mesh.rank:
-            facts.append("reached directly" if mesh.links.is_direct(rank) else "reached through the server")
+            facts.append("reached directly" if mesh.links.is_direct(rank) else "reached through the serving machine")
         lines.append(f"machine {rank}: {', '.join(facts)}")
     return lines if mesh.is_leader else []
 

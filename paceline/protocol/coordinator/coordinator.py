@@ -147,7 +147,8 @@ class Coordinator:
                 case m.CannotCheckpoint(reason):
                     return self.preemption.refuse(reason)
                 case m.Failed(error, what, fix):
-                    what = what if what.startswith(name(member)) else f"{name(member)}: {what}"
+                    if not (what.startswith(name(member)) or (run.is_pooled and role == "worker")):
+                        what = f"{name(member)}: {what}"
                     return self.departures.on_error(member, incarnation, m.Failed(error, what, fix), now_s)
                 case m.Announce() | m.EndStage() | m.Finished() if role == "worker" and (
                     message.spans or (isinstance(message, m.Announce) and message.sample)

@@ -18,7 +18,7 @@ LARGE_UPLOAD_BYTES = 256_000
 
 ENDED_EARLY = (
     "Ctrl-C on {machine} has ended the run early, so the saved model is partly trained. If the run has a "
-    "checkpoint, continue it with --resume"
+    "checkpoint, continue it with --resume {folder}"
 )
 NEVER_PREPARED = (
     "no worker has called prepare(): each ran alone, and nothing was trained together; give model, optimizer and "
@@ -55,7 +55,8 @@ class Departures:
                 run.standby.add(rank)
                 # The first worker may have changed buffers after its last step, as when it alone calibrates.
                 nearest = min(run.standby - run.remote or run.standby)
-                warning = ENDED_EARLY.format(machine=run.ctrl_c_on.get(rank) or "a joined machine")
+                machine = run.ctrl_c_on.get(rank) or "a joined machine"
+                warning = ENDED_EARLY.format(machine=machine, folder=run.logs.folder.removesuffix("/log"))
                 run.has_ended_early = early and not (run.interrupted or self._has_any_finished)
                 out = [notice(warning), LogEvent("ended_early", {})] if run.has_ended_early else []
                 return out + run.retire(rank, "finished") + self.shutdown.start_save(backend.choose_saver(nearest))
@@ -176,7 +177,7 @@ class Departures:
         """Handle a process that disconnected, timed out or was replaced before it had finished."""
         run, reason = self.run, lost.reason
         role, index = lost.member
-        see_log = f"see {run.logs.of(lost.member)}"
+        who, see_log = run.name_worker(index), f"see {run.logs.of(lost.member)}"
         if run.phase == "ended":
             return []
         if role == "server":
@@ -190,7 +191,7 @@ class Departures:
                 run.training.backend.expect_back(index, now_s + run.lease_s + run.reconnect_s[index])
             return self.remove_optional(index, lost.incarnation, reason, now_s)
         if run.phase == "saving" and index == self.shutdown.saver:
-            return run.abort("WorkerLost", f"worker {index} was lost while saving the weights: {reason}", see_log)
+            return run.abort("WorkerLost", f"{who} was lost while saving the weights: {reason}", see_log)
         if run.phase == "gathering" and run.on_loss != "stop":
             out = run.remove(index, lost.incarnation, reason)
             if run.on_loss == "restart":
@@ -201,12 +202,14 @@ class Departures:
                 return out + self.startup.set_up_if_ready()
             return out + run.abort("WorkerLost", f"no worker is left; the last, worker {index}: {reason}", see_log)
         if run.phase not in ("running", "saving"):
-            return run.abort("WorkerLost", f"worker {index} was lost before training began: {reason}", see_log)
+            return run.abort("WorkerLost", f"{who} was lost before training began: {reason}", see_log)
         if run.on_loss == "stop":
             fix = f'{see_log}; set on_failure="continue" to keep training with the other workers'
-            if not (run.connected | run.expected) - {index}:
+            if run.is_pooled:
+                fix = f'{see_log}; set save_every and on_failure="restart" to continue from a checkpoint'
+            elif not (run.connected | run.expected) - {index}:
                 fix = f'{see_log}; set on_failure="restart" to replace a lost worker'
-            return run.abort("WorkerLost", f"worker {index} was lost: {reason}", fix)
+            return run.abort("WorkerLost", f"{who} was lost: {reason}", fix)
         return run.remove(index, lost.incarnation, reason) + self._check_remaining(index, reason, now_s)
 
     def refuse(self, rank: int, error: PacelineError, now_s: float) -> list[Action]:
@@ -237,7 +240,7 @@ class Departures:
         if ended := self._end_lockstep(rank, reason):
             return ended
         if run.phase != "saving" and rank not in run.registered and rank not in run.standby:
-            out.append(notice(f"worker {rank} left before it started training: {reason}"))
+            out.append(self._explain_early_exit(rank, reason, failure))
         if run.training is not None and rank in run.training.updates.workers:
             self._last_error = failure
         out += run.remove(rank, incarnation, reason)
@@ -254,12 +257,22 @@ class Departures:
             out += self.startup.set_up_if_ready()
         return out + self._check_remaining(rank, reason, now_s)
 
+    def _explain_early_exit(self, rank: int, reason: str, failure: m.Failed | None) -> Action:
+        if not self.run.is_pooled:
+            return notice(f"worker {rank} left before it started training: {reason}")
+        has_fix = failure is not None and failure.fix and failure.error != "RestartRequired"  # Those rejoin unasked.
+        fix = f" Fix: {failure.fix}." if failure is not None and has_fix else ""
+        waits = "" if self.run.interrupted else " The run waits until the machines join again, or you stop it"
+        return notice(f"training could not start: {reason}.{fix}{waits}")
+
     def _end_lockstep(self, rank: int, reason: str) -> list[Action]:
         """Restart or end a run that cannot replace this worker alone, because the others would be ahead of it."""
         run, register = self.run, self.run.registered.get(rank)
         if run.phase != "running" or run.on_loss != "restart" or register is None or not register.data.in_lockstep:
             return []
         what = f"worker {rank} was lost ({reason}), and a Trainer, accelerate or Lightning loop needs all its workers"
+        if run.is_pooled:
+            what = f"{run.sigterm_on.get(rank) or 'a machine'} was lost ({reason})"
         if run.checkpoints.is_enabled:  # The launcher answers ServerLost by restarting from the last checkpoint.
             return run.abort("ServerLost", what, f"see {run.logs.of(('worker', rank))}")
         if run.workers == 1:
@@ -275,7 +288,7 @@ class Departures:
         if run.training is None or not (restarts and is_only) or rank in run.reconnect_s or self.absent:
             return []
         run.training.backend.expect_back(rank, now_s)  # It ignores a worker that holds no weights of its own.
-        what = f"worker {rank} was lost ({reason}), and no other process has its weights"
+        what = f"{run.name_worker(rank)} was lost ({reason}), and no other process has its weights"
         return run.abort("ServerLost", what, f"see {run.logs.of(('worker', rank))}") if self.absent else []
 
     def _check_remaining(self, last: int, reason: str, now_s: float) -> list[Action]:
@@ -287,6 +300,8 @@ class Departures:
             run.empty_since_s = now_s
             return []
         what = f"no worker is left; the last, worker {last}: {reason}"
+        if run.is_pooled:
+            what = f"the machines have left: {reason}"
         return self.shutdown.end_without_workers(what, f"see {run.logs.of(('worker', last))}")
 
     def _spares_upload(self, rank: int) -> bool:

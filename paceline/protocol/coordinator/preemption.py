@@ -105,13 +105,14 @@ class Preemption:
             return self._release(checkpoints.number, "", "Interrupted")
         if now_s - self._due_since_s <= (limit_s := checkpoints.stop_s + 2 * checkpoints.longest_pause_s):
             return []
-        problem = f"a worker did not reach its next batch within {limit_s:.0f} s"
+        who = "the script" if self.run.is_pooled else "a worker"
+        problem = f"{who} did not reach its next batch within {limit_s:.0f} s"
         if checkpoints.last is not None:
             return self._end_hung(problem)
         return self._release(checkpoints.number, f"no checkpoint was saved, because {problem}", "Interrupted")
 
     def _name(self, rank: int) -> str:
-        return self.run.sigterm_on.get(rank) or f"worker {rank}"
+        return self.run.sigterm_on.get(rank) or self.run.name_worker(rank)
 
     def _is_training(self) -> bool:
         run = self.run

@@ -23,7 +23,8 @@ def run_status(run: RunState, machines: Status | None = None) -> Status:
     if run.checkpoints.last is not None:
         return Status("saving", f"checkpoint {run.checkpoints.last}, after which the run ends{holdup}")
     if run.interrupted:
-        return Status("stopping", f"the workers finish their steps{holdup}")
+        detail = "the script finishes its step" if run.is_pooled else "the workers finish their steps"
+        return Status("stopping", detail + holdup)
     if machines is not None and is_held_up:
         return machines
     if run.phase != "running" and run.training_stage:
@@ -40,6 +41,8 @@ def run_status(run: RunState, machines: Status | None = None) -> Status:
 def _start_detail(run: RunState) -> str:
     if run.phase != "gathering":
         return "loading the weights"
+    if run.is_pooled:
+        return "the script is loading its model and data"
     if absent := run.expected - run.connected:
         return f"waiting for {_workers(absent)} to join" if any(map(run.admission.is_external, absent)) else ""
     return f"waiting for {_workers(run.expected)} to call prepare()" if run.expected else ""
@@ -48,6 +51,8 @@ def _start_detail(run: RunState) -> str:
 def _training_status(run: RunState, machines_detail: str) -> Status:
     assert run.training is not None
     training = run.training.updates.workers.keys()
+    if run.is_pooled and not (training or run.ending):
+        return Status("paused", "waiting for the machines to join again")
     if run.missing.reasons:
         # The others reach the end of the epoch, which stays open for the lost workers' own data.
         is_paused = training <= run.training.epochs.dispatcher.stalled.keys()

@@ -14,8 +14,8 @@ RANK_ZERO_MISSING = (
     "worker. The run folder has the final weights, in model.safetensors"
 )
 STOPPED_EARLY = (
-    "the run was stopped on its server, so this epoch ends early, and the script exits if it begins another. Whatever "
-    "it evaluates or saves until then is a partly trained model"
+    "the run was stopped on the serving machine, so this epoch ends early, and the script exits if it begins another. "
+    "Whatever it evaluates or saves until then is a partly trained model"
 )
 
 
@@ -41,7 +41,7 @@ class Shutdown:
         is_saved = run.checkpoints.number > 0 and run.checkpoints.is_recent
         if run.training is not None and run.phase == "running" and not is_saved:  # only the shards have the weights
             return run.training.suspend() + run.training.end_turn()
-        return run.abort("Interrupted", "the run was interrupted on its server")
+        return run.abort("Interrupted", "the run was interrupted on the serving machine")
 
     def end_without_workers(self, what: str, fix: str) -> list[Action]:
         """End a run in which no worker is training. This is an error unless a finished worker is on standby."""

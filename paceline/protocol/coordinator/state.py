@@ -45,6 +45,7 @@ class RunState:
     complete: Complete = "staged"
     autotune: str | None = None  # with `preset = "auto"`, the job's `assignment`
     on_mismatch: str = "auto"
+    is_pooled: bool = False  # several machines form the only worker, so messages speak of machines
     logs: LogLocations = field(default_factory=LogLocations)
     admission: Admission = CLOSED
     checkpoints: CheckpointTracker = field(default_factory=CheckpointTracker)
@@ -106,7 +107,8 @@ class RunState:
             return []
         self.named_loading |= ranks
         names, hours = ", ".join(map(str, sorted(ranks))), self.admission.loading_s / 3600
-        return [notice(f"worker {names} is alive, but has not called prepare() yet. The run waits up to {hours:g} h")]
+        who = "the script" if self.is_pooled else f"worker {names}"
+        return [notice(f"{who} is alive, but has not called prepare() yet. The run waits up to {hours:g} h")]
 
     def is_optional(self, rank: int) -> bool:
         """Return whether this is an external worker that may leave or fail in any phase without ending the run."""
@@ -176,6 +178,10 @@ class RunState:
     def is_cut_short(self) -> bool:
         """Whether the user has stopped the run, so that it may be resumed although it has saved its weights."""
         return self.interrupted or self.has_ended_early
+
+    def name_worker(self, rank: int) -> str:
+        """Return whom a message blames for a worker's departure. Any of its machines may have caused that."""
+        return "a machine" if self.is_pooled else f"worker {rank}"
 
     def name_machine(self, rank: int, machine: int) -> str:
         """Return what the user calls a machine of worker `rank`, or "" for machine -1."""

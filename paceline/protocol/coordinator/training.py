@@ -301,7 +301,8 @@ class Training:
             if problem:
                 raise SaveError(what, "free some disk space; an earlier checkpoint may still be usable")
             what = f"the run was saved at update {self.checkpoints.saved_updates}, and ended"
-            raise Suspended(what, "continue it with --resume on its server and join again, or requeue the cluster job")
+            fix = "continue it with --resume on the serving machine and join again, or requeue the cluster job"
+            raise Suspended(what, fix)
         self.checkpoints.on_ended(number)
         return [*([DiscardCheckpoint(number, what)] if problem else []), *self._unblock_updates()]
 

@@ -229,7 +229,7 @@ class Supervision:
             case Event.STOP_COMMAND:
                 return StopRequested("the run was stopped by `paceline stop`")
             case Event.STOP_CALL:
-                return Interrupted("the run was stopped on the server")
+                return Interrupted("the run was stopped on the serving machine")
             case Event.SIGTERM:
                 return Interrupted("the run was ended by SIGTERM")
         if error is not None and self.lifecycle.is_suspending and not self.has_begun:

@@ -19,9 +19,10 @@ class LogLocations:
     folder: str = "log"
     colocated: bool = False
     launched: float = math.inf
+    is_pooled: bool = False
 
     def of(self, member: Member) -> str:
         role, index = member
         if role == "worker" and index >= self.launched:
-            return f"the output of worker {index} on its host"
+            return "the machines' output" if self.is_pooled else f"the output of worker {index} on its host"
         return f"{self.folder}/{'worker' if self.colocated else role}-{index}.log"

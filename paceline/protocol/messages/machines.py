@@ -46,6 +46,7 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     name: str = ""
     is_spare: bool = False
     device: OfferedDevice | None = None
+    device_name: str = ""
 
 
 class Roster(Message, frozen=True, tag="Roster"):

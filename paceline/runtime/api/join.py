@@ -126,7 +126,9 @@ def _reject_child_process() -> None:
 
 def _announce(spec: ProcessSpec) -> None:
     job = spec.to_job()
-    if job.machines > 1:
+    if job.is_pooled:
+        logger.info("joined %s as machine %d", spec.folder, spec.rank)
+    elif job.machines > 1:
         logger.info("joined %s as machine %d of worker %d", spec.folder, spec.rank, spec.index)
     if spec.rank or job.machines > 1:
         return

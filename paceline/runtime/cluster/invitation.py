@@ -65,7 +65,7 @@ class Invitation(msgspec.Struct, frozen=True):
         except binascii.Error:
             secret = b""
         if not (slash and secret and address.startswith(SCHEMES)):
-            fix = "paste the full output of `paceline invite` on the server, or give the path of a file with it"
+            fix = "paste the full output of `paceline invite` on the serving machine, or name a file that holds it"
             raise AuthError("the value is neither an invitation nor an existing file", fix)
         return Invitation(address, secret)
 
@@ -120,10 +120,12 @@ def find(where: str = "") -> Invitation:
     text = "" if host_port else where
     text = text or os.environ.pop(VARIABLE, "") or _of_newest(host_port)  # Child processes must not inherit it.
     if not text and sys.stdin is not None and sys.stdin.isatty():
-        text = getpass.getpass("Invitation from `paceline invite` on the server (input is hidden): ")
+        text = getpass.getpass("Invitation from `paceline invite` on the serving machine (input is hidden): ")
     if not text:
         what = f"no invitation to {host_port or 'a run'}"
-        raise AuthError(what, f"set {VARIABLE} to the output of `paceline invite` on the server, or {TORCHRUN_HINT}")
+        raise AuthError(
+            what, f"set {VARIABLE} to the output of `paceline invite` on the serving machine, or {TORCHRUN_HINT}"
+        )
     if os.path.isfile(text):
         text = read_private(Path(text), "the invitation")
     invitation = Invitation.read(text)

@@ -53,7 +53,7 @@ def run_error(job: Job, folder: Path, ended: list[Process], has_begun: bool = Fa
     event = min(events, key=lambda item: item[:2])[2]
     what = event.message
     for process in ended:
-        if process.died and event.type == "WorkerLost" and f"worker {process.spec.index} " in what:
+        if process.died and event.type == "WorkerLost" and (job.is_pooled or f"worker {process.spec.index} " in what):
             what += f" ({process.exit_reason})"
     return by_name(event.type)(what, event.fix)
 

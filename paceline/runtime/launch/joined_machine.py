@@ -9,6 +9,7 @@ from pathlib import Path
 
 from paceline import job as jobs
 from paceline import signals
+from paceline.artifacts.live.joined_status import joined_status
 from paceline.costs.units import Bytes, UnitError
 from paceline.errors import JobError, PacelineError
 from paceline.exchange.client.join_handshake import holding_slot
@@ -87,6 +88,7 @@ def join_machine(
     run, job = Invitation.read(invited), jobs.job(**welcome.job)
     default_folder = Path(os.environ.get(STARTED_IN, ""), STAGE_FOLDER)
     own_folder = Path(options.stage_folder or default_folder, welcome.run).absolute()
+    joined_status.is_pooled = job.is_pooled
     configure_process(job.threads)
     device, sockets = (process.device, process.folder) if process else (None, "")
     group = MachineGroup(job, run.address, run.token, stored_stages(own_folder), device=device, socket_folder=sockets)

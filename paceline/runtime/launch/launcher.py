@@ -20,6 +20,7 @@ from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.logged_status import has_ended_early
 from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
+from paceline.artifacts.live.machines_progress import MachinesProgress
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.report.summary import write_metrics
 from paceline.artifacts.report.summary_tables import print_text
@@ -128,7 +129,8 @@ class Launcher:
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
             self._log.flush()  # Displays would otherwise show the status with which a resumed run had ended.
             status, error = "failed", None
-            self._progress = Progress(folder, self._console, self._stderr.catch_up)
+            display = MachinesProgress if self.job.is_pooled else Progress
+            self._progress = display(folder, self._console, self._stderr.catch_up)
             self._supervision = Supervision(settings_of(self.job), int(Path(checkpoint).name) if checkpoint else -1)
             self._children = Children(
                 self.job, self._common_spec(), listeners, self._hosts.of, self._supervision, self._progress, self._log
@@ -171,7 +173,7 @@ class Launcher:
             if self._keeps_credentials:
                 credentials.save(self.folder, current)
             if self._earlier is not None and not current.is_reached_with(self._earlier):
-                self.say(f"the run has a new address, so workers need the output of `paceline invite {self.folder}`")
+                self.say(f"the run has a new address, so joining needs the output of `paceline invite {self.folder}`")
             invitation.save(self.folder, invited)
             self.invitation = str(invited)
         self.on_ready(self)

@@ -129,7 +129,7 @@ class Mirror:
             temporary.write_text(jobs.to_toml(job), "utf-8")
         checkpoint_folder.adopt(folder, incoming, offer.cut, job.keep)
         if is_first:
-            logger.info("mirroring checkpoints; if the server is lost, run `paceline serve --resume %s` here", folder)
+            logger.info("mirroring checkpoints; if the run is lost, run `paceline serve --resume %s` here", folder)
 
     def _fetch_checkpoint(self, downloader: Downloader, prefix: str, into: Path) -> None:
         """Link the files that an earlier checkpoint has too, such as the frozen weights, and download the others."""

@@ -161,7 +161,8 @@ class RestartableJoin:
         return error
 
     def _restart(self, error: RestartRequired, wait_s: float) -> NoReturn:
-        logger.warning("restarting this worker to rejoin the run: %s", error.what)
+        subject = "the script" if joined_status.is_pooled else "this worker"
+        logger.warning("restarting %s to rejoin the run: %s", subject, error.what)
         for child in multiprocessing.active_children():  # Loader processes would not notice an exec.
             child.terminate()
         sys.stdout.flush()

@@ -225,7 +225,7 @@ class LifecycleDriver:
                 self.pass_on_sigterm()
             case Action.PASS_ON_CTRL_C if group is not None:
                 group.pass_on(Event.PEER_CTRL_C)
-                logger.info("stopping: machine 0 ends the worker; press Ctrl-C again to leave without saving")
+                logger.info("stopping: machine 0 ends the script; press Ctrl-C again to leave without saving")
             case Action.LEAVE_OFFLINE if group is not None:
                 group.leave_offline(self.decisions.is_preempted)
             case Action.LEAVE_IDLE if group is not None:

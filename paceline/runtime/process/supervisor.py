@@ -68,7 +68,8 @@ class Process:
     @property
     def exit_reason(self) -> str:
         if self.crashed_follower is not None:
-            return f"its rank {self.crashed_follower.spec.rank}: {self.crashed_follower.exit_reason}"
+            kind = "machine" if self.spec.to_job().is_pooled else "its rank"
+            return f"{kind} {self.crashed_follower.spec.rank}: {self.crashed_follower.exit_reason}"
         if Report.RANK_LOST in self.reported:
             return "one of its ranks stopped responding"
         return f"killed by {self.killed_by}" if self.killed_by else f"ended with code {self.code}"

@@ -92,6 +92,9 @@ class Session:
         launched = math.inf if link is None else 0
         self._logs = LogLocations(f"{spec.folder}/log", job.servers.placement == "colocated", launched)
         self._output = follower_output(spec) if spec.rank else self._logs.of(("worker", rank))
+        self._name = f"machine {spec.rank}" if job.is_pooled else f"worker {rank}"
+        if job.is_pooled and not spec.leader:
+            self._output = f"the output of {self._name}"
         self._meter, self._memory = Meter(), MemorySampler()
         self.lifecycle = lifecycle or LifecycleDriver(Role.LAUNCHED if link is None else Role.JOINED, any(job.saves))
         self._owns_lifecycle = lifecycle is None
@@ -190,11 +193,10 @@ class Session:
             mine.fix = device_fix or mine.fix
         else:
             text = "".join(traceback.format_exception(error))
-            rank = self.worker.rank
             where = f"the traceback is in {self._output}"
             where = f"{REPLAY_FIX}; {where}" if self._state.is_replaying else where
             where = f"{device_fix}; {where}" if device_fix else where
-            mine = TrainError(f"worker {rank}: {type(error).__name__}: {error}", where)
+            mine = TrainError(f"{self._name}: {type(error).__name__}: {error}", where)
             mine.__cause__ = error
         mine = self._parts.explain_memory(error, self._job, self.worker.version + 1) or mine
         if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:

@@ -28,7 +28,7 @@ COLLECT_S = 1.0
 
 NAMED_PAIRS = 8
 
-COST = "Every byte then crosses the server's link twice, which limits the speed and adds latency."
+COST = "Every byte then crosses its link twice, which limits the speed and adds latency."
 PEER_FIX = (
     "For direct links, let these hosts accept TCP connections from each other on the ephemeral ports "
     "(32768-60999 on Linux), or join over a VPN."
@@ -89,7 +89,8 @@ def _describe(pairs: list[tuple[End, End]]) -> str:
     others = "".join(f", nor can {each}" for each in named[1:NAMED_PAIRS])
     hosts = (transport.host_of(end.address).strip("[]") for pair in pairs for end in pair)
     fix = TUNNEL_FIX if any(map(transport.is_loopback, hosts)) else PEER_FIX
-    return f"{named[0]} cannot reach each other{others}{more}, so server 0 relays the traffic. {COST} {fix}"
+    relay = "the serving machine" if pairs[0][1].role == "machine" else "server 0"
+    return f"{named[0]} cannot reach each other{others}{more}, so {relay} relays the traffic. {COST} {fix}"
 
 
 class ConnectionRelay:

@@ -66,6 +66,7 @@ def run_state(job: Job, logs: LogLocations, admission: Admission, resumed: Manif
         on_mismatch=job.on_mismatch,
         complete=job.exchange.complete,
         autotune=job.assignment if job.autotune else None,
+        is_pooled=job.is_pooled,
         logs=logs,
         admission=admission,
         checkpoints=CheckpointTracker(

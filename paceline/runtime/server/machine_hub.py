@@ -153,7 +153,7 @@ class MachineHub:
         """Start again if the run's only worker has left early, because no other process has its weights."""
         leaders = [each for each in self._machines.values() if each.tunnel is not None]
         if leaders and self._farewell is None:
-            self._dissolve(leaders[0].group, "the worker has left")
+            self._dissolve(leaders[0].group, "the machines have left")
 
     def stop(self, error: PacelineError | None) -> None:
         """Tell all machines that the run has ended. They keep their stage files unless its training is complete."""
@@ -180,10 +180,12 @@ class MachineHub:
         if machine is None and self._farewell is not None:
             link.send(self._farewell)
         elif machine is None and hello.group and hello.rank < 0:
-            link.send(m.Abort(RESTART, "this machine's worker has ended while it was disconnected", ""))
+            link.send(m.Abort(RESTART, "this machine has lost its place while it was disconnected", ""))
         elif machine is None:
             self._by_link[link] = Machine(hello, time.monotonic(), link=link)
             self._pool.add(self._by_link[link])
+            self._log.write("machine", host=hello.name, device=hello.device_name)
+            self._log.flush()
             self._decide()
         else:
             old, machine.link, self._by_link[link] = machine.link, link, machine
@@ -234,7 +236,9 @@ class MachineHub:
             machine.roster = m.Roster(key, rank, hosts, addresses, local_rank, machine.siblings)
         self._send_rosters(group)
         if self._job.backend.uses_tunnel and group[0].is_joined:
-            self._notice(f"all {len(group)} machines have joined")
+            names = ", ".join(f"{each.hello.name} is machine {rank}" for rank, each in enumerate(group))
+            has_names = len({each.hello.name for each in group}) > 1
+            self._notice(f"all {len(group)} machines have joined" + f": {names}" * has_names)
             group[0].tunnel = Tunnel(self._loop, functools.partial(group[0].post, m.TUNNEL))
             self._accept(group[0].tunnel.socket)
             self._copies.attach([functools.partial(each.post, m.FILES) for each in group])

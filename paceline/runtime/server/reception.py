@@ -94,8 +94,9 @@ class Reception:
         earlier, self._origins[rank] = self._origins.get(rank, hello.origin), hello.origin
         self._log.write("slot", worker=rank, origin=hello.origin)
         if rank == 0 and hello.index < 0 and has_trained and earlier != hello.origin:
+            first = "machine 0" if self._job.is_pooled else "rank 0"
             text = (
-                f"rank 0 has moved from {earlier} to {hello.origin}. Look there for the files that the script saves "
+                f"{first} has moved from {earlier} to {hello.origin}. Look there for the files that the script saves "
                 "from now on, such as a Trainer's final model"
             )
             self._log.write("notice", text=text)

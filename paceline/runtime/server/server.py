@@ -85,7 +85,7 @@ class Server:
         self._folder = folder
         self._checkpoint = checkpoint
         own = admission.launched if admission.slots else job.workers
-        self._logs = LogLocations(str(folder / "log"), job.servers.placement == "colocated", own)
+        self._logs = LogLocations(str(folder / "log"), job.servers.placement == "colocated", own, job.is_pooled)
         self._loop = transport.EventLoop()
         self._links: dict[Member, Link] = {}
         self._incarnations: dict[Member, int] = {("server", index): 0}

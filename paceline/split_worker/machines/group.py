@@ -28,7 +28,7 @@ from paceline.protocol.lifecycle.state_machine import Event
 from paceline.split_worker.machines.links import POLL_S, MachineLinks
 from paceline.split_worker.machines.speed import measure_flops
 from paceline.split_worker.ranks.lifetime import GroupLifetime
-from paceline.train.device import select_device
+from paceline.train.device import describe_device, select_device
 
 logger = logging.getLogger(__name__)
 
@@ -81,6 +81,7 @@ class MachineGroup(GroupLifetime):
     ) -> None:
         flops = measure_flops(select_device(device.index if device else 0)) if job.chooses_split and rank < 0 else 0.0
         hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank, flops, device=device)
+        hello = msgspec.structs.replace(hello, device_name=describe_device(device.index if device else None))
         self.links = links = MachineLinks(
             job, transport.connect_to_server(address, token, ATTEMPT_S), address, token, hello, socket_folder
         )
@@ -121,7 +122,7 @@ class MachineGroup(GroupLifetime):
             if (error := self.failure.wait(POLL_S)) is not None:
                 raise error
             if timeout_s is not None and time.monotonic() - began_s > timeout_s:
-                what = f"the {self._job.machines} machines of a worker did not all start within {timeout_s:g} s"
+                what = f"the {self._job.machines} machines did not all start within {timeout_s:g} s"
                 raise TimedOut(what, "check their output, or raise start_s")
         device = select_device(roster.local_rank)
         self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)

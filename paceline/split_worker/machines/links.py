@@ -242,7 +242,7 @@ class MachineLinks:
             self._server = None
             if not self._is_ending.is_set():
                 self.is_offline = True
-                reason = f"the link to server 0 was lost: {error or 'it closed'}"
+                reason = f"the link to the run was lost: {error or 'it closed'}"
                 threading.Thread(target=self._reconnect, args=(reason,), name="paceline-redial", daemon=True).start()
         elif link.peer is not None:
             was_route = self._direct[link.peer][0] is link
@@ -261,7 +261,7 @@ class MachineLinks:
             except UNREACHABLE as error:
                 reason = error.what
             else:
-                logger.info("reconnected to server 0")
+                logger.info("reconnected to the run")
                 return
             refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in reason else math.inf
             if not any(self._job.saves) and time.monotonic() - refused_since_s > REFUSED_S:

@@ -98,7 +98,7 @@ class StageStore(StageFolder):
             except (OSError, SaveError) as error:
                 if self._is_wanted(request.cut):
                     problem = error.what if isinstance(error, SaveError) else str(error)
-                    logger.warning("checkpoint %d cannot be copied to the server: %s", request.cut, problem)
+                    logger.warning("checkpoint %d cannot be copied to the run folder: %s", request.cut, problem)
                     self._post(m.StageFailed(request.cut, problem))
             except CancelledError:
                 pass
@@ -116,7 +116,7 @@ class StageStore(StageFolder):
             raise CancelledError
 
         path, uploader = self.path(number, self._file), Uploader(self._post, receive, self._pace)
-        progress = TransferProgress(f"copying checkpoint {number} to the server", part.nbytes)
+        progress = TransferProgress(f"copying checkpoint {number} to the run folder", part.nbytes)
         with contextlib.suppress(OSError):
             sync(path)
         with path.open("rb") as file:
