@@ -55,12 +55,15 @@ def test_a_model_that_cannot_fit_is_refused_and_the_run_waits_for_larger_machine
             assert process.wait(90) == ModelError.exit_code
             assert re.search(r"(?s)the machines lack [\d.]+ [kM]B.*has 300 kB.*add a machine", pool.output(disk))
         wait_for(lambda: "the machines lack" in (pool.folder / "events" / "server-0.jsonl").read_text())
+        (broken := tmp_path / "broken.py").write_text("def train(worker): raise ValueError('a bug')")
+        assert [each.wait(90) for each in [pool.join(disk, f"{broken}:train") for disk in "ab"]] == [1, 1]
+        assert re.search(r"error: machine \d: ValueError: a bug", pool.output("a"))
         for disk in "ab":
             pool.join(disk, "--memory", "10MB")
         assert_weights(pool.serving.wait().weights(), alone, 1e-10)
     joined, served = capfd.readouterr()
     assert re.search("could not start: the machines lack .* Fix: .*add a machine.* The run waits", served)
-    assert served.count("(CPU) has joined") == 4
+    assert served.count("(CPU) has joined") >= 6
     assert_speaks_only_of_machines(joined, served)
 
 
