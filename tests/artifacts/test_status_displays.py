@@ -147,7 +147,7 @@ def test_a_pipe_gets_each_status_once_and_lines_by_machine(tmp_path):
 def test_the_speed_claims_only_what_is_known(figures, expected):
     events = [ev.Step(0, compute_s=9), ev.Arrangement(0), ev.Step(0, compute_s=2)]
     events.append(ev.Arrangement(0, step=5, **{"measured_s": 2.1} | figures))
-    assert expected in speed_line(events)
+    assert expected in speed_line(events) == speed_line([*events, ev.Arrangement(0, choosing_s=1)])
     assert "not compared" in speed_line([*events, ev.Resume(0), ev.Step(0, compute_s=2)])
 
 

@@ -275,7 +275,7 @@ class Arrangement(_Tagged):
     predicted_bytes: list[int] = []
     """Each machine's expected peak memory, above what it had used without the model before `prepare`."""
     text: str = ""
-    """The choice or the measurement, in a sentence."""
+    """The choice or the measurement, in a sentence. A choice that only corrects the shares has none."""
     computing: int = 0
     """The number of machines that run the script."""
     alone_s: float | None = 0.0

@@ -46,6 +46,8 @@ def speed_line(events: Iterable[ev.TypedEvent]) -> str:
         if isinstance(event, ev.Step):
             steps_s.append(event.seconds)
             continue
+        if isinstance(event, ev.Arrangement) and event.choosing_s and not event.text:
+            continue  # The way has only got other shares.
         last = event if isinstance(event, ev.Arrangement) else ev.Arrangement(0.0)
         if not last.measured_s:
             steps_s.clear()

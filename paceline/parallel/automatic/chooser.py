@@ -73,6 +73,7 @@ class Chooser:
         self._memory = memory
         self._profile: Profile | None = None
         self._review: _Review | None = None
+        self._announced: Way | None = None
         self._has_stepped = False
         """Whether a step has ended since the first choice."""
         self._predicted_s: float | None = None
@@ -345,7 +346,11 @@ class Chooser:
         assert self._profile is not None
         idle = report.idle_lines(self._profile, chosen.way, self._mesh.machines) if self._mesh.is_leader else []
         text = preface + report.choice_sentence(chosen.way, self._mesh.machines)
-        self._say(text, *idle)
+        if self._announced is not None and step_watch.is_alike(self._announced, chosen.way):
+            text = ""  # Busy machines correct their shares often.
+        else:
+            self._say(text, *idle)
+        self._announced = chosen.way.among_members()
         self._memory.on_chosen(self._profile, chosen)
         choosing_s = time.monotonic() - began_s
         peaks = dict(zip(self._mesh.machines, peak_memory.peaks(self._profile, chosen.way), strict=True))
