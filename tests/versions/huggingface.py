@@ -10,7 +10,7 @@ import datasets
 import torch
 from peft import LoraConfig, get_peft_model
 from tokenizers import Tokenizer, models, pre_tokenizers
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
@@ -42,6 +42,11 @@ def rows(count):
     return [{"input_ids": x, "labels": y} for x, y in zip(ids, ids.masked_fill(is_padding, -100), strict=True)]
 
 
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(rows(EXAMPLES))
+
+
 def texts(count, kind):
     lines = ["".join(f" {word}" for word in row["labels"].tolist() if word >= 0) for row in rows(count)]
     pairs = {"prompt": ["2 3"] * count, "chosen": lines, "rejected": lines[1:] + lines[:1]}
@@ -63,6 +68,7 @@ class Interrupt(TrainerCallback):
 def with_trainer(worker, out, kind, checkpoint=None):
     trainer_class, arguments, settings = {
         "trainer": (Trainer, TrainingArguments, {"label_smoothing_factor": 0.1}),
+        "stream": (Trainer, TrainingArguments, {"max_steps": 7}),
         "sft": (SFTTrainer, SFTConfig, {}),
         "dpo": (DPOTrainer, DPOConfig, {"precompute_ref_log_probs": not worker or worker.data_world > 1}),
     }[kind]
@@ -82,7 +88,9 @@ def with_trainer(worker, out, kind, checkpoint=None):
         **settings,
     )
     given = {"train_dataset": rows(EXAMPLES), "eval_dataset": rows(5)}
-    if kind != "trainer":
+    if kind == "stream":
+        given["train_dataset"] = Stream()
+    elif kind != "trainer":
         words = Tokenizer(models.WordLevel({str(word): word for word in range(WORDS)}, "0"))
         words.pre_tokenizer = pre_tokenizers.Whitespace()
         given = {"train_dataset": texts(EXAMPLES, kind), "eval_dataset": texts(5, kind)}

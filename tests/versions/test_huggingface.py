@@ -54,7 +54,7 @@ def test_the_oldest_versions_are_installed():
         assert library.release == library.oldest
 
 
-@pytest.mark.parametrize("kind", ["sft", "dpo", "accelerate"])
+@pytest.mark.parametrize("kind", ["sft", "dpo", "stream", "accelerate"])
 def test_an_adapter(kind, job, tmp_path):
     comparison = Comparison(tmp_path, kind)
     comparison.launch("two", JOBS[job])

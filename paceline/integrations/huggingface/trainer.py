@@ -23,7 +23,7 @@ from paceline.integrations.huggingface.trainer_losses import LossHistory, Observ
 from paceline.integrations.huggingface.trainer_resume import TrainerResume
 from paceline.integrations.huggingface.trl_metrics import DeferredMetrics, has_library_loss
 from paceline.integrations.workers import lockstep_for
-from paceline.libraries import TRL
+from paceline.libraries import TRANSFORMERS, TRL
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
@@ -117,6 +117,7 @@ class DistributedTrainer(TrainerResume):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._window: deque[BatchInfo] = deque()
         self._window_tokens: float | None = None
+        self._is_level, self._window_scale = False, 1.0
         self._ops_per_element: int | None = None
         self._losses = LossHistory(self._lockstep)
         self._progress = TrainerProgress(self)
@@ -203,6 +204,7 @@ class DistributedTrainer(TrainerResume):
             _, tokens = super().get_batch_samples(iter(real), len(real), device)
         is_token_mean = tokens is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False
         self._window_tokens = float(tokens) * bool(real) if is_token_mean else None
+        self._level_window(is_short=len(batches) < num_batches)
         inherited = super().compute_loss.__func__
         is_overridden = type(self).compute_loss is not DistributedTrainer.compute_loss
         is_custom = self.compute_loss_func or is_overridden or inherited is not transformers.Trainer.compute_loss
@@ -211,6 +213,18 @@ class DistributedTrainer(TrainerResume):
         self._lockstep.loop.expect_passes(len(batches), batches)
         self.next_batch()
         return batches, tokens.as_subclass(ObservedCount) if is_observed else tokens
+
+    def _level_window(self, is_short: bool) -> None:
+        """Give the workers equal weights in a step that may have two windows, and scale their losses instead.
+
+        Older versions of Transformers add the gradient of a stream's short last window to the next epoch's first step.
+        """
+        lockstep, is_carried = self._lockstep, (is_short and TRANSFORMERS.release < (5, 27)) or self._losses.is_in_step
+        self._is_level, self._window_scale = is_carried and lockstep.world > 1 and not self.worker.steps_locally, 1.0
+        if self._is_level and self._window_tokens is not None:
+            counts = lockstep.gather("the tokens of a step", self._window_tokens).values()
+            if mean := sum(counts) / len(counts):
+                self._window_scale, self._window_tokens = self._window_tokens / mean, mean
 
     def next_batch(self) -> None:
         """Name the micro-batch that `training_step` gets next."""
@@ -252,7 +266,8 @@ class DistributedTrainer(TrainerResume):
 
     def _weigh(self, loss: Tensor) -> float:
         tokens = self._window_tokens if ObservedCount.was_used else None
-        factor, weight = self._lockstep.weigh(loss, self.current_gradient_accumulation_steps, tokens)
+        accumulation = max(self.current_gradient_accumulation_steps, 2 if self._is_level else 1)
+        factor, weight = self._lockstep.weigh(loss, accumulation, tokens, self._window_scale)
         self._losses.add(loss.detach() * factor if factor else 0.0, weight)
         return factor
 

@@ -48,6 +48,11 @@ class LossHistory:
         self._unlogged: list[tuple[float, float]] = []
         self._means: list[float] = []
 
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a micro-batch has been added since the last step."""
+        return bool(self._current)
+
     def add(self, loss: Tensor | float, weight: float) -> None:
         """Add a micro-batch to the current step."""
         self._current.append((loss, weight))

@@ -221,13 +221,16 @@ class Lockstep(Peers):
     def _state_weight(self, amount: float) -> None:
         self._stated = (self._stated or 0.0) + amount
 
-    def weigh(self, loss: Tensor, accumulation: int | None, window_tokens: float | None = None) -> tuple[float, float]:
+    def weigh(
+        self, loss: Tensor, accumulation: int | None, window_tokens: float | None = None, window_scale: float = 1.0
+    ) -> tuple[float, float]:
         """Add the current micro-batch to the weight of this worker's step.
 
         Args:
             loss: The micro-batch's loss, before its backward pass.
             accumulation: The number of micro-batches in a step, or None if the script decides when to step.
             window_tokens: The tokens of all these micro-batches, if the library divides a summed loss by them.
+            window_scale: The factor for such a loss, if `window_tokens` is the mean over the workers.
 
         Returns:
             The factor to multiply the loss by, and the weight that was added.
@@ -243,7 +246,7 @@ class Lockstep(Peers):
         count = self._stated if self._stated is not None or not needs_count else count_targets(loss)
         self._stated = None
         if count is None and window_tokens is not None:
-            factor, weight = float(is_real), window_tokens / (accumulation or 1)
+            factor, weight = is_real * window_scale, window_tokens / (accumulation or 1)
         else:
             if count is None and self.batch.is_padded and self.world > 1:
                 notice(PADDED)
