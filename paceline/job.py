@@ -314,7 +314,7 @@ class Job:
     @property
     def is_open(self) -> bool:
         """Whether workers can join from outside."""
-        return bool(self.listen) or self.max_workers > self.workers
+        return bool(self.listen or self.command) or self.max_workers > self.workers
 
     @property
     def sends_reports(self) -> bool:

@@ -1,4 +1,4 @@
-"""`paceline serve --detach` and `paceline join --detach`."""
+"""`--detach` for `paceline run`, `serve` and `join`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ if TYPE_CHECKING:
     from paceline.runtime.launch.launcher import Launcher
 
 
-def serve(target: str, flags: Mapping[str, object], sets: Sequence[str], log_folder: Path) -> int:
+def serve(
+    target: str, flags: Mapping[str, object], sets: Sequence[str], log_folder: Path, command: str = "serve"
+) -> int:
     """Start the server in the background, and show how to join, watch and stop it."""
-    words = ["serve", *([target] if target else []), *_as_words(flags), *(f"--set={text}" for text in sets)]
+    words = [command, *([target] if target else []), *_as_words(flags), *(f"--set={text}" for text in sets)]
     try:
-        started = detach.start(words, log_folder, "serve", {})
+        started = detach.start(words, log_folder, command, {})
     except detach.StartFailed as failed:
         return failed.exit_code
     folder, for_logs, for_terminals = json.loads(started.text)

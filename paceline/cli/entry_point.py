@@ -21,6 +21,7 @@ from paceline.errors import JobError, PacelineError, SettingWarning, exit_messag
 from paceline.user_input import canonical
 
 OWN_FLAGS = {
+    "run": ["--set", "--resume", "--new-invitation", "--detach", "--devices", "--memory", "--json", "--help", "-h"],
     "train": ["--set", "--resume", "--json", "--help", "-h"],
     "serve": ["--set", "--resume", "--new-invitation", "--detach", "--json", "--help", "-h"],
     "check": ["--set", "--steps", "--json", "--help", "-h"],
@@ -114,7 +115,7 @@ def _with_recompute_value(argv: Sequence[str]) -> list[str]:
 
 
 def settings_as_sets(argv: Sequence[str]) -> list[str]:
-    """Rewrite job settings among the flags as `--set path=value`. Arguments after `--` become `argv`.
+    """Rewrite job settings among the flags as `--set path=value`. Arguments after `--` become `argv` or `command`.
 
     >>> settings_as_sets(["train", "a.py:fit", "--workers", "4", "--when.slack=2", "--json"])
     ['train', 'a.py:fit', '--set', 'workers=4', '--set', 'when.slack=2', '--json']
@@ -130,7 +131,11 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
     rest = iter(_with_recompute_value(argv))
     for word in rest:
         if word == "--":
-            return [*out, "--set", f"argv={json.dumps([*rest], ensure_ascii=False)}"]
+            key = "command" if argv[0] == "run" else "argv"
+            return [*out, "--set", f"{key}={json.dumps([*rest], ensure_ascii=False)}"]
+        if out[:1] == ["run"] and word != "-h" and not (word.startswith("--") or word.lower().endswith(".toml")):
+            fix = f"put the settings first, and `--` before the command: paceline run --machines 2 -- {word} ..."
+            raise JobError(f"{word!r} is not a setting", fix)
         flag, equals, value = word.partition("=")
         if not flag.startswith("--") or flag in own:
             out.append(word)

@@ -16,16 +16,17 @@ if TYPE_CHECKING:
     from paceline.job import Job
 
 Detach = Annotated[bool, Parameter(negative=(), help="Continue in the background, with the output in a log file.")]
+NewInvitation = Annotated[bool, Parameter(negative=(), help="With --resume, revoke the old invitation.")]
 
 
 def train(target: str = "", /, *, resume: Resume = "", set_: Sets = None, json_: Json = False) -> int:
-    """Train on this machine.
+    """Run a train function on this machine.
 
     TARGET is a job file (JOB.toml) or a train function (script.py:function). With --resume it can be omitted.
     """
     from paceline.runtime.api.launch import launch
 
-    _show(launch(job_from_arguments(target, set_, resume), progress=True, resume=resume), json_)
+    show_run(launch(job_from_arguments(target, set_, resume), progress=True, resume=resume), json_)
     return 0
 
 
@@ -34,7 +35,7 @@ def serve(
     /,
     *,
     resume: Resume = "",
-    new_invitation: Annotated[bool, Parameter(negative=(), help="With --resume, revoke the old invitation.")] = False,
+    new_invitation: NewInvitation = False,
     detach: Detach = False,
     set_: Sets = None,
     json_: Json = False,
@@ -58,7 +59,7 @@ def serve(
         return background.serve(target, flags, set_ or [], Path(resume, "log") if resume else Path(job.runs))
     on_ready = background.serve_announcer()
     launcher = serving.server_launcher(job, on_ready=on_ready, resume=resume, new_invitation=new_invitation)
-    _show(launcher.run(), json_)
+    show_run(launcher.run(), json_)
     return 0
 
 
@@ -91,27 +92,34 @@ def join(
     yes: Annotated[bool, Parameter(negative=(), help="With --fetch, do not ask first.")] = False,
     detach: Detach = False,
 ) -> int:
-    """Join a served run as a worker: `paceline join HOST:PORT script.py:train`.
+    """Add this machine to a run that was started elsewhere.
 
-    The invitation is read from PACELINE_INVITATION or a prompt. HOST:PORT can be omitted, or replaced by a file that
-    holds the invitation. The script defaults to the job's. Arguments after `--` go to the script.
+    The invitation is read from PACELINE_INVITATION or a prompt. WHERE can be omitted, or be HOST:PORT or a file that
+    holds the invitation. TARGET, as in script.py:train, defaults to the run's script or command. Arguments after `--`
+    go to the script, or replace the command.
     """
     flags = {"parallel": parallel, "fsdp": fsdp, "pipeline": pipeline, "micro_batches": micro_batches}
     split = {key: value for key, value in flags.items() if value is not None}
     own: dict[str, object] = {"rank": rank, "memory": memory, "stage-folder": stage_folder, "mirror": mirror}
     own |= {"devices": devices, **split}
+    words = [word for word in (where, target, *argv) if word]
     if fetch:
         from paceline.cli.fetch import fetch_and_join
 
-        return fetch_and_join([word for word in (where, target, *argv) if word], own, not yes, detach)
+        return fetch_and_join(words, own, not yes, detach)
     if detach:
         from paceline.cli import background
 
-        return background.join([word for word in (where, target, *argv) if word], own)
+        return background.join(words, own)
+    from paceline.runtime.api.run import join_if_command
+    from paceline.runtime.launch.machine_options import MachineOptions
+
+    options = MachineOptions.parse(memory, stage_folder, devices)
+    if join_if_command(words, rank, split, options, mirror):
+        return 0
     from paceline.runtime.api import join as joining
 
-    options = joining.MachineOptions.parse(memory, stage_folder, devices)
-    return joining.run([word for word in (where, target, *argv) if word], rank, split, options, mirror)
+    return joining.run(words, rank, split, options, mirror)
 
 
 def invite(folder: str = "", /) -> int:
@@ -229,7 +237,7 @@ def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") ->
     return jobs.job(**jobs.with_sets({"script": target}, tuple(sets or ())))
 
 
-def _show(run: Run, as_json: bool) -> None:
+def show_run(run: Run, as_json: bool) -> None:
     from paceline.artifacts.events.best_effort_file import to_json
     from paceline.artifacts.report import machines, summary_tables
     from paceline.artifacts.report.summary import load_summary

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import functools
+import os
 
 from paceline.config import combinations
 from paceline.errors import ScriptError
 from paceline.runtime.api.join import join
+from paceline.runtime.launch.joined_program import end_stopped_program
+from paceline.runtime.program.channel import Channel
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import Lockstep
+
+lightning_package = "lightning.pytorch"
+"""The package that the Lightning integration builds on. `paceline run` sets the one that its program uses."""
 
 _joined = functools.cache(join)
 _locksteps: dict[BaseWorker, Lockstep] = {}
@@ -34,3 +40,16 @@ def lockstep_for(front_end: str, worker: BaseWorker | None) -> Lockstep:
         _locksteps[worker] = Lockstep(worker)
         _locksteps[worker].loop.cleanup.callback(_locksteps.pop, worker)
     return _locksteps[worker]
+
+
+def adopted_worker(front_end: str) -> BaseWorker:
+    """Return the worker for a library that a program of `paceline run` uses without knowing of paceline."""
+    lockstep = lockstep_for(front_end, None)
+    lockstep.on_stopped = end_stopped_program
+    return lockstep.worker
+
+
+def report_output(folder: str | os.PathLike[str] | None) -> None:
+    """Tell `paceline run` where the program's library saves its files."""
+    if folder and (channel := Channel.of_this_process()) is not None:
+        channel.report_output(folder)

@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 import paceline
+from paceline.artifacts.live.terminal_output import MergedErrors
 from paceline.errors import JobError
-from paceline.runtime.launch import joined_machine
-from paceline.runtime.launch.device_processes import MergedErrors
-from paceline.runtime.launch.joined_machine import MachineOptions
+from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.train.device import count_devices
 from tests.devices import fake_device
 from tests.machines import script
@@ -112,7 +111,7 @@ def test_a_plain_join_takes_one_device_and_mentions_the_others(tmp_path):
 
 def test_the_count_is_checked_against_the_visible_devices(monkeypatch):
     for visible, given, count in (4, "all", 4), (4, "3", 3), (0, "all", 1), (0, 1, 1), (2, None, None):
-        monkeypatch.setattr(joined_machine, "count_devices", lambda visible=visible: visible)
+        monkeypatch.setattr("paceline.train.device.count_devices", lambda visible=visible: visible)
         assert MachineOptions.parse(None, "", given).devices == count
     for given in 0, -1, "0,1", "", True, 1.5, 3:
         with pytest.raises(JobError, match=f"devices = '?{given}"):

@@ -1,9 +1,12 @@
-"""A minimal terminal emulator that separates a process's finished lines from its progress bars."""
+"""Read other processes' output: separate finished lines from progress bars, and drop repeated diagnostics."""
 
 from __future__ import annotations
 
 import re
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+
+from paceline.log import PREFIX
 
 MAX_LINE_BYTES = 2000
 """Longer lines are truncated, to bound memory."""
@@ -14,7 +17,32 @@ MAX_LINES = 16
 MOVE = re.compile(rb"\n|\r|\x1b\[(\d*)([AK])")
 """Matches newline, carriage return, cursor up and erase line."""
 
+DIAGNOSTICS = (PREFIX.encode(), b"error: ", b"  fix: ", b"interrupted: ")
+
 PARTIAL_ESCAPE = re.compile(rb"\x1b(?:\[\d*)?\Z")
+
+
+class MergedErrors:
+    """Merges the stderr of several processes. A diagnostic that each of them prints appears once."""
+
+    def __init__(self) -> None:
+        self._unfinished = defaultdict[int, bytes](bytes)
+        self._printed, self._shown = Counter[tuple[int, bytes]](), Counter[bytes]()
+
+    def add(self, device: int, data: bytes) -> bytes:
+        """Return what to show. An unfinished line, such as a progress bar, waits only if it is a diagnostic."""
+        shown = []
+        for line in (self._unfinished.pop(device, b"") + data).splitlines(keepends=True):
+            if not line.startswith(DIAGNOSTICS):
+                shown.append(line)
+            elif not line.endswith((b"\n", b"\r")):
+                self._unfinished[device] = line
+            else:
+                self._printed[device, line] += 1
+                if self._printed[device, line] > self._shown[line]:
+                    self._shown[line] += 1
+                    shown.append(line)
+        return b"".join(shown)
 
 
 @dataclass(slots=True)

@@ -1,13 +1,24 @@
 """A Lightning strategy that trains on paceline's workers. See docs/guides/lightning.md."""
 
+import dataclasses
 from importlib.util import find_spec
 
 from paceline import libraries
+from paceline.integrations.workers import lightning_package
 
-if not find_spec("lightning"):
+_library = dataclasses.replace(
+    libraries.LIGHTNING,
+    name=lightning_package.partition(".")[0],
+    required={
+        owner.replace("lightning.pytorch", lightning_package): names
+        for owner, names in libraries.LIGHTNING.required.items()
+    },
+)
+
+if not find_spec(_library.name):
     raise ModuleNotFoundError("Lightning is needed: pip install '.[lightning]' in paceline's clone")
 
-with libraries.checked(libraries.LIGHTNING):
+with libraries.checked(_library):
     from paceline.integrations.lightning.strategy import LockstepCallback, PacelineStrategy
 
 __all__ = ["LockstepCallback", "PacelineStrategy"]

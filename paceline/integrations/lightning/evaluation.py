@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, LightningModule
-from lightning.pytorch.utilities import move_data_to_device
 from torchmetrics import Metric
 
 from paceline.errors import ScriptError
+from paceline.integrations.lightning.package import Callback, LightningModule, move_data_to_device
 from paceline.integrations.lightning.state import make_result, result_state
 from paceline.log import notice
 from paceline.model import trees
@@ -153,7 +152,7 @@ def _has_own_hooks(trainer: Any) -> bool:
     hooks = [f"on_{_stage(trainer)}_{event}" for event in ("batch_end", "epoch_end", "end")]
     for owner in (trainer.lightning_module, *trainer.callbacks):
         modules = {getattr(owner, hook).__module__.partition(".")[0] for hook in hooks}
-        if modules - {"lightning", "paceline"} or hasattr(owner, "write_on_epoch_end"):
+        if modules - {"lightning", "pytorch_lightning", "paceline"} or hasattr(owner, "write_on_epoch_end"):
             return True
     return False
 

@@ -6,9 +6,9 @@ import math
 import numbers
 from typing import Any
 
-from lightning.pytorch import Callback
 from torch import Tensor
 
+from paceline.integrations.lightning.package import Callback
 from paceline.train.lockstep import Lockstep
 
 

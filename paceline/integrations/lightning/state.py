@@ -9,14 +9,18 @@ from __future__ import annotations
 import builtins
 from typing import Any
 
-import lightning
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.trainer.connectors.logger_connector.result import _Metadata, _ResultMetric, _Sync
-from lightning.pytorch.utilities import move_data_to_device
 from torchmetrics import Metric
 
 from paceline.errors import ScriptError
+from paceline.integrations.lightning.package import (
+    ModelCheckpoint,
+    __version__,
+    _Metadata,
+    _ResultMetric,
+    _Sync,
+    move_data_to_device,
+)
 from paceline.integrations.lightning.reporter import Reporter
 
 LOGGER_FIELDS = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics", "_first_loop_iter", "_current_fx")
@@ -66,7 +70,7 @@ class LightningProgress:
         checkpoint = {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
-            "pytorch-lightning_version": lightning.__version__,
+            "pytorch-lightning_version": __version__,
             "state_dict": weights,
             "callbacks": {each.state_key: state for each in trainer.callbacks if (state := each.state_dict())},
         }

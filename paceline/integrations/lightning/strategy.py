@@ -9,15 +9,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from lightning.pytorch.accelerators import CPUAccelerator
-from lightning.pytorch.callbacks import BaseFinetuning
-from lightning.pytorch.strategies import Strategy
-from lightning.pytorch.utilities import rank_zero_only
 from torch import Tensor
 from torch.distributed.nn import all_gather as all_gather_with_gradients
 
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
+from paceline.integrations.lightning.package import BaseFinetuning, CPUAccelerator, Strategy, rank_zero_only
 from paceline.integrations.lightning.reporter import Reporter
 from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.workers import lockstep_for

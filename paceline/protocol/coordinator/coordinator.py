@@ -44,7 +44,7 @@ class Coordinator:
             raise RunOver("the run accepts workers only in its first training stage", "start each stage as its own run")
         may_return = {*self.departures.timed_out, *self.departures.absent}
         if wanted < 0 and run.phase == "running":
-            awaited = run.missing.reasons.keys() - run.connected - may_return
+            awaited = run.missing.reasons.keys() - run.connected - may_return - {*range(run.admission.requested)}
             wanted = min(filter(run.admission.is_external, awaited & set(former) or awaited), default=wanted)
         needed = run.expected if run.phase == "gathering" else set(range(run.workers))
         return run.admission.assign_slot(run.membership, wanted, may_return, needed & set(former))

@@ -123,6 +123,7 @@ class Supervision:
         self._children: dict[Member, _Child] = {}
         self._coordinator: Member = ("worker" if settings.is_colocated else "server", 0)
         self._is_training = False
+        self._program_error: PacelineError | None = None
         self._checkpoint, self._restarts = checkpoint, 0
         self._exit_by_s = self._stop_by_s = self._active_s = math.inf
 
@@ -165,6 +166,13 @@ class Supervision:
             self._exit_by_s = now_s + GRACE_S
         return commands
 
+    def on_program_failed(self, error: PacelineError, now_s: float) -> list[Command]:
+        """Stop without a new checkpoint, which would need that local program. Its error becomes the outcome."""
+        if not self.is_running:
+            return []
+        self._program_error, self._exit_by_s = error, min(self._exit_by_s, now_s + GRACE_S)
+        return [self._carry_out(each, now_s) for each in self.lifecycle.handle(Event.STOP_CALL, Situation(), now_s)]
+
     def tick(self, now_s: float, active_s: float = -math.inf) -> list[Command]:
         """Check the deadlines. While the state is "stopping", `active_s` is when a worker last used the CPU."""
         if now_s >= self._exit_by_s:
@@ -199,16 +207,17 @@ class Supervision:
     @property
     def may_restart(self) -> bool:
         """Whether a server's failure would restart the run from its last checkpoint."""
-        return self._settings.restarts_servers and self._is_running
+        return self._settings.restarts_servers and self.is_running
 
     @property
-    def _is_running(self) -> bool:
+    def is_running(self) -> bool:
+        """Whether nothing has asked the run to end."""
         return self.lifecycle.state == "running" and not self.lifecycle.is_suspending
 
     def wants_restart(self, error: PacelineError | None) -> bool:
         """Return whether the children, which have all ended with `error`, should start again."""
         if isinstance(error, WayTooLarge):
-            return self._settings.restarts_for_memory and self._is_running
+            return self._settings.restarts_for_memory and self.is_running
         return self.may_restart and isinstance(error, ServerLost)
 
     def restart(self, checkpoint: int) -> bool:
@@ -229,7 +238,7 @@ class Supervision:
             case Event.STOP_COMMAND:
                 return StopRequested("the run was stopped by `paceline stop`")
             case Event.STOP_CALL:
-                return Interrupted("the run was stopped on the serving machine")
+                return self._program_error or Interrupted("the run was stopped on the serving machine")
             case Event.SIGTERM:
                 return Interrupted("the run was ended by SIGTERM")
         if error is not None and self.lifecycle.is_suspending and not self.has_begun:

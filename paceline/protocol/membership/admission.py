@@ -23,6 +23,8 @@ class Admission:
     launched: int
     slots: int
     wait_s: float
+    requested: int = 0
+    """The first so many slots go only to workers that ask for them, as the local ones of `paceline run` do."""
 
     @property
     def loading_s(self) -> float:
@@ -47,7 +49,7 @@ class Admission:
                 raise NoPlace(f"cannot join as rank {wanted}", fix)
             rank = wanted
         else:
-            vacant = [rank for rank in free if ("worker", rank) not in membership.seen_s]
+            vacant = [rank for rank in free[self.requested :] if ("worker", rank) not in membership.seen_s]
             if not vacant:
                 fix = f'allow more with a range, as in workers = "{max(1, self.launched)}:{self.slots + 1}"'
                 raise NoPlace(f"the run is full: all {self.slots} worker slots are taken", fix)

@@ -128,6 +128,7 @@ class MachinePool(Generic[M]):
         host: Server 0's host.
         survives_loss: Whether the run can continue after a worker has been dissolved.
         is_synchronous: Whether every update waits for all workers.
+        needs_writer: Whether no worker forms before the one with the machine that writes a program's files.
         members: The machines by their ids, in the order of their arrival.
     """
 
@@ -137,6 +138,7 @@ class MachinePool(Generic[M]):
     host: str
     survives_loss: bool = True
     is_synchronous: bool = True
+    needs_writer: bool = False
     members: dict[str, M] = field(default_factory=dict)
 
     @property
@@ -215,7 +217,7 @@ class MachinePool(Generic[M]):
         return []
 
     def _joined_group(self, now_s: float) -> list[M]:
-        """The machine on the server's host leads, or a much faster one."""
+        """A writer leads. Otherwise the machine on the server's host does, or a much faster one."""
         ready = [
             each
             for each in in_device_order(self.waiting)
@@ -223,13 +225,17 @@ class MachinePool(Generic[M]):
         ]
         if self._is_full or len(ready) < self.size:
             return []
+        writers = [each for each in ready if each.hello.is_writer]
+        if self.needs_writer and not (writers or any(group[0].hello.is_writer for group in self.groups)):
+            return []
         # If devices are left over, each join gets a place for its stage files, and then for its first devices.
-        placed = sorted(ready, key=lambda each: (each.is_spare, not each.has_stage, each.device_index))[: self.size]
+        placed = sorted(ready, key=lambda each: (each.is_spare, not each.has_stage, each.device_index))
+        placed = sorted(placed, key=lambda each: each not in writers)[: self.size]
         machines = sorted((each for each in ready if each in placed), key=lambda each: each.hello.host != self.host)
         fastest = max(machines, key=lambda each: each.hello.flops)
         if fastest.hello.flops > LEADER_SPEED * machines[0].hello.flops:
             machines.sort(key=lambda each: each is not fastest)
-        return _by_host(machines)
+        return _by_host(sorted(machines, key=lambda each: each not in writers))
 
     def _has_all_devices(self, machine: M) -> bool:
         """Return whether its whole join has arrived. Otherwise chance would decide which devices get a place."""

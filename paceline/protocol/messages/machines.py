@@ -47,6 +47,8 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     is_spare: bool = False
     device: OfferedDevice | None = None
     device_name: str = ""
+    is_writer: bool = False
+    """Whether `paceline run` has started it to write the program's files. It must lead."""
 
 
 class Roster(Message, frozen=True, tag="Roster"):

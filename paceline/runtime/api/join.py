@@ -14,11 +14,13 @@ from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Susp
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import external_launcher
-from paceline.runtime.launch.joined_machine import MachineOptions
+from paceline.runtime.launch.joined_program import join_program
 from paceline.runtime.launch.joined_worker import begin
+from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.runtime.launch.script_restart import RestartableJoin
 from paceline.runtime.process.interpreter import LAUNCHED
 from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.program.channel import Channel
 from paceline.runtime.script.loading import load, parse, stop_loading, verify
 from paceline.train.worker import Joined
 
@@ -35,7 +37,7 @@ def join(
     mirror: str | os.PathLike[str] = "",
     **settings: Any,
 ) -> Joined:
-    """Make this process a worker of a served run, or of a run under torchrun, srun or mpirun.
+    """Make this process a worker of a served run, or of a run under `paceline run`, torchrun, srun or mpirun.
 
     Call it before using any random numbers. The worker leaves the run when the script ends, fails or is interrupted.
     If its link to a served run drops, it reconnects for up to `reconnect_s` seconds. If the run has resumed from a
@@ -63,6 +65,11 @@ def join(
         NoPlace: The run is full or has ended.
     """
     _reject_child_process()
+    if Channel.of_this_process() is not None:
+        given = {"where": where, "rank": rank >= 0, "devices": devices, "memory": memory, "stage_folder": stage_folder}
+        if names := [*(name for name, value in (given | {"mirror": mirror}).items() if value), *settings]:
+            raise JobError(f"join() got {', '.join(names)} under `paceline run`", "give settings to that command")
+        return join_program()
     if (
         not where
         and invitation.VARIABLE not in os.environ

@@ -14,7 +14,7 @@ from paceline.errors import ScriptError
 from paceline.job import Job
 from paceline.log import notice
 from paceline.runtime.cluster import launcher_environment
-from paceline.runtime.launch.launcher import Launcher
+from paceline.runtime.launch.launcher import Launcher, refuse_command
 from paceline.runtime.process.interpreter import LAUNCHED
 from paceline.runtime.script import globals_transfer
 from paceline.runtime.script.loading import from_function, load, parse, stop_loading, verify
@@ -63,6 +63,7 @@ def launch(
     if resume and job is None and (ranks is None or ranks.rank == 0):
         job = jobs.job(Run(resume).job, argv=[])  # Use the current command line's arguments.
     resolved = jobs.job(job, **settings)
+    refuse_command(resolved, resume)
     if debug:
         from paceline.runtime.launch.threads import launch_debug
 

@@ -131,9 +131,11 @@ def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
     )
     if job.machines > 1:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
+    if launcher.programs is not None and not job.listen:
+        return f"{launcher.folder} runs {count} on this host."
     script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
-    command = f"paceline join {script}:{launcher.script.name or 'train'}"
-    place = "the script's folder"
+    command = "paceline join" if job.command else f"paceline join {script}:{launcher.script.name or 'train'}"
+    place = "a copy of this folder" if job.command else "the script's folder"
     if job.offer_project and (job.script or job.command):
         command, place = "paceline join --fetch", "any folder"
     if shows_invitation:
@@ -141,9 +143,18 @@ def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
         how = f"run this in {place}:\n\n    {VARIABLE}={invited} {command}\n"
     else:
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
+    if job.command:
+        return f"{launcher.folder} trains on {count}, including this one. On each other machine {how}"
     if not (launcher.script.path or launcher.script.module):
         how += "\nIf the script calls paceline.join() itself, start it with `python script.py` instead."
     return f"{launcher.folder} waits for {count}. On each machine {how}"
+
+
+def with_default_saving(job: Job) -> Job:
+    """Turn on automatic checkpoints, unless the job says otherwise."""
+    with contextlib.suppress(JobError):  # Gossip has no checkpoints.
+        return job if job.names_save_every else jobs.job(job, save_every="auto")
+    return job
 
 
 def server_launcher(
@@ -160,10 +171,7 @@ def server_launcher(
         job = Run(resume).job
     base = job if isinstance(job, Job) or job is None else jobs.load(job)
     resolved = jobs.job(base, **settings)
-    resolved = jobs.job(resolved, listen=resolved.listen or LISTEN)
-    if not resolved.names_save_every:
-        with contextlib.suppress(JobError):  # Gossip has no checkpoints.
-            resolved = jobs.job(resolved, save_every="auto")
+    resolved = with_default_saving(jobs.job(resolved, listen=resolved.listen or LISTEN))
     script = Script()
     if resolved.script:
         with contextlib.suppress(ScriptError):  # Usually only the workers need the script.

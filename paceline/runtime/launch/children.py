@@ -80,7 +80,7 @@ class Children:
         for rank in range(0 if is_colocated else self._common.admission.launched):
             self._spawn("worker", rank, 0, checkpoint)
 
-    def poll(self, handle_signals: Callable[[], None]) -> None:
+    def poll(self, handle_signals: Callable[[], None], other_bars: dict[str, Sequence[str]]) -> None:
         """Show output for a moment, and pass on what has happened. Signals come first, because they explain exits."""
         supervision, ended = self._supervision, self.processes.poll(POLL_S)
         for process in (*self.processes.alive, *ended):
@@ -92,7 +92,7 @@ class Children:
             assert process.code is not None
             self._log.write("exit", name=process.name, code=process.code)
             self.carry_out(supervision.on_exit(_member(process), process.code, process.died, time.monotonic()))
-        self._progress.update({process.name: process.unfinished for process in self._leaders()})
+        self._progress.update({process.name: process.unfinished for process in self._leaders()} | other_bars)
         self._log.flush()
         self.carry_out(supervision.tick(time.monotonic(), self._last_active_s()))
 

@@ -15,7 +15,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
@@ -23,8 +22,8 @@ from typing import NoReturn
 import msgspec
 
 from paceline import signals
+from paceline.artifacts.live.terminal_output import MergedErrors
 from paceline.errors import Interrupted, StopRequested
-from paceline.log import PREFIX
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, SignalAll
 from paceline.runtime.launch.follower_processes import repeat_command
@@ -39,8 +38,6 @@ VARIABLE = "PACELINE_JOINED_DEVICE"
 
 POLL_S = 0.1
 READ_BYTES = 1 << 20
-
-DIAGNOSTICS = (PREFIX.encode(), b"error: ", b"  fix: ", b"interrupted: ")
 
 
 class DeviceProcess(msgspec.Struct, frozen=True):
@@ -90,29 +87,6 @@ def run_devices(count: int, environment: Mapping[str, str]) -> NoReturn:
     with socket_folder() as folder:
         code = _Processes(count, environment, folder).run()
     os._exit(code)
-
-
-class MergedErrors:
-    """Merges the stderr of several processes. A diagnostic that each of them prints appears once."""
-
-    def __init__(self) -> None:
-        self._unfinished = defaultdict[int, bytes](bytes)
-        self._printed, self._shown = Counter[tuple[int, bytes]](), Counter[bytes]()
-
-    def add(self, device: int, data: bytes) -> bytes:
-        """Return what to show. An unfinished line, such as a progress bar, waits only if it is a diagnostic."""
-        shown = []
-        for line in (self._unfinished.pop(device, b"") + data).splitlines(keepends=True):
-            if not line.startswith(DIAGNOSTICS):
-                shown.append(line)
-            elif not line.endswith((b"\n", b"\r")):
-                self._unfinished[device] = line
-            else:
-                self._printed[device, line] += 1
-                if self._printed[device, line] > self._shown[line]:
-                    self._shown[line] += 1
-                    shown.append(line)
-        return b"".join(shown)
 
 
 class _Processes:

@@ -13,11 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from paceline.errors import ScriptError
 from paceline.runtime.launch import joined_ranks
 from paceline.runtime.launch.joined_worker import JoinedRank
+from paceline.runtime.process.interpreter import FOLLOWER
 from paceline.runtime.process.setup import die_with_parent
 from paceline.split_worker.ranks.group import RankGroup
-
-FOLLOWER = "PACELINE_FOLLOWER"
-"""Holds a follower's rank, its leader's key and the invitation."""
 
 EXIT_S, EXIT_AFTER_FAILURE_S = 30.0, 1.0
 """The leader waits this long for its followers to exit, and then kills them."""

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
-from dataclasses import dataclass
 from pathlib import Path
 
 from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.live.joined_status import joined_status
-from paceline.costs.units import Bytes, UnitError
-from paceline.errors import JobError, PacelineError
+from paceline.errors import PacelineError
 from paceline.exchange.client.join_handshake import holding_slot
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.exchange.client.run_files import RunFolder, StageFolder
@@ -21,59 +18,16 @@ from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.launch.device_processes import DeviceProcess
 from paceline.runtime.launch.joined_ranks import share_spec
 from paceline.runtime.launch.joined_worker import JoinedRank, Slot, acquire_slot, has_run_folder
+from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.process.lifecycle_driver import LifecycleDriver
 from paceline.runtime.process.setup import configure_process
 from paceline.runtime.process.spec import follower_log
-from paceline.runtime.project.rules import STARTED_IN
 from paceline.split_worker.machines.group import MachineGroup
 from paceline.split_worker.machines.stage_store import StageStore, stored_stages
 from paceline.train.device import count_devices
 
 logger = logging.getLogger(__name__)
-
-STAGE_FOLDER = "runs/.stages"
-
-MIN_MEMORY_BYTES = 10_000
-"""A smaller number has probably lost its unit."""
-
-
-@dataclass(frozen=True)
-class MachineOptions:
-    """What a machine decides for itself: its devices, the model's memory on each, and where its stages are saved."""
-
-    memory_bytes: int | None = None
-    stage_folder: str = ""
-    devices: int | None = None
-
-    @classmethod
-    def parse(cls, memory: int | str | None, stage_folder: str, devices: int | str | None = None) -> MachineOptions:
-        """Read the values as a user gives them. Raises JobError."""
-        count = None if devices is None else _parse_devices(devices)
-        if memory is None:
-            return cls(None, stage_folder, count)
-        try:
-            memory_bytes = int(Bytes(memory))
-        except UnitError as error:
-            raise JobError(f"memory: {error.what}", error.fix) from None
-        if memory_bytes < MIN_MEMORY_BYTES:
-            raise JobError(
-                f"memory = {memory!r} is only {memory_bytes} bytes", "give a size with its unit, such as 8GB"
-            )
-        return cls(memory_bytes, stage_folder, count)
-
-
-def _parse_devices(devices: int | str) -> int:
-    text, visible = str(devices).strip().lower(), count_devices()
-    if text == "all":
-        return max(1, visible)
-    if not text.isdecimal() or not int(text):
-        fix = 'give "all" or a count, such as 2, and choose among GPUs with CUDA_VISIBLE_DEVICES'
-        raise JobError(f"devices = {devices!r} is not a number of devices", fix)
-    if int(text) > max(1, visible):
-        what = f"devices = {text}, but this process sees {visible} GPU{'s' * (visible != 1)}"
-        raise JobError(what, 'give "all", or check CUDA_VISIBLE_DEVICES and PACELINE_DEVICE')
-    return int(text)
 
 
 def join_machine(
@@ -86,12 +40,12 @@ def join_machine(
         PacelineError: The run is unreachable, full or over.
     """
     run, job = Invitation.read(invited), jobs.job(**welcome.job)
-    default_folder = Path(os.environ.get(STARTED_IN, ""), STAGE_FOLDER)
-    own_folder = Path(options.stage_folder or default_folder, welcome.run).absolute()
     joined_status.is_pooled = job.is_pooled
+    own_folder = options.stages / welcome.run
     configure_process(job.threads)
     device, sockets = (process.device, process.folder) if process else (None, "")
-    group = MachineGroup(job, run.address, run.token, stored_stages(own_folder), device=device, socket_folder=sockets)
+    stages, is_writer = stored_stages(own_folder), options.is_writer
+    group = MachineGroup(job, run.address, run.token, stages, device=device, socket_folder=sockets, is_writer=is_writer)
     lifecycle = LifecycleDriver(Role.MACHINE, any(job.saves))
     lifecycle.attach_group(group)
     try:
@@ -99,7 +53,7 @@ def join_machine(
         if group.mesh.is_leader:
             lifecycle.decisions.role = Role.LEADING_MACHINE
         group.mesh.memory_bytes = options.memory_bytes
-        slot = _lead(group, invited, job.backend.uses_tunnel) if group.mesh.is_leader else _follow(group, run.token)
+        slot = _lead(group, invited, job, is_writer) if group.mesh.is_leader else _follow(group, run.token)
     except BaseException as error:
         is_known = isinstance(error, PacelineError)
         group.failure.report(error if is_known else RestartRequired(f"a machine has left: {error!r}"))  # type: ignore[arg-type]
@@ -132,11 +86,11 @@ def _mention_unused_devices(group: MachineGroup) -> None:
         logger.info("the run uses %d of this host's %d GPUs. To use all, %s", used, visible, fix)
 
 
-def _lead(group: MachineGroup, invited: str, uses_tunnel: bool) -> Slot:
-    slot = acquire_slot(invited, link=group.open_tunnel() if uses_tunnel else None, leads_machines=True)
+def _lead(group: MachineGroup, invited: str, job: jobs.Job, is_writer: bool) -> Slot:
+    tunnel = group.open_tunnel() if job.backend.uses_tunnel else None
+    slot = acquire_slot(invited, 0 if is_writer else -1, tunnel, leads_machines=True)
     assert slot.link is not None
-    lease_s = slot.spec.to_job().lease_s
-    with slot.released_on_error(), holding_slot(slot.link, m.Heartbeat(), lease_s / 4):
+    with slot.released_on_error(), holding_slot(slot.link, m.Heartbeat(), job.lease_s / 4):
         return slot._replace(spec=share_spec(group, slot.spec, slot.spec.token, None))
 
 

@@ -36,11 +36,13 @@ def begin(
     is_guest: bool = True,
     then: Callable[[], object] = lambda: None,
     on_exit_error: Callable[[PacelineError], object] = lambda _: None,
+    interrupts: Interrupts | None = None,
 ) -> Joined:
     """Turn the running script into the joined worker. `then` is called once it has finished or was suspended, and
     `on_exit_error` if leaving fails at interpreter exit."""
     spec, link, folder, log = joined.slot
-    session = Session(spec, log, Interrupts(), folder, link, Joined, is_guest, joined.mesh, joined.lifecycle)
+    interrupts = interrupts or Interrupts()
+    session = Session(spec, log, interrupts, folder, link, Joined, is_guest, joined.mesh, joined.lifecycle)
     worker = session.worker
     assert isinstance(worker, Joined)
     lifetime = _ScriptLifetime(session, joined, then, on_exit_error)

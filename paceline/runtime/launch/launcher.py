@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import secrets
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, cast
 
@@ -31,7 +32,7 @@ from paceline.config.cpu_count import cores
 from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.job import Job
 from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
-from paceline.protocol.lifecycle.supervision import Settings, Supervision
+from paceline.protocol.lifecycle.supervision import CloseListeners, Settings, Supervision
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.status import Status
 from paceline.runtime.cluster import credentials, invitation, requeue
@@ -39,10 +40,12 @@ from paceline.runtime.launch import server_recovery, stop_request
 from paceline.runtime.launch.children import Children
 from paceline.runtime.launch.emulated_hosts import hosts_of
 from paceline.runtime.launch.failure_report import add_recovery_hint, run_error
+from paceline.runtime.launch.local_programs import LocalPrograms
 from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.process.fork_client import ensure_fork_server
 from paceline.runtime.process.spec import ProcessSpec
+from paceline.runtime.program.channel import Channel
 from paceline.runtime.project import offer
 from paceline.runtime.script.loading import Script
 from paceline.simulate.prediction import prediction_log
@@ -60,10 +63,18 @@ def check_process_count(workers: int, servers: int, ranks: int = 1) -> None:
         raise JobError(what, "use fewer, add hosts with `paceline serve`, or try `paceline simulate`")
 
 
+def refuse_command(job: Job, resume: object) -> None:
+    """Raise JobError for a job that only `paceline run` can start."""
+    if job.command:
+        fix = f"continue it with `paceline run --resume {resume}`" if resume else "start it with `paceline run`"
+        raise JobError("this job has a command instead of a train function", fix)
+
+
 class Launcher:
     """Supervises a run's servers and `local_workers` workers, by default all of the job's. `on_ready` is called once
     the processes have started and the `invitation`, if any, exists. A resumed run keeps its invitation, unless
-    `new_invitation` is set or a cluster launcher, which distributes the `token` itself, started it."""
+    `new_invitation` is set or a cluster launcher, which distributes the `token` itself, started it. The `programs` of
+    `paceline run` join as another machine's would."""
 
     def __init__(
         self,
@@ -78,8 +89,13 @@ class Launcher:
         token: bytes | None = None,
         new_invitation: bool = False,
         attempt: requeue.Attempt | None = None,
+        programs: LocalPrograms | None = None,
     ) -> None:
-        self.job = job
+        if (channel := Channel.of_this_process()) is not None:
+            raise channel.refuse("the program starts a paceline run itself", "start it without `paceline run`")
+        if programs is None:
+            refuse_command(job, resume)
+        self.job, self.programs = job, programs
         self._attempt = attempt or requeue.identify(job, os.environ)
         self._resume = resume
         self.script = script
@@ -88,7 +104,9 @@ class Launcher:
         self.invitation = ""
         self._local_workers = job.workers if local_workers is None else local_workers
         check_process_count(self._local_workers, job.shards, job.parallel.ranks)
-        self._admission = Admission(self._local_workers, job.max_workers, job.start_s if wait_s is None else wait_s)
+        wait_s = job.start_s if wait_s is None else wait_s
+        requested = 0 if programs is None else 1 if job.machines > 1 else programs.count
+        self._admission = Admission(self._local_workers, job.max_workers, wait_s, requested)
         self.on_ready = on_ready
         self.events: signals.EventQueue[Event] = signals.EventQueue()
         """Signals and requests to stop. Any thread may add to them."""
@@ -146,6 +164,8 @@ class Launcher:
             finally:
                 (folder / invitation.FILE).unlink(missing_ok=True)
                 self._children.processes.stop()
+                if self.programs is not None:
+                    self.programs.close()
                 is_complete = status == "ok" and not has_ended_early(folder)
                 if is_complete or not checkpoint_folder.any_saved(folder):
                     (folder / credentials.FILE).unlink(missing_ok=True)
@@ -206,10 +226,36 @@ class Launcher:
         while True:
             with contextlib.suppress(signals.Blocked):  # The next poll answers the signal.
                 if not (self._children.processes.alive or self._restart()):
+                    break
+                self._poll()
+        if self.programs is not None:
+            self._await_programs()
+
+    def _poll(self) -> None:
+        if stop_request.is_made(self.folder):
+            self.events.put(Event.STOP_COMMAND)
+        self._children.poll(self._handle_events, self._poll_programs())
+
+    def _poll_programs(self) -> dict[str, Sequence[str]]:
+        """Stop the run if a local program has failed. Return the programs' progress bars."""
+        if self.programs is None or (copies := self.programs.copies) is None:
+            return {}
+        copies.poll(may_start=self._supervision.is_running and bool(self._children.processes.alive))
+        if copies.error is not None:
+            self._handle_events()  # Signals come first, because they explain exits.
+            self._children.carry_out(self._supervision.on_program_failed(copies.error, time.monotonic()))
+        return self.programs.unfinished
+
+    def _await_programs(self) -> None:
+        """Let the programs end after the servers."""
+        assert self.programs is not None
+        supervision, has_failed = self._supervision, self._children_error() is not None
+        self._children.carry_out([CloseListeners()])
+        while supervision.lifecycle.state != "ended":
+            with contextlib.suppress(signals.Blocked):
+                if not self.programs.are_awaited(supervision.is_running and not has_failed):
                     return
-                if stop_request.is_made(self.folder):
-                    self.events.put(Event.STOP_COMMAND)
-                self._children.poll(self._handle_events)
+                self._poll()
 
     def _start(self, checkpoint: str) -> None:
         def meanwhile() -> None:
@@ -225,6 +271,10 @@ class Launcher:
             self._progress.print_line("launcher", text)
         self._children.start(checkpoint)  # It may close this process's copies of the listeners.
         self._invite(invited)
+        if self.programs is not None:
+            own = str(invitation.Invitation(self._addresses[0], self._token))
+            host_of = functools.partial(self._hosts.of, "worker")
+            self.programs.start(self._hosts.job, own, self.folder, self._progress, host_of)
 
     def _handle_events(self) -> None:
         supervision = self._supervision

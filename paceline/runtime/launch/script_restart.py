@@ -26,29 +26,44 @@ from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch import detach, joined_ranks
 from paceline.runtime.launch.device_processes import DeviceProcess, run_devices
 from paceline.runtime.launch.follower_processes import FollowerProcesses, follow_parent, runs_from_file
-from paceline.runtime.launch.joined_machine import MachineOptions, join_machine
+from paceline.runtime.launch.joined_machine import join_machine
 from paceline.runtime.launch.joined_worker import JoinedRank, MachinesRequired, Slot, acquire_slot
+from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.runtime.launch.mirror import Mirror
+from paceline.runtime.process.interpreter import REJOINING
 from paceline.split_worker.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-REJOINING = "PACELINE_AGAIN"
-"""Tells a restarted worker for how many seconds it may wait for the servers."""
-
 
 class RestartableJoin:
-    """Joins a run, and remembers how this process was started. `split` holds the worker's own `parallel` settings."""
+    """Joins a run, and remembers how this process was started.
+
+    Args:
+        split: The worker's own `parallel` settings.
+        origin: For a process of `paceline run`, the environment and working folder that it started with. It is the
+            only process of any launcher that its environment names.
+        is_quiet: Whether a launcher shows the run's status on the same terminal.
+    """
 
     def __init__(
-        self, where: str, rank: int, split: Mapping[str, Any], options: MachineOptions, mirror: str = ""
+        self,
+        where: str,
+        rank: int,
+        split: Mapping[str, Any],
+        options: MachineOptions,
+        mirror: str = "",
+        origin: tuple[dict[str, str], str] | None = None,
+        is_quiet: bool = False,
     ) -> None:
-        self._options, self._mirror = options, mirror
+        self._options, self._mirror, self._is_quiet = options, mirror, is_quiet
+        self._ignores_launcher = origin is not None
         self._ready = detach.ReadySignal()
         wait_s = float(os.environ.pop(REJOINING, 0))
-        self._environment, self._folder, self._pid = dict(os.environ), os.getcwd(), os.getpid()
+        self._environment, self._folder = origin or (dict(os.environ), os.getcwd())
+        self._pid = os.getpid()
         self._device_process = DeviceProcess.of_this_process()
         self._has_fixed_rank = rank >= 0
         self._invitation = ""
@@ -60,7 +75,8 @@ class RestartableJoin:
 
     def _join(self, where: str, rank: int, split: Mapping[str, Any], wait_s: float) -> JoinedRank:
         self._invitation = invited = str(invitation.find() if wait_s else invitation.find_for_this_host(where))
-        joined_status.begin()
+        if not self._is_quiet:
+            joined_status.begin()
         if self._device_process is not None:
             return self._join_as_device(self._device_process, wait_s)
 
@@ -68,7 +84,7 @@ class RestartableJoin:
             slot = wait_for_slot(invited, rank, wait_s, job.parallel.ranks if split else 0)
             return slot._replace(spec=msgspec.structs.replace(slot.spec, job=jobs.to_table(job))) if split else slot
 
-        place = launcher_environment.find(os.environ)
+        place = None if self._ignores_launcher else launcher_environment.find(os.environ)
         if self._mirror and (place is None or not place.local_rank):
             _retry(Mirror(self._mirror, invitation.Invitation.read(invited)).start, wait_s)
         if split or place is not None or self._options != MachineOptions():

@@ -13,6 +13,12 @@ import paceline
 LAUNCHED = "PACELINE_LAUNCHED"
 """Set in the environment of started processes."""
 
+REJOINING = "PACELINE_AGAIN"
+"""Tells a restarted worker for how many seconds it may wait for the servers."""
+
+FOLLOWER = "PACELINE_FOLLOWER"
+"""Holds a follower's rank, its leader's key and the invitation."""
+
 THREADS = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
 

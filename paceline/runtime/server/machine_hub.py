@@ -20,6 +20,7 @@ from paceline.errors import FrameError, PacelineError
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, MachineStream
+from paceline.protocol.manifest import stage_file
 from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, PoolMember, StandIn, in_device_order
 from paceline.protocol.status import Status
 from paceline.runtime.server.connection_relay import End, RelayNotices
@@ -83,6 +84,7 @@ class MachineHub:
         self._pool = MachinePool[Machine](
             job.machines, job.max_workers, job.reconnect_s, transport.host(), survives_loss, job.when.kind == "bsp"
         )
+        self._pool.needs_writer = bool(job.command)
         self._machines = self._pool.members
         self._traffic_bytes = traffic_bytes
         self._by_link: dict[Link, Machine] = {}
@@ -216,9 +218,12 @@ class MachineHub:
 
     def _form_joined(self, machines: list[Machine]) -> None:
         """Give each machine the rank whose stage file it has, if any."""
-        if (order := self._copies.order([each.hello.stages for each in machines])) is None:
+        holdings = [each.hello.stages for each in machines]
+        if machines[0].hello.is_writer:  # It leads, whichever stage it had before, and reads the run's own folder.
+            holdings = [(), *(tuple(stage for stage in each if stage[1] != stage_file(0)) for each in holdings[1:])]
+        if (order := self._copies.order(holdings)) is None:
             what = "the newest checkpoint is partly on the disk of a machine that has not joined"
-            self._copies.abandon_unless_held([each.hello.stages for each in machines])
+            self._copies.abandon_unless_held(holdings)
             self._coordinator.abort("ServerLost", what, "join from that machine's earlier folder")
         else:
             self._form(in_device_order([machines[index] for index in order]))

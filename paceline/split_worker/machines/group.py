@@ -55,6 +55,7 @@ class MachineGroup(GroupLifetime):
         rank: For a launched machine, its rank.
         device: Its device, if its `paceline join` offers several.
         socket_folder: Where the processes of those devices meet.
+        is_writer: See `MachineHello`.
 
     Attributes:
         on_files: Receives server 0's messages about checkpoint files, in the links' thread.
@@ -78,10 +79,12 @@ class MachineGroup(GroupLifetime):
         rank: int = -1,
         device: m.OfferedDevice | None = None,
         socket_folder: str = "",
+        is_writer: bool = False,
     ) -> None:
         flops = measure_flops(select_device(device.index if device else 0)) if job.chooses_split and rank < 0 else 0.0
         hello = m.MachineHello(secrets.token_hex(8), transport.host(), "", stages, key, rank, flops, device=device)
-        hello = msgspec.structs.replace(hello, device_name=describe_device(device.index if device else None))
+        name = describe_device(device.index if device else None)
+        hello = msgspec.structs.replace(hello, device_name=name, is_writer=is_writer)
         self.links = links = MachineLinks(
             job, transport.connect_to_server(address, token, ATTEMPT_S), address, token, hello, socket_folder
         )

@@ -129,13 +129,20 @@ class Sampling:
             return False
         return getattr(self.sampler, "replacement", False) or not hasattr(data, "__len__") or count > len(data)
 
-    def order(self, seed: int) -> Sequence[Any]:
-        """Return all items of an epoch. Raises DataError if the sampler is infinite."""
+    def order(self, seed: int, default_generator: torch.Generator | None = None) -> Sequence[Any]:
+        """Return all items of an epoch. Raises DataError if the sampler is infinite.
+
+        What the sampler draws from PyTorch's generator comes from `default_generator`, or else from `seed`.
+        """
         if type(self.sampler) is SequentialSampler:
             return range(len(self.sampler))
         count = self.count(seed) or 0
-        with IsolatedRng(seed), _unsharded(self.sampler, seed):
+        with IsolatedRng(seed), _unsharded(self.sampler, seed if default_generator is None else None):
+            if default_generator is not None:
+                torch.set_rng_state(default_generator.get_state())
             order = list(itertools.islice(self.sampler, ENDLESS_FACTOR * (count + 100)))
+            if default_generator is not None:
+                default_generator.set_state(torch.get_rng_state())
         if len(order) == ENDLESS_FACTOR * (count + 100):
             raise DataError(
                 f"{type(self.sampler).__name__} is infinite, but its len() is {count}",
@@ -166,10 +173,10 @@ def _encodable(value: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _unsharded(sampler: Any, seed: int) -> Iterator[None]:
+def _unsharded(sampler: Any, seed: int | None) -> Iterator[None]:
     """Temporarily make a DistributedSampler cover the whole data. Raises DataError for other sharding samplers.
 
-    Random samplers get a private generator, so that other threads cannot change their order.
+    With a `seed`, random samplers get a private generator, so that other threads cannot change their order.
     """
     if not hasattr(sampler, "__dict__"):  # such as a list
         yield
@@ -184,7 +191,7 @@ def _unsharded(sampler: Any, seed: int) -> Iterator[None]:
             "build it for one process (num_replicas=1), or pass shard=False",
         )
     elif type(sampler) in (RandomSampler, SubsetRandomSampler, WeightedRandomSampler) and sampler.generator is None:
-        changes = {"generator": torch.Generator(torch.get_default_device()).manual_seed(seed)}
+        changes = {} if seed is None else {"generator": torch.Generator(torch.get_default_device()).manual_seed(seed)}
     before = {name: getattr(sampler, name) for name in changes}
     with contextlib.ExitStack() as stack:
         for member in vars(sampler).values():

@@ -6,7 +6,7 @@ import functools
 import itertools
 import math
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -62,6 +62,7 @@ class Lockstep(Peers):
         batch: The current micro-batch.
         evaluated: The `EvaluationBatch` that is being computed, if any.
         has_read_in_full: Whether all workers have just evaluated all of the same data.
+        on_stopped: Is called on all workers at the end of an epoch in which the run was stopped.
     """
 
     def __init__(self, worker: BaseWorker, timeout_s: float = TIMEOUT_S) -> None:
@@ -69,6 +70,7 @@ class Lockstep(Peers):
         self.backward_passes = 0
         self.batch = BatchInfo()
         self.evaluated: Any = None
+        self.on_stopped: Callable[[], object] = lambda: None
         self.has_read_in_full = self._has_process_group = False
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._loss_parameters = nn.ParameterList()
@@ -149,6 +151,8 @@ class Lockstep(Peers):
         present = self.gather("end of training data")
         for rank in sorted({rank % self.worker.job.workers for rank in range(self.world) if rank not in present}):
             notice(f"worker {rank} has left the run, and no other worker trains on its share of the data")
+        if self.worker.stopped:
+            self.on_stopped()
 
     def provide_process_group(self) -> None:
         """Let `torch.distributed` reach all data ranks. A second call does nothing."""

@@ -201,7 +201,7 @@ class ShardedLoader(LoaderWrapper):
         def shuffle() -> Sequence[Any]:
             self.sampler_state.before_shuffle(self.epoch)
             consume_base_seed(self.unsharded, self.epoch == 0)
-            return sampling.order(self._seed)
+            return self._programs_order(sampling) if self._lockstep.worker.job.command else sampling.order(self._seed)
 
         order = self.sampler_state.shuffling(self.epoch, shuffle)
         self._compare("order of examples", digest(order))
@@ -216,6 +216,16 @@ class ShardedLoader(LoaderWrapper):
             else:
                 self._sizes.append(0)
                 yield batches[0]
+
+    def _programs_order(self, sampling: Sampling) -> Sequence[Any]:
+        """Shuffle as the command does without paceline, from the writer's state of PyTorch's generator."""
+        own = torch.get_rng_state().numpy().tobytes()
+        writers, generator = self._lockstep.broadcast("the random state", own), torch.Generator()
+        generator.set_state(torch.frombuffer(bytearray(writers), dtype=torch.uint8))
+        order = sampling.order(self._seed, generator)
+        if own == writers:
+            torch.set_rng_state(generator.get_state())
+        return order
 
     def _stream(self) -> Iterator[Any]:
         """Read all batches with the same random numbers as the other workers, and keep one of each round."""

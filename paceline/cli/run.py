@@ -1,0 +1,66 @@
+"""`paceline run [settings] -- COMMAND`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+
+from paceline.cli.shared import Json, Resume, Sets, plain_console
+from paceline.cli.training import Detach, NewInvitation, job_from_arguments, show_run
+from paceline.log import notice
+
+if TYPE_CHECKING:
+    from paceline.job import Job
+
+SETTINGS_OF_WORKERS = {"workers", "most_workers", "when", "via", "every", "outer", "servers", "autotune"}
+"""Without one of these, a run has two machines, which keep the program's batch and so its result."""
+
+
+def run(
+    job_file: str = "",
+    /,
+    *,
+    devices: Annotated[str | None, Parameter(help="With --listen: how many of this host's GPUs train, or all.")] = None,
+    memory: Annotated[str | None, Parameter(help="Memory for training on each device here, as 8GB.")] = None,
+    resume: Resume = "",
+    new_invitation: NewInvitation = False,
+    detach: Detach = False,
+    set_: Sets = None,
+    json_: Json = False,
+) -> int:
+    """Run a training command on several machines: `paceline run --machines 2 -- python train.py`.
+
+    A program that uses Trainer, accelerate or Lightning needs no change. With --listen 0.0.0.0:7000, this machine is
+    one of them, and the others use `paceline join`. Without it, all run here. The default is --machines 2.
+    """
+    from paceline.cli import background
+    from paceline.runtime.api.run import program_launcher
+    from paceline.runtime.launch.machine_options import MachineOptions
+
+    job = _job(job_file, set_ or [], resume)
+    if detach:
+        flags = {"resume": resume, "new-invitation": new_invitation, "json": json_}
+        logs = Path(resume, "log") if resume else Path(job.runs)
+        return background.serve(job_file, flags | {"devices": devices, "memory": memory}, set_ or [], logs, "run")
+    machine = MachineOptions.parse(memory, "", devices)
+    launcher = program_launcher(job, machine, background.serve_announcer(), resume, new_invitation)
+    if job.workers > 1 and not resume:
+        notice(f"each worker takes the program's batch, as under DDP, so a step has {job.workers} of them")
+    show_run(launcher.run(), json_)
+    if not json_ and launcher.programs is not None and os.path.isdir(output := launcher.programs.output):
+        shown = os.path.relpath(output) if Path(output).is_relative_to(Path.cwd()) else output
+        plain_console().print(f"The program's own output is in {shown}", markup=False, highlight=False, soft_wrap=True)
+    return 0
+
+
+def _job(job_file: str, sets: list[str], resume: str) -> Job:
+    from paceline import job as jobs
+
+    if job_file or resume:
+        return job_from_arguments(job_file, sets, resume)
+    settings = jobs.with_sets({}, tuple(sets))
+    is_given = settings.keys() & {*SETTINGS_OF_WORKERS, "parallel"} or any(map(jobs.is_parallel_key, settings))
+    return jobs.job(**(settings if is_given else {"machines": 2} | settings))

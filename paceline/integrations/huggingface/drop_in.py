@@ -1,0 +1,59 @@
+"""The classes that a program gets in place of Trainer and Accelerator under `paceline run`."""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import inspect
+from typing import TYPE_CHECKING, Any
+
+import accelerate
+
+from paceline.integrations import workers
+from paceline.integrations.huggingface import accelerator
+from paceline.integrations.huggingface.collectives import WorkerAccelerator
+from paceline.integrations.huggingface.trainer import DistributedTrainer, distributed
+
+if TYPE_CHECKING:
+    from transformers import Trainer as Base
+else:
+    Base = object
+
+_is_for_trainer = contextvars.ContextVar("is_for_trainer", default=False)
+
+
+class _DropInTrainer(Base):
+    def create_accelerator_and_postprocess(self) -> None:
+        """Let Trainer build its plain Accelerator, which `DistributedTrainer` then replaces."""
+        workers.report_output(self.args.output_dir)
+        before = _is_for_trainer.set(True)
+        try:
+            super().create_accelerator_and_postprocess()
+        finally:
+            _is_for_trainer.reset(before)
+
+
+class Accelerator(accelerator.Accelerator):
+    """Takes exactly the arguments of `accelerate.Accelerator`."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        names = inspect.signature(accelerate.Accelerator).parameters
+        super().__init__(workers.adopted_worker("accelerate"), **dict(zip(names, args, strict=False)), **kwargs)
+        workers.report_output(self.project_dir)
+
+
+@functools.cache
+def trainer_class(given: type) -> type:
+    """Return the class to instantiate for a Trainer class."""
+    if issubclass(given, _DropInTrainer):
+        return given
+    is_explicit = issubclass(given, DistributedTrainer)
+    shared = given if is_explicit else distributed(given, workers.adopted_worker("Trainer"))
+    return type(given.__name__, (_DropInTrainer, shared), {})
+
+
+def accelerator_class(given: type) -> type:
+    """Return the class to instantiate for an Accelerator class."""
+    if issubclass(given, WorkerAccelerator) or _is_for_trainer.get():
+        return given
+    return Accelerator if given is accelerate.Accelerator else type(given.__name__, (given, Accelerator), {})

@@ -1,0 +1,153 @@
+"""`paceline run`, and `paceline join` to such a run. Neither process trains, so neither imports PyTorch."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from paceline import job as jobs
+from paceline import signals
+from paceline.artifacts.live.terminal_output import MergedErrors
+from paceline.errors import JobError, ScriptError
+from paceline.exchange.client.join_handshake import find_leader
+from paceline.job import Job
+from paceline.runtime.api.serve import LISTEN, with_default_saving
+from paceline.runtime.cluster import invitation
+from paceline.runtime.launch import detach
+from paceline.runtime.launch.launcher import Launcher, check_process_count
+from paceline.runtime.launch.local_programs import LocalPrograms
+from paceline.runtime.launch.machine_options import MachineOptions
+from paceline.runtime.launch.socket_folder import socket_folder
+from paceline.runtime.process.interpreter import FOLLOWER, REJOINING
+from paceline.runtime.program import command
+from paceline.runtime.program.channel import Assignment
+from paceline.runtime.program.copies import Copies
+from paceline.runtime.project.versions import report_version_differences
+from paceline.runtime.script.loading import Script
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.1
+
+REPEATED = {REJOINING, FOLLOWER}
+"""These mark the further processes and the restarts of a `paceline join` that runs a train function."""
+
+EXAMPLE = "paceline run --machines 2 -- python train.py"
+
+
+def program_launcher(
+    job: Job, machine: MachineOptions, on_ready: Callable[[Launcher], object], resume: str, new_invitation: bool
+) -> Launcher:
+    """Return a launcher that serves `job`, and runs its command: once with `listen`, and otherwise in every place.
+
+    Raises:
+        JobError, ScriptError: The run cannot start. No process has been started.
+    """
+    if not job.command:
+        fix = "continue it with `paceline train` or `serve`" if resume else f"give it after `--`, as in `{EXAMPLE}`"
+        raise JobError(f"{resume or 'the job'} has no command", fix)
+    command.resolve(job.command)
+    try:  # Local copies join too.
+        jobs.job(job, listen=job.listen or LISTEN, network="", link="auto")
+    except JobError as error:
+        raise JobError(error.what.replace(f'listen = "{LISTEN}"', "`paceline run`"), error.fix) from None
+    places = job.workers * job.machines
+    count = (machine.devices or 1) if job.listen else places
+    if machine.devices and not (job.listen and count <= places):
+        fix = "add --listen and enough --machines. Without --listen, all of them run here and take the GPUs in turn"
+        raise JobError(f"--devices offers {machine.devices} of this host's GPUs to a run with {places} places", fix)
+    check_process_count(count, job.shards)
+    return Launcher(
+        with_default_saving(job),
+        Script(),
+        [],
+        progress=True,
+        local_workers=0,
+        wait_s=float("inf"),
+        on_ready=on_ready,
+        resume=Path(resume) if resume else None,
+        new_invitation=new_invitation,
+        programs=LocalPrograms(count, _join_options(job, machine)),
+    )
+
+
+def join_if_command(
+    words: Sequence[str], rank: int, split: Mapping[str, Any], machine: MachineOptions, mirror: str
+) -> bool:
+    """Run `paceline join [WHERE] [COMMAND...]` to its end if the run has a command, and otherwise return False.
+
+    Raises:
+        PacelineError: The run is unreachable, or the program could not start, has failed or was stopped.
+    """
+    where = words[0] if words and invitation.is_run_location(words[0]) else ""
+    own = words[1:] if where else words
+    first = "".join(own[:1])
+    if ":" in first or (first.endswith(".py") and not os.path.isfile(first)) or REPEATED & os.environ.keys():
+        return False
+    invited = invitation.find_for_this_host(where)
+    if not (table := find_leader(invited.address, invited.token, "").job).get("command"):
+        if not os.path.isfile(where):
+            os.environ[invitation.VARIABLE] = str(invited)  # Finding it has removed it, or has prompted for it.
+        return False
+    job = jobs.job(**table)
+    if split or (rank >= 0 and (job.machines > 1 or machine.devices or not rank)):
+        what = f"{', '.join(split) or f'rank = {rank}'} was given, but `paceline run` arranges its machines itself"
+        raise JobError(what, "leave it out")
+    options = _join_options(job, machine) | {"rank": rank, "mirror": mirror and os.path.abspath(mirror)}
+    report_version_differences(invited)
+    job = jobs.job(job, command=_checked_command(job, own))
+    logger.info("running `%s`", command.shown(job.command))
+    _supervise(Assignment(str(invited), jobs.to_table(job), is_local=False, options=options), machine.devices or 1)
+    return True
+
+
+def _checked_command(job: Job, own: Sequence[str]) -> list[str]:
+    """Return this machine's `own` command or the job's. Raises ScriptError if it cannot or may not run."""
+    words = list(own or job.command)
+    try:
+        command.resolve(words)
+    except ScriptError as error:
+        fix = "join from a copy of the project's folder, or use `run --offer-project` and `join --fetch`"
+        raise ScriptError(error.what, fix if error.what.startswith("no script") and not own else error.fix) from None
+    if not (own or command.names_python_program(words)):
+        what = "the run's command is not a Python script, module or console command, so it does not start unasked"
+        raise ScriptError(what, f"if you trust it, use `paceline join -- {command.shown(words)}`")
+    return words
+
+
+def _supervise(assignment: Assignment, count: int) -> None:
+    """Pass on the copies' output and this process's signals. Raise the error of the first copy that fails."""
+    events, merged, ready = signals.EventQueue[int](), MergedErrors(), detach.ReadySignal()
+
+    def show(index: int, data: bytes) -> None:
+        with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:  # The terminal may be gone.
+            stderr.write(merged.add(index, data))
+
+    with (
+        events.listening(signal.SIGINT, signal.SIGINT),
+        events.listening(signal.SIGTERM, signal.SIGTERM),
+        socket_folder() as folder,
+        contextlib.closing(Copies(assignment, count, Path(folder), Path(folder), show)) as copies,
+    ):
+        while copies.is_running:
+            if number := events.get(POLL_S):
+                copies.send_signal(number)
+            copies.poll()
+            if copies.first.trainer:
+                ready.send()
+    if copies.error is not None:
+        raise copies.error
+
+
+def _join_options(job: Job, machine: MachineOptions) -> dict[str, Any]:
+    """Return the options for each copy. Folders are absolute, because a program may change its directory."""
+    if job.machines > 1:
+        return {"memory": machine.memory_bytes, "stage_folder": str(machine.stages)}
+    if machine.memory_bytes or machine.stage_folder:
+        raise JobError("--memory or --stage-folder for a run without machines", "leave it out, or use --machines 2")
+    return {}

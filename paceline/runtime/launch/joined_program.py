@@ -1,0 +1,75 @@
+"""Join a run from the training process of its command."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+
+from paceline.errors import PacelineError, StopRequested, TrainError
+from paceline.exchange.client.interrupts import Interrupts
+from paceline.runtime.launch.joined_worker import begin
+from paceline.runtime.launch.machine_options import MachineOptions
+from paceline.runtime.launch.script_restart import RestartableJoin
+from paceline.runtime.process.interpreter import FOLLOWER
+from paceline.runtime.program import preparation
+from paceline.runtime.program.channel import Channel
+from paceline.train import rng_state
+from paceline.train.worker import Joined
+
+STOPPED = "training was stopped before its end"
+
+
+@functools.cache
+def join_program() -> Joined:
+    """Return this process's one worker. Joining leaves the program's random numbers as they would be without it."""
+    channel = Channel.of_this_process()
+    assert channel is not None
+    if FOLLOWER not in os.environ:
+        channel.claim()
+    preparation.until_joined.close()
+    random_states, print_error = rng_state.states(), sys.excepthook
+    joining = _ProgramJoin(channel)
+    worker = begin(joining.joined, on_exit_error=joining.exit_with, interrupts=joining.interrupts)
+    sys.excepthook = print_error  # The supervisor prints paceline's errors, and sets the exit code.
+    rng_state.restore(random_states)
+    return worker
+
+
+def end_stopped_program() -> None:
+    """End the program as Ctrl-C would. Otherwise it would save, or publish, a partly trained model as its result."""
+    if (channel := Channel.of_this_process()) is not None:
+        channel.report_end(StopRequested(STOPPED))
+    raise SystemExit(StopRequested.exit_code)
+
+
+class _ProgramJoin(RestartableJoin):
+    """Tells the supervisor how the process ends, unless it restarts."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self.interrupts = channel, Interrupts()
+        given, options = channel.assignment, channel.assignment.options
+        machine, rank = MachineOptions.parse(options.get("memory"), options.get("stage_folder", "")), -1
+        if given.job["machines"] > 1:
+            machine = MachineOptions(machine.memory_bytes, machine.stage_folder, is_writer=given.is_writer)
+        else:
+            rank = given.index if given.is_local else options.get("rank", -1)
+        mirror = "" if given.index else options.get("mirror", "")
+        super().__init__(given.invitation, rank, {}, machine, mirror, preparation.origin, is_quiet=given.is_local)
+        self.restart_at_exit()
+
+    def restart_after(self, error: BaseException | None) -> None:
+        if not self.interrupts.was_received:
+            super().restart_after(error)
+        if self._channel.trainer != os.getpid():
+            return
+        if isinstance(error, PacelineError):
+            self._channel.report_end(error)
+        elif isinstance(error, KeyboardInterrupt) or self.interrupts.was_received:
+            self._channel.report_end(StopRequested(f"{STOPPED} by Ctrl-C"))
+        else:
+            self._channel.report_end(None if error is None else TrainError(f"{type(error).__name__}: {error}"))
+
+    def exit_with(self, error: PacelineError) -> None:
+        self.restart_after(error)
+        os._exit(error.exit_code)

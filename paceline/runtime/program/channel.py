@@ -1,0 +1,133 @@
+"""The private folder through which a copy of a program and its supervisor talk.
+
+It holds files instead of a pipe, because launchers such as `accelerate launch` pass no descriptors on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import signal
+import threading
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from paceline.errors import PacelineError, ScriptError, by_name
+from paceline.posix import fcntl
+
+FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
+
+ONE_PROCESS_FIX = (
+    "let the command train in one process, without --nproc-per-node or --num_processes, and give the number to "
+    "`paceline run` as --machines or --workers. Give each of several trainings its own `paceline run`"
+)
+NOT_JOINED_FIX = (
+    "in a plain loop, add `model, optimizer, loader = paceline.join().prepare(model, optimizer, loader)` before it"
+)
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """How a copy joins its run.
+
+    Attributes:
+        is_local: Whether `paceline run` has started it, and not `paceline join`.
+        index: Its number among the copies of that command.
+        options: Keywords of `paceline.join`.
+    """
+
+    invitation: str
+    job: dict[str, Any]
+    is_local: bool
+    index: int = 0
+    options: dict[str, Any] = {}
+
+    @property
+    def is_writer(self) -> bool:
+        """Whether this copy writes the program's files. It becomes machine 0 of worker 0."""
+        return self.is_local and not self.index
+
+
+class Channel:
+    """One copy's folder. The supervisor holds a lock on its parent."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    @classmethod
+    def create(cls, folder: Path, assignment: Assignment) -> Channel:
+        folder.mkdir()
+        (folder / "assignment").write_bytes(msgspec.msgpack.encode(assignment))
+        return cls(folder)
+
+    @classmethod
+    def of_this_process(cls) -> Channel | None:
+        """Return None unless this process belongs to the command of a `paceline run`."""
+        return cls(Path(os.environ[FOLDER])) if FOLDER in os.environ else None
+
+    @functools.cached_property
+    def assignment(self) -> Assignment:
+        return msgspec.msgpack.decode((self.folder / "assignment").read_bytes(), type=Assignment)
+
+    def claim(self) -> None:
+        """Make this the copy's training process, which ends with the supervisor. Raises ScriptError for a second."""
+        self._write_once("trainer", os.getpid())
+        if self.trainer != os.getpid():
+            raise self.refuse("the command has started a second training process", ONE_PROCESS_FIX)
+        threading.Thread(target=self._end_with_supervisor, name="paceline-lifeline", daemon=True).start()
+
+    @property
+    def trainer(self) -> int | None:
+        """The id of the training process, once there is one."""
+        return self._read("trainer")
+
+    def refuse(self, what: str, fix: str) -> ScriptError:
+        """Return an error to raise. It ends the copy, even if the program catches it."""
+        self._write_once("refusal", [what, fix])
+        return ScriptError(what, fix)
+
+    @property
+    def refusal(self) -> ScriptError | None:
+        return ScriptError(*found) if (found := self._read("refusal")) else None
+
+    def report_end(self, error: PacelineError | None) -> None:
+        """Say how the training process ends, because its parent may exit with any code. The first report counts."""
+        kinds = (kind.__name__ for kind in type(error).__mro__ if kind is by_name(kind.__name__))
+        self._write_once("end", [] if error is None else [next(kinds), error.what, error.fix])
+
+    @property
+    def has_reported_end(self) -> bool:
+        return self._read("end") is not None
+
+    @property
+    def error(self) -> PacelineError | None:
+        return by_name(found[0])(*found[1:]) if (found := self._read("end")) else None
+
+    def report_output(self, folder: str | os.PathLike[str]) -> None:
+        """Name the folder that the program's library saves to."""
+        self._write_once("output", os.path.abspath(folder))
+
+    @property
+    def output(self) -> str:
+        return self._read("output") or ""
+
+    def _write_once(self, name: str, value: Any) -> None:
+        draft = self.folder / f"{name}.{threading.get_native_id()}"
+        with contextlib.suppress(OSError):
+            with draft.open("x") as file:
+                json.dump(value, file)
+            os.link(draft, self.folder / name)
+
+    def _read(self, name: str) -> Any:
+        with contextlib.suppress(OSError):
+            return json.loads((self.folder / name).read_bytes())
+        return None
+
+    def _end_with_supervisor(self) -> None:
+        """A copy that outlived a killed `paceline run` would join the resumed run as a second writer."""
+        with contextlib.suppress(FileNotFoundError):
+            fcntl.flock(os.open(self.folder.parent, os.O_RDONLY), fcntl.LOCK_SH)
+        os.killpg(0, signal.SIGKILL)

@@ -1,0 +1,68 @@
+"""Find the program that the words of a command name on this machine."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import sys
+import sysconfig
+from collections.abc import Sequence
+from importlib.metadata import entry_points
+
+from paceline.errors import ScriptError
+from paceline.runtime.script.loading import parse
+
+PYTHON = re.compile(r"python[\d.]*")
+TRAIN_FUNCTION = re.compile(r".+\.py:[\w.]+")
+
+CALL_TRAIN_FUNCTION = "paceline.runtime.api.train_function"
+
+
+def resolve(command: Sequence[str]) -> list[str]:
+    """Return the words to execute. Programs of paceline's own environment come before those on PATH.
+
+    Raises:
+        ScriptError: This machine has no such script or program.
+
+    >>> resolve(["-m", "package.train", "--lr", "1"])[1:]
+    ['-m', 'package.train', '--lr', '1']
+    """
+    first, *rest = command
+    name = os.path.basename(first)
+    if TRAIN_FUNCTION.fullmatch(first):
+        parse(first)
+        return [sys.executable, "-m", CALL_TRAIN_FUNCTION, *command]
+    if first == "-m" or first.endswith(".py"):
+        return resolve([sys.executable, *command])
+    is_python = PYTHON.fullmatch(name) or first == sys.executable
+    if is_python and rest and rest[0].endswith(".py") and not os.path.isfile(rest[0]):
+        parse(rest[0])  # It suggests a similar name.
+    if name != first and shutil.which(first):
+        return list(command)
+    if is_python:
+        return [sys.executable, *rest]
+    found = shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(first)
+    if found is None:
+        fix = f"install it in {sys.prefix}, or give a script as `train.py`, or a module as `-m package.train`"
+        raise ScriptError(f"there is no command {first!r} on this machine", fix)
+    return [found, *rest]
+
+
+def names_python_program(command: Sequence[str]) -> bool:
+    """Return whether this is a Python script, module or console command, unlike `sh` or `python -c`.
+
+    >>> [names_python_program(text.split()) for text in ("python -u a.py", "pytest", "python -c 1", "sh a.py")]
+    [True, True, False, False]
+    """
+    name = os.path.basename(command[0])
+    words = [word for word in command[1:] if word not in ("-u", "-B", "-O")] if PYTHON.fullmatch(name) else command
+    if words[:1] == ["-m"] or re.fullmatch(r"[^-].*\.py(:[\w.]+)?", "".join(words[:1])):
+        return True
+    return bool(entry_points(group="console_scripts", name=name))
+
+
+def shown(command: Sequence[str]) -> str:
+    """Return the command as it is typed. It may come from another machine, so control characters are escaped."""
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in shlex.join(command))

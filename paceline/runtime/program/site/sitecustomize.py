@@ -1,0 +1,102 @@
+"""Python imports this at the start of each process of a command, because `copies.py` has put it on PYTHONPATH.
+
+A command may start helpers in any Python, so this needs nothing but the standard library until PyTorch is imported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import itertools
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
+"""As in `channel.py`."""
+
+
+class ImportWatcher:
+    """An entry of `sys.meta_path` that calls a function once a module has been imported."""
+
+    def __init__(self) -> None:
+        self._callbacks: dict[str, Callable[[Any], object]] = {}
+
+    def after_import(self, name: str, callback: Callable[[Any], object]) -> None:
+        if name in sys.modules:
+            callback(sys.modules[name])
+        else:
+            self._callbacks[name] = callback
+
+    def find_spec(self, name: str, *_: Any) -> Any:
+        callback = self._callbacks.pop(name, None)
+        if callback is None:
+            return None
+        try:
+            spec: Any = importlib.util.find_spec(name)
+        finally:
+            self._callbacks[name] = callback  # A library may only be asking whether the module exists.
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_call(module: Any) -> None:
+                execute(module)
+                if module.__name__ == name and self._callbacks.pop(name, None):
+                    callback(module)
+
+            spec.loader.exec_module = execute_and_call
+        return spec
+
+
+def _sibling_index(folder: str) -> int:
+    """Number the Python processes of one parent. With equal seeds, helpers that generate data would repeat it."""
+    for index in itertools.count():
+        mark = os.path.join(folder, f"child-{os.getppid()}-{index}")
+        with contextlib.suppress(FileExistsError):
+            os.symlink(str(os.getpid()), mark)
+        if os.readlink(mark) == str(os.getpid()):
+            break
+    return index
+
+
+def _start(folder: str) -> None:
+    seed = int(os.environ[SEED].lstrip("="))
+    if not os.environ[SEED].startswith("="):  # That marks a repetition of the training process.
+        seed = (seed * 1_000_003 + index if (index := _sibling_index(folder)) else seed) % 2**32
+    os.environ[SEED] = str(seed)
+    environment, working_folder = {**os.environ, SEED: f"={seed}"}, os.getcwd()
+
+    def on_torch(torch: Any) -> None:
+        try:
+            from paceline.integrations import unmodified
+            from paceline.runtime.program import preparation
+        except (ImportError, SyntaxError) as error:
+            sys.exit(f"error: {sys.executable} cannot import paceline: {error}\n  fix: install it in that environment")
+        torch.manual_seed(seed)
+        preparation.prepare_process(environment, working_folder)
+        for name, patch in unmodified.PATCHES.items():
+            watcher.after_import(name, patch)
+
+    watcher = ImportWatcher()
+    sys.meta_path.insert(0, watcher)
+    for name in ("random", "numpy.random"):  # All copies must split their data alike. The program's own seeds follow.
+        watcher.after_import(name, lambda module: module.seed(seed))
+    watcher.after_import("torch", on_torch)
+
+
+def _import_hidden_sitecustomize() -> None:
+    """Run the environment's own module of this name, if it has one."""
+    sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
+    own = sys.modules.pop(__name__)
+    try:
+        if importlib.util.find_spec(__name__) is not None:
+            importlib.import_module(__name__)
+    finally:
+        sys.modules.setdefault(__name__, own)
+
+
+if os.path.isdir(os.environ.get(FOLDER, "")):
+    _start(os.environ[FOLDER])
+    _import_hidden_sitecustomize()

@@ -1,0 +1,192 @@
+"""`paceline run -- COMMAND` with plain loops. tests/integrations/test_unmodified.py has the libraries."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import psutil
+import pytest
+import torch
+
+from paceline.cli.entry_point import run as run_cli
+from paceline.errors import NoPlace
+from paceline.protocol.membership.admission import Admission
+from paceline.protocol.membership.leases import Membership
+from paceline.protocol.membership.machines import MachinePool, PoolMember
+from paceline.protocol.messages.machines import MachineHello
+from paceline.runtime.program import channel
+from paceline.runtime.program.copies import GPUS, SITE, gpus_of
+from tests.support.deployment import wait_for
+from tests.support.terminals import Terminal, execute
+
+pytestmark = pytest.mark.timeout(600)
+
+LOOP = """
+import os, pathlib, sys, time
+import torch
+import paceline
+
+print("started", file=open("starts", "a+"), flush=True)
+torch.manual_seed(0)
+model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(2)))
+optimizer = torch.optim.SGD(model.parameters(), 0.02, momentum=0.9)
+loader = torch.utils.data.DataLoader(torch.randn(240, 4), 4)
+if "alone" not in sys.argv:
+    worker = paceline.join()
+    model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    pathlib.Path(f"pid-{worker.rank + worker.process_rank}").write_text(str(os.getpid()))
+for batch in loader:
+    optimizer.zero_grad()
+    (model(batch) - batch).square().mean().backward()
+    optimizer.step()
+    if "fail" in sys.argv:
+        raise ValueError("no such column")
+    if os.path.exists("slow") and worker.version > 2:
+        pathlib.Path("training").touch()
+        time.sleep(1)
+torch.save(model.state_dict(), "alone.pt" if "alone" in sys.argv else "shared.pt")
+"""
+PARENT = "import subprocess, sys, torch; subprocess.run([sys.executable, *sys.argv[1:]], check=True)"
+PIPELINE = "paceline run --name r --machines 2 --pipeline 2"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    (tmp_path / "parent.py").write_text(PARENT)
+    return tmp_path
+
+
+def assert_plain_weights(folder):
+    execute(folder, "python loop.py alone")
+    torch.testing.assert_close(torch.load(folder / "shared.pt"), torch.load(folder / "alone.pt"), rtol=0, atol=1e-5)
+
+
+def test_a_killed_training_process_is_replaced(folder):
+    (folder / "slow").touch()
+    with Terminal(folder, f"{PIPELINE} --network '1gbit 1ms' --save-every 2 -- parent.py loop.py") as run:
+        run.wait_for(lambda: any((folder / "runs/r/cuts").glob("*/manifest*")) and (folder / "training").exists())
+        os.kill(int((folder / "pid-0").read_text()), signal.SIGKILL)
+        (folder / "slow").unlink()
+        assert "starting it again" in run.expect_exit()
+    assert_plain_weights(folder)
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 75), (signal.SIGKILL, -signal.SIGKILL)])
+def test_no_program_outlives_its_run_which_then_resumes(folder, number, code):
+    (folder / "slow").touch()
+    with Terminal(folder, f"{PIPELINE} --save-every 2 -- parent.py loop.py") as run:
+        run.wait_for(lambda: any((folder / "runs/r/cuts").glob("*/manifest*")) and (folder / "training").exists())
+        started = psutil.Process(run.process.pid).children(recursive=True)
+        run.process.send_signal(number)
+        assert "Traceback" not in run.expect_exit(code)
+    wait_for(lambda: not any(map(is_alive, started)))
+    (folder / "slow").unlink()
+    assert "paceline run --resume runs/r" in execute(folder, "paceline serve --resume runs/r", 2)
+    execute(folder, "paceline run --resume runs/r")
+    assert_plain_weights(folder)
+
+
+def is_alive(process):
+    try:
+        return process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def test_a_detached_run_is_stopped_and_a_joiner_runs_no_shell_unasked(folder):
+    (folder / "slow").touch()
+    execute(folder, "paceline run --name r --workers 2 --listen 127.0.0.1:0 --detach -- sh -c 'python loop.py'")
+    try:
+        assert "paceline join -- sh -c 'python loop.py'" in execute(folder, "paceline join", 2)
+        with Terminal(folder, "paceline join -- loop.py") as joiner:
+            joiner.wait_for((folder / "training").exists)
+            assert psutil.Process(int((folder / "pid-1").read_text())).ppid() == joiner.process.pid
+            execute(folder, "paceline stop runs/r")
+            joiner.expect_exit()
+    finally:
+        run_cli(["stop", str(folder / "runs/r")])
+    assert (folder / "runs/r/model.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "said", "starts"),
+    [
+        ("-- loop.py alone", 2, "paceline.join().prepare(", 1),
+        ("-- sh -c 'echo started >> starts'", 2, "without using Trainer, accelerate or Lightning", 1),
+        ("-- sh -c 'exit 3'", 1, "has ended with code 3", 0),
+        ("-- torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 loop.py", 2, "starts 2 training", 0),
+        ("--listen 127.0.0.1:0 -- sh -c 'python loop.py & python loop.py; wait'", 2, "a second training process", 2),
+        ("-- parent.py loop.py fail", 1, "ValueError: no such column", 2),
+        ("--workers 2 -- parent.py loop.py fail", 1, "ValueError: no such column", 2),
+    ],
+    ids=["plain loop", "no training", "exit code", "torchrun", "two processes", "machines fail", "workers fail"],
+)
+def test_a_program_that_cannot_be_shared_ends_the_run_with_the_reason(folder, words, code, said, starts):
+    (folder / "starts").touch()
+    output = execute(folder, f"paceline run {words}", code)
+    assert said in output.rpartition("error: ")[2]
+    assert "CalledProcessError" not in output
+    assert (folder / "starts").read_text().count("started") == starts
+    assert not any(folder.glob("*.pt"))
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("", "give it after `--`"),
+        ("loop.py --machines 2", "-- loop.py"),
+        ("-- python lop.py", "loop.py"),
+        ("-- no-such-command", "no command 'no-such-command'"),
+        ("--devices 1 -- loop.py", "--listen"),
+        ("--workers 2 --memory 8GB -- loop.py", "--machines"),
+    ],
+)
+def test_a_wrong_command_line_starts_nothing(folder, monkeypatch, capsys, words, said):
+    monkeypatch.chdir(folder)
+    assert run_cli(["run", *words.split()]) == 2
+    assert said in capsys.readouterr().err
+    assert not (folder / "runs").exists()
+
+
+def test_copies_draw_the_same_numbers_and_their_helpers_other_ones(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("print('own')")
+    draw = f"{sys.executable} -c 'import random; print(random.random())'"
+
+    def copy(name):
+        (tmp_path / name).mkdir()
+        variables = {"PYTHONPATH": f"{SITE}:{tmp_path}", channel.FOLDER: str(tmp_path / name), channel.SEED: "5"}
+        return subprocess.check_output(f"{draw}; {draw}; true", shell=True, env=os.environ | variables).split()
+
+    first = copy("a")
+    assert first == copy("b")
+    assert first[1] != first[3]
+    assert first[0] == b"own"
+
+
+def test_each_copy_sees_its_own_gpus(monkeypatch):
+    monkeypatch.setenv(GPUS, "3,5,6,7")
+    assert [gpus_of(0, 1), gpus_of(1, 1), gpus_of(4, 1), gpus_of(1, 2)] == ["3", "5", "3", "6,7"]
+    monkeypatch.setenv(GPUS, "")
+    assert gpus_of(1, 2) == ""
+    monkeypatch.delenv(GPUS)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    assert [gpus_of(index, 1) for index in range(3)] == ["0", "1", "0"]
+
+
+def test_the_writer_leads_although_it_is_last_and_slowest():
+    pool = MachinePool(2, 1, 60.0, "here", needs_writer=True)
+    for name in "ab":
+        pool.add(PoolMember(MachineHello(name, "there", "", flops=9.0), 0.0))
+    assert pool.decide(0.0) is None
+    pool.add(PoolMember(MachineHello("writer", "here", "", flops=1.0, is_writer=True), 0.0))
+    assert [each.hello.machine for each in pool.decide(0.0).machines] == ["writer", "a"]
+
+
+def test_the_writers_rank_goes_to_no_other_worker():
+    admission = Admission(0, 2, 60.0, requested=1)
+    assert admission.assign_slot(Membership(10.0, {}, {}))[0] == 1
+    with pytest.raises(NoPlace):
+        admission.assign_slot(taken := Membership(10.0, {("worker", 1): 0.0}, {}))
+    assert admission.assign_slot(taken, wanted=0)[0] == 0
