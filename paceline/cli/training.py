@@ -102,7 +102,7 @@ def join(
     split = {key: value for key, value in flags.items() if value is not None}
     own: dict[str, object] = {"rank": rank, "memory": memory, "stage-folder": stage_folder, "mirror": mirror}
     own |= {"devices": devices, **split}
-    words = [word for word in (where, target, *argv) if word]
+    words = [*filter(None, (where, target)), *argv]
     if fetch:
         from paceline.cli.fetch import fetch_and_join
 

@@ -27,6 +27,7 @@ from paceline.runtime.process.interpreter import FOLLOWER, REJOINING
 from paceline.runtime.program import command
 from paceline.runtime.program.channel import Assignment
 from paceline.runtime.program.copies import Copies
+from paceline.runtime.project.rules import STARTED_IN
 from paceline.runtime.project.versions import report_version_differences
 from paceline.runtime.script.loading import Script
 
@@ -87,7 +88,8 @@ def join_if_command(
     where = words[0] if words and invitation.is_run_location(words[0]) else ""
     own = words[1:] if where else words
     first = "".join(own[:1])
-    if ":" in first or (first.endswith(".py") and not os.path.isfile(first)) or REPEATED & os.environ.keys():
+    is_train_function = ":" in first or (first.endswith(".py") and not os.path.isfile(first))
+    if (is_train_function and STARTED_IN not in os.environ) or REPEATED & os.environ.keys():
         return False
     invited = invitation.find_for_this_host(where)
     if not (table := find_leader(invited.address, invited.token, "").job).get("command"):

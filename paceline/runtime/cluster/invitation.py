@@ -110,7 +110,14 @@ def is_run_location(word: str) -> bool:
     """Return whether an argument is HOST:PORT or an invitation file. Raises AuthError if it exposes a token."""
     if re.fullmatch(r"(tcp|tls|unix):.*/[\w-]{40,}", word):
         raise AuthError("other users can read an invitation on the command line", f"set {VARIABLE} to it")
-    return HOST_PORT.fullmatch(word) is not None or (os.path.isfile(word) and not word.endswith(".py"))
+    return HOST_PORT.fullmatch(word) is not None or (os.path.isfile(word) and not _is_program(word))
+
+
+def _is_program(path: str) -> bool:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        if file.read(4).startswith((b"#!", b"\x7fELF")):
+            return True
+    return path.endswith(".py")
 
 
 def find(where: str = "") -> Invitation:

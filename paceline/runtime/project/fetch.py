@@ -35,7 +35,7 @@ PACE = Pace(128 << 10, 1 << 20)
 
 
 class Fetched(NamedTuple):
-    """A project on this machine. `script` has the train function and its arguments, unless the job has a command."""
+    """A project on this machine. `script` is the train function or the command, with its arguments, that was shown."""
 
     folder: Path
     script: Sequence[str]
@@ -69,7 +69,7 @@ def fetch_project(invited: Invitation, parent: Path, own_script: Sequence[str] =
         if edited := [file.path for file in offer.files if not _is_intact(folder, file.path, file)]:
             consent.say(f"Changed on this machine: {rules.shortened(edited, 5)}. Remove the folder to fetch it again.")
         report_version_differences(invited)
-        return Fetched(folder, script)
+        return Fetched(folder, command)
     if os.path.lexists(folder):
         raise JobError(f"{folder} exists, and is not this run's project", "move it away, or join from another folder")
     consent.show(offer, command)
@@ -78,7 +78,7 @@ def fetch_project(invited: Invitation, parent: Path, own_script: Sequence[str] =
         consent.ask(offer, folder.name)
     _create(folder, digest, invited, offer.files)
     consent.say(f"Fetched the project into {folder}")
-    return Fetched(folder, script)
+    return Fetched(folder, command)
 
 
 def _connect(invited: Invitation) -> socket.socket:
