@@ -10,11 +10,13 @@ INSTALL_FOR_TESTS := $(INSTALL) --no-compile
 PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
-.PHONY: cluster ray spark integrations deploy matrix corpus gpu monitoring keras versions fuzz lint bench docs clean
+.PHONY: cluster ray spark integrations deploy matrix corpus gpu monitoring keras versions llamafactory fuzz lint bench docs clean
 
-## make demo: install, then train a real model under four policies, with one slow worker, and compare them
+## make demo: install, compare four policies with one slow worker, and fine-tune on two emulated machines
 demo: $(READY)
+	$(INSTALL) -e '.[huggingface]'
 	$(BIN)/paceline compare examples/digits.toml --when bsp --when quorum:3 --when ssp:3 --when asp
+	$(BIN)/python -m examples.two_machines
 
 ## make test: lint, and the fast tier of the tests that need no optional software
 test: lint
@@ -116,6 +118,12 @@ keras: $(READY)
 ## make versions: the README's recipes, a resume and a fine-tuning under conda-forge's Python with the oldest PyTorch
 versions:
 	tests/versions/run.sh
+
+## make llamafactory: `paceline run` with LLaMA-Factory from PyPI in its own environment, compared with one process
+llamafactory:
+	$(PYTHON) -m venv .venv/llamafactory
+	.venv/llamafactory/bin/pip install --quiet $$(grep '^torch==' constraints.txt) llamafactory -e '.[huggingface]'
+	.venv/llamafactory/bin/python -m tests.versions.llama_factory
 
 ## make fuzz: coverage-guided fuzzing of the federated server, for FUZZ_S=900 seconds within FUZZ_MB=2048 of memory
 fuzz: $(READY)

@@ -26,6 +26,7 @@ BENCHMARKS = {
     "recipes_four_machines": "pooled.recipes",
     "recipes_resnet": "pooled.recipes",
     "recipes_whole_command": "pooled.recipes",
+    "unmodified_command": "pooled.unmodified",
     "large_lora": "large.memory",
     "large_qlora": "large.memory",
     "large_full": "large.memory",

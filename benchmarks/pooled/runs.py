@@ -72,7 +72,7 @@ class Run(contextlib.ExitStack):
 
     def __init__(self, label: str, recipe: Recipe, cap_bytes: int = 0) -> None:
         super().__init__()
-        _download(recipe.model)
+        download(recipe.model)
         prefix = f"{Path(recipe.model).name}-{label}-"
         if kept := os.environ.get("POOLED_RUNS"):
             Path(kept).mkdir(parents=True, exist_ok=True)
@@ -299,7 +299,7 @@ def _terminate(process: subprocess.Popen[bytes]) -> None:
     process.wait(60)
 
 
-def _download(model: str) -> None:
+def download(model: str) -> None:
     if model not in BUILT_HERE and not Path(model).is_dir():
         from huggingface_hub import snapshot_download
 

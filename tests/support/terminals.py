@@ -6,6 +6,7 @@ import os
 import shlex
 import signal
 import subprocess
+import sys
 import sysconfig
 import tempfile
 import time
@@ -55,7 +56,7 @@ class Terminal:
         if self.process.poll() is None:
             signal_all([self.process.pid, *descendants(self.process.pid)], signal.SIGKILL)
         self.process.wait(WAIT_S)
-        print(self.output)
+        print(self.output, file=sys.stderr)
         self._file.close()
 
 
