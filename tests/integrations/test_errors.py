@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import accelerate
 import lightning
 import pytest
 import torch
@@ -44,6 +45,20 @@ def test_trainer(tmp_path: Path) -> None:
         trainer = make()
         with pytest.raises(ScriptError, match="needs a Trainer class"):
             distributed(trainer, worker)
+
+    launch_threads(train, workers=1, runs=str(tmp_path))
+
+
+def test_a_subclass_with_its_own_accelerator_still_trains_in_the_run(tmp_path: Path) -> None:
+    class Own(Trainer):
+        def create_accelerator_and_postprocess(self) -> None:
+            super().create_accelerator_and_postprocess()
+            self.accelerator = accelerate.Accelerator(cpu=True)
+
+    def train(worker: Any) -> None:
+        args = TrainingArguments(str(tmp_path / "out"), max_steps=2, use_cpu=True, save_strategy="no")
+        distributed(Own, worker)(gpt(), args, train_dataset=rows(4)).train()
+        assert worker.version == 2
 
     launch_threads(train, workers=1, runs=str(tmp_path))
 

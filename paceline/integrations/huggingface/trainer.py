@@ -153,9 +153,11 @@ class DistributedTrainer(TrainerResume):
         build = functools.partial(TrainerAccelerator, self._lockstep, self._divide_evaluation)
         with process_state.as_one_process(), process_state.replaced(transformers.trainer, "Accelerator", build):
             super().create_accelerator_and_postprocess()
-        if not isinstance(self.accelerator, TrainerAccelerator):
-            fix = "keep the one of super().create_accelerator_and_postprocess()"
-            raise ScriptError(f"{type(self).__name__} creates its own Accelerator, which would train alone", fix)
+            if not isinstance(self.accelerator, TrainerAccelerator):
+                notice(
+                    f"{type(self).__name__} creates its own Accelerator; paceline uses one from the training arguments"
+                )
+                transformers.Trainer.create_accelerator_and_postprocess(self)
         self.accelerator.weigh = self._weigh
         if self._lockstep.loop.round:
             seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
