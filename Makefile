@@ -122,7 +122,10 @@ versions:
 ## make llamafactory: `paceline run` with LLaMA-Factory from PyPI in its own environment, compared with one process
 llamafactory:
 	$(PYTHON) -m venv .venv/llamafactory
-	.venv/llamafactory/bin/pip install --quiet $$(grep '^torch==' constraints.txt) llamafactory -e '.[huggingface]'
+	.venv/llamafactory/bin/pip install --quiet $$(grep '^torch==' constraints.txt) llamafactory 'pyarrow<23' -e '.[huggingface]'
+# LLaMA-Factory imports these for images and sound. Their compiled parts do not load beside another build of PyTorch.
+	.venv/llamafactory/bin/python -c 'import torchvision' 2>/dev/null || .venv/llamafactory/bin/pip uninstall -qy torchvision
+	.venv/llamafactory/bin/python -c 'import torchaudio' 2>/dev/null || rm -r .venv/llamafactory/lib/*/site-packages/torchaudio/lib
 	.venv/llamafactory/bin/python -m tests.versions.llama_factory
 
 ## make fuzz: coverage-guided fuzzing of the federated server, for FUZZ_S=900 seconds within FUZZ_MB=2048 of memory

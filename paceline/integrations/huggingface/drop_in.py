@@ -13,6 +13,7 @@ from paceline.integrations import workers
 from paceline.integrations.huggingface import accelerator
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.trainer import DistributedTrainer, distributed
+from paceline.train.lockstep import Lockstep
 
 if TYPE_CHECKING:
     from transformers import Trainer as Base
@@ -23,14 +24,22 @@ _is_for_trainer = contextvars.ContextVar("is_for_trainer", default=False)
 
 
 class _DropInTrainer(Base):
+    _lockstep: Lockstep
+
     def create_accelerator_and_postprocess(self) -> None:
-        """Let Trainer build its plain Accelerator, which `DistributedTrainer` then replaces."""
+        """Leave an Accelerator that a subclass builds plain, because `DistributedTrainer` replaces it."""
         workers.report_output(self.args.output_dir)
         before = _is_for_trainer.set(True)
         try:
             super().create_accelerator_and_postprocess()
         finally:
             _is_for_trainer.reset(before)
+
+    def train(self, *args: Any, **kwargs: Any) -> Any:
+        output = super().train(*args, **kwargs)
+        if self._lockstep.worker.stopped:  # between two epochs
+            self._lockstep.on_stopped()
+        return output
 
 
 class Accelerator(accelerator.Accelerator):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import os
 import sys
+from typing import NoReturn
 
 from paceline.errors import PacelineError, StopRequested, TrainError
 from paceline.exchange.client.interrupts import Interrupts
+from paceline.exchange.client.reconnection import RestartRequired
 from paceline.runtime.launch.joined_worker import begin
 from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.runtime.launch.script_restart import RestartableJoin
@@ -69,6 +71,10 @@ class _ProgramJoin(RestartableJoin):
             self._channel.report_end(StopRequested(f"{STOPPED} by Ctrl-C"))
         else:
             self._channel.report_end(None if error is None else TrainError(f"{type(error).__name__}: {error}"))
+
+    def _restart(self, error: RestartRequired, wait_s: float) -> NoReturn:
+        self._channel.withdraw_end()
+        super()._restart(error, wait_s)
 
     def exit_with(self, error: PacelineError) -> None:
         self.restart_after(error)

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import json
 import os
+import secrets
 import signal
 import threading
 from pathlib import Path
@@ -98,6 +99,10 @@ class Channel:
         kinds = (kind.__name__ for kind in type(error).__mro__ if kind is by_name(kind.__name__))
         self._write_once("end", [] if error is None else [next(kinds), error.what, error.fix])
 
+    def withdraw_end(self) -> None:
+        """Take the report back, because the process restarts."""
+        (self.folder / "end").unlink(missing_ok=True)
+
     @property
     def has_reported_end(self) -> bool:
         return self._read("end") is not None
@@ -115,9 +120,9 @@ class Channel:
         return self._read("output") or ""
 
     def _write_once(self, name: str, value: Any) -> None:
-        draft = self.folder / f"{name}.{threading.get_native_id()}"
+        draft = self.folder / f"{name}.{secrets.token_hex(4)}"
         with contextlib.suppress(OSError):
-            with draft.open("x") as file:
+            with draft.open("x", encoding="ascii") as file:
                 json.dump(value, file)
             os.link(draft, self.folder / name)
 

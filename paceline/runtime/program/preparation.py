@@ -47,7 +47,8 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
         room = min(Bytes(assignment.options.get("memory") or sys.maxsize), free_bytes(torch.device("cpu")))
         until_joined.enter_context(file_backed_beyond(room / 2))
         if assignment.is_local and not assignment.is_writer and assignment.job["patch_torch"]:
-            _leave_appending_to_writer(channel, Path(working_folder))
+            # Before it joins, a program may be building its data file by appending.
+            until_joined.callback(_leave_appending_to_writer, channel, Path(working_folder))
 
 
 def _print_unless_reported(channel: Channel, previous: Any, kind: type, error: BaseException, trace: Any) -> None:

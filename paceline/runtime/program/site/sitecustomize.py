@@ -1,6 +1,6 @@
 """Python imports this at the start of each process of a command, because `copies.py` has put it on PYTHONPATH.
 
-A command may start helpers in any Python, so this needs nothing but the standard library until PyTorch is imported.
+A command may start helpers in any Python, so a process needs paceline only if it imports PyTorch.
 """
 
 from __future__ import annotations
@@ -70,20 +70,22 @@ def _start(folder: str) -> None:
 
     def on_torch(torch: Any) -> None:
         try:
-            from paceline.integrations import unmodified
             from paceline.runtime.program import preparation
         except (ImportError, SyntaxError) as error:
             sys.exit(f"error: {sys.executable} cannot import paceline: {error}\n  fix: install it in that environment")
         torch.manual_seed(seed)
         preparation.prepare_process(environment, working_folder)
-        for name, patch in unmodified.PATCHES.items():
-            watcher.after_import(name, patch)
 
     watcher = ImportWatcher()
     sys.meta_path.insert(0, watcher)
     for name in ("random", "numpy.random"):  # All copies must split their data alike. The program's own seeds follow.
         watcher.after_import(name, lambda module: module.seed(seed))
     watcher.after_import("torch", on_torch)
+    with contextlib.suppress(ImportError, SyntaxError):  # `on_torch` reports that.
+        unmodified = importlib.import_module("paceline.integrations.unmodified")
+
+        for name, patch in unmodified.PATCHES.items():
+            watcher.after_import(name, patch)
 
 
 def _import_hidden_sitecustomize() -> None:
