@@ -7,6 +7,8 @@ import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import torch
+
 from paceline.errors import DataError
 from paceline.log import notice
 from paceline.protocol.messages.gather import EVALUATION
@@ -143,7 +145,8 @@ class EvaluationLoader(LoaderWrapper):
     def _of_indices(self, sampling: Sampling, indices: list[Any]) -> Iterator[tuple[Any, EvaluationBatch]]:
         def load(chosen: Iterable[int]) -> Any:
             drawn = [indices[index] for index in chosen]
-            return _closing(drawing_from(self._loader, sampling, drawn.__iter__, persistent_workers=False))
+            settings = {"persistent_workers": False} | self._draw_as_plain_command(sampling)
+            return _closing(drawing_from(self._loader, sampling, drawn.__iter__, **settings))
 
         count, order = len(indices), digest(indices)
         if self.divides is None or not self._begin_divided(order):
@@ -156,6 +159,19 @@ class EvaluationLoader(LoaderWrapper):
         with load([start + rank if start + rank < count else start for start in starts]) as batches:
             for batch, start in zip(batches, starts, strict=True):
                 yield batch, EvaluationBatch(is_last=start + rank == count - 1, is_filler=start + rank >= count)
+
+    def _draw_as_plain_command(self, sampling: Sampling) -> dict[str, Any]:
+        """Under `paceline run`, let a pass advance PyTorch's generator as usual, since the next shuffle depends on it.
+
+        Return the settings for a copy of the loader. One that only continues a pass draws its seed elsewhere.
+        """
+        if not self._lockstep.worker.job.command:
+            return {}
+        if not self._shared_batches:
+            sampling.isolated().order(self._passes, generator := torch.default_generator.clone_state())
+            torch.set_rng_state(generator.get_state())
+        is_continued = self._shared_batches or (self._passes > 1 and self._loader.persistent_workers)
+        return {"generator": torch.default_generator.clone_state()} if is_continued else {}
 
     def _of_stream(self) -> Iterator[tuple[Any, EvaluationBatch]]:
         stream = read_shared(LoaderBookmarks(self._loader), self._passes, seed=self._passes)

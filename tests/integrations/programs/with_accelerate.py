@@ -16,13 +16,14 @@ if __name__ == "__main__":
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     loaders = DataLoader(training, int(sys.argv[2]), shuffle=True), DataLoader(held_out, 2)
     model, optimizer, loader, evaluation = accelerator.prepare(model, optimizer, *loaders)
-    for _ in range(3):
+    shuffled = accelerator.prepare(DataLoader(held_out, 2, shuffle=True))
+    for epoch in range(3):
         for x, y in loader:
             with accelerator.accumulate(model):
                 accelerator.backward(nn.functional.mse_loss(model(x), y))
                 optimizer.step()
                 optimizer.zero_grad()
         with torch.no_grad():
-            errors = [accelerator.gather_for_metrics(model(x) - y) for x, y in evaluation]
+            errors = [accelerator.gather_for_metrics(model(x) - y) for x, y in (shuffled if epoch else evaluation)]
         accelerator.print(f"error {torch.cat(errors).abs().mean():.4f}")
     accelerator.save_model(model, sys.argv[1])
