@@ -12,7 +12,7 @@ from torch import nn
 
 import paceline
 from paceline import cli
-from paceline.cli.training import _show
+from paceline.cli.training import show_run
 from paceline.parallel.automatic.ways import Way
 from tests.machines import script, tour
 from tests.machines.pool import Pool, assert_speaks_only_of_machines, assert_weights, launch
@@ -135,7 +135,7 @@ def test_the_faster_machine_gets_more_rows_and_the_choice_is_printed(tmp_path, c
     assert fast + slow == 16
     assert fast > slow
     assert measured["measured_s"] >= max(fast, 3 * slow) * 0.04
-    _show(run, as_json=False)
+    show_run(run, as_json=False)
     closing, live = capfd.readouterr()
     assert f"divide each batch, and compute {fast} and {slow} of its rows" in live
     assert re.fullmatch(

@@ -154,7 +154,7 @@ def test_the_servers_text_controls_neither_the_terminal_nor_the_folder(serve, fa
     text = "../\x1b[2J\r\x9b\u202e"
     invited = serve(lambda sent: replace(sent, name=text, command=("fit", text), withheld=(text,)))
     folder, script = fetch_project(invited, far, asks=False)
-    assert (folder.parent, script) == (far, ())
+    assert (folder.parent, script) == (far, ("fit", text))
     assert capsys.readouterr().err.replace("\n", "").isprintable()
 
 
