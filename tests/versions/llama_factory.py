@@ -8,9 +8,9 @@ from pathlib import Path
 
 from tests.support.terminals import execute
 
-STEPS = 4
+MODEL, STEPS = "HuggingFaceTB/SmolLM2-135M-Instruct", 4
 CONFIG = {
-    "model_name_or_path": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "model_name_or_path": "base",
     "stage": "sft",
     "do_train": True,
     "finetuning_type": "lora",
@@ -43,6 +43,11 @@ def losses(folder: Path, name: str) -> list[float]:
 
 
 def main(folder: Path) -> int:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    # LLaMA-Factory computes in the files' dtype. bfloat16 magnifies the rounding of a sum in another order.
+    AutoModelForCausalLM.from_pretrained(MODEL, dtype="float32").save_pretrained(folder / "base")
+    AutoTokenizer.from_pretrained(MODEL).save_pretrained(folder / "base")
     rows = [{"instruction": f"Count to {n}.", "input": "", "output": str([*range(1, n + 1)])} for n in range(2, 18)]
     (folder / "data").mkdir()
     (folder / "data/sums.json").write_text(json.dumps(rows))
