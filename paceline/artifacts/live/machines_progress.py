@@ -34,7 +34,7 @@ class MachinesProgress(Progress):
             case ev.Notice():
                 yield PREFIX + event.text, ""
             case ev.Machine():
-                yield f"{PREFIX}{event.host} ({event.device}) has joined", "green"
+                yield f"{event.host} ({event.device}) has joined", "green"
 
     def _view(self) -> Text:
         return Text(self._line(), "bold")
