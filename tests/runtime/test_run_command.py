@@ -47,6 +47,17 @@ for batch in loader:
         time.sleep(1)
 torch.save(model.state_dict(), "alone.pt" if "alone" in sys.argv else "shared.pt")
 """
+INTERRUPT_PREPARE = """
+import contextlib
+from paceline.train import preparation
+
+@contextlib.contextmanager
+def interrupted(optimizers):
+    yield
+    raise KeyboardInterrupt
+
+preparation.following_weights = interrupted
+"""
 PARENT = "import subprocess, sys, torch; subprocess.run([sys.executable, *sys.argv[1:]], check=True)"
 PIPELINE = "paceline run --name r --machines 2 --pipeline 2"
 
@@ -86,6 +97,14 @@ def test_no_program_outlives_its_run_which_then_resumes(folder, number, code):
     assert "paceline run --resume runs/r" in execute(folder, "paceline serve --resume runs/r", 2)
     execute(folder, "paceline run --resume runs/r")
     assert_plain_weights(folder)
+
+
+@pytest.mark.parametrize("command", [PIPELINE, "paceline run --name r --workers 1"])
+def test_ctrl_c_while_the_first_weights_arrive_is_no_failure(folder, command):
+    (folder / "loop.py").write_text(INTERRUPT_PREPARE + LOOP)
+    output = execute(folder, f"{command} -- loop.py", 130)
+    assert "save()" not in output
+    assert not (folder / "runs/r/model.safetensors").exists()
 
 
 def is_alive(process):

@@ -176,7 +176,8 @@ class Session:
         `is_interrupted` is whether the script has ended with KeyboardInterrupt, perhaps for another rank's Ctrl-C.
         """
         is_stopped = self.worker.stopped
-        if self.worker.finish(early=early):
+        has_weights = self.lifecycle.is_prepared or not (early or is_interrupted)  # Ctrl-C can interrupt `prepare`.
+        if self.worker.finish(early=early) and has_weights:
             self.worker.save(self._folder)
         self._log_memory(MemorySampler())
         bytes_in, bytes_out = self._client.traffic()
