@@ -24,6 +24,7 @@ from paceline.parallel.file_backed import file_backed_beyond
 from paceline.parallel.pipeline import stage_assignment
 from paceline.protocol.worker.requests import LeaseExpired
 from paceline.split_worker.exchange.rank_shards import RankShards
+from paceline.split_worker.exchange.whole_model import WholeModel
 from tests.machines import pool, tour
 from tests.machines.pool import assert_weights
 from tests.support.ways import run_way
@@ -210,6 +211,21 @@ def trade_stages(worker=None):
 def test_machines_trade_stages_without_holding_both(tmp_path):
     run = paceline.launch(f"{__file__}:trade_stages", machines=2, threads=1, runs=tmp_path, progress=False)
     assert_weights(run.weights(), trade_stages(), 1e-5)
+
+
+def count_reads_of_frozen_weights(worker):
+    model = build().requires_grad_(False)
+    optimizer = torch.optim.SGD(model[-1].requires_grad_().parameters())
+    with mock.patch.object(WholeModel, "read_into", autospec=True, side_effect=WholeModel.read_into) as read:
+        worker.prepare(model, optimizer)
+    blocks = {int(name[0]) for call in read.call_args_list for name in call.args[1]}
+    assert worker.process_rank or blocks == {4, 5, 6}, blocks
+
+
+def test_the_leader_asks_only_for_frozen_weights_that_it_lacks(tmp_path):
+    settings = {"machines": 2, "parallel": {"pipeline": 2, "cuts": [4]}, "save_every": "auto", "progress": False}
+    run = paceline.launch(f"{__file__}:count_reads_of_frozen_weights", threads=1, runs=tmp_path, **settings)
+    assert_weights(run.weights(), build().state_dict())
 
 
 def interrupt_the_upload(worker):

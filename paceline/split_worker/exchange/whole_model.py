@@ -85,7 +85,10 @@ class WholeModel:
     def read(self, name: str) -> Tensor:
         """Return a copy of one parameter or buffer in memory."""
         tensor = torch.empty(self.specs[name].shape, dtype=dtype_of(self.specs[name].dtype), device="cpu")
-        self.read_into({name: tensor})
+        if (shard := self.shard(name)).primaries == [0]:  # A command would cost a round trip for each tensor.
+            gather_into(shard, shard.value, tensor)
+        else:
+            self.read_into({name: tensor})
         return tensor
 
     def read_into(self, tensors: Mapping[str, Tensor], gradients: bool = False) -> None:
