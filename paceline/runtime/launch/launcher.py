@@ -265,16 +265,16 @@ class Launcher:
                 raise _StoppedWhileStarting
 
         invited = invitation.create(self.job, self._sockets[0], self._addresses[0], self._token)
+        if self.programs is not None:  # They import their libraries while the fork server imports its own.
+            own = str(invitation.Invitation(self._addresses[0], self._token))
+            host_of = functools.partial(self._hosts.of, "worker")
+            self.programs.start(self._hosts.job, own, self.folder, self._progress, host_of)
         self._children.wait_for_fork_servers(meanwhile)
         if self._local_workers > MAX_WORKERS_PER_CORE * cores():
             text = f"{self._local_workers} workers share {cores()} cores here; `paceline simulate` starts no processes"
             self._progress.print_line("launcher", text)
         self._children.start(checkpoint)  # It may close this process's copies of the listeners.
         self._invite(invited)
-        if self.programs is not None:
-            own = str(invitation.Invitation(self._addresses[0], self._token))
-            host_of = functools.partial(self._hosts.of, "worker")
-            self.programs.start(self._hosts.job, own, self.folder, self._progress, host_of)
 
     def _handle_events(self) -> None:
         supervision = self._supervision
