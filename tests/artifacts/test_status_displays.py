@@ -161,3 +161,15 @@ def test_the_summary_of_machines_has_their_traffic_and_weights_and_no_servers(tm
     said = capsys.readouterr().out
     assert all(text in said for text in ("2 machines: 21 updates", "machines: 4.2 MB", f"{tmp_path}/model.safetensors"))
     assert not any(text in said for text in ("bsp", "Servers", "CPU steal"))
+
+
+def test_watch_and_show_speak_only_of_machines(tmp_path, capsys):
+    logs = Logs(tmp_path)
+    logs.add_pipeline(0.2, 0.2)
+    for pid, (process, rank) in enumerate([("worker-0", 0), ("worker-0", 1), ("server-0", 0)]):
+        logs.add(process, "memory", rank=rank, host="h", pid=pid)
+    logs.add("server-0", "join", worker=0)
+    assert cli.run(["show", str(tmp_path)]) == 0
+    said = (logs.watched() + capsys.readouterr().out).replace(str(tmp_path), "").lower()
+    assert all(text in said for text in ("machine 1", "coordinator", "pipeline, step 16"))
+    assert [word for word in ("worker", "rank", "server", "bsp", "staleness") if word in said] == []

@@ -67,6 +67,16 @@ def test_diagnosis(tmp_path, times, busy, kind, evidence):
     assert evidence in run.findings[0].evidence if kind else run.verdict.startswith("No bottleneck")
 
 
+@pytest.mark.parametrize(
+    ("job", "advised"), [({}, ["every", "codec"]), ({"via": "allreduce"}, ["every"]), ({"autotune": True}, [])]
+)
+def test_advice_names_no_setting_that_the_job_excludes(tmp_path, job, advised):
+    write(tmp_path, "launcher", "job", 1000, **job)
+    record(tmp_path, lambda rank, i: WAITS)
+    (finding,) = Monitor(tmp_path).complete().findings
+    assert [key for key in ("every", "codec") if key in finding.advice] == advised
+
+
 def test_the_loss_leaves_out_a_worker_that_left_and_a_resume_shows_who_is_absent(tmp_path):
     def shown():
         with Progress(tmp_path, Console(file=io.StringIO())) as live:

@@ -34,7 +34,11 @@ class Timeline(Struct):
 
     @property
     def title(self) -> str:
-        return f"Pipeline of worker {self.worker}, step {self.step}: bubble {self.bubble:.0%}"
+        return f"Pipeline of worker {self.worker}, {self.figures}"
+
+    @property
+    def figures(self) -> str:
+        return f"step {self.step}: bubble {self.bubble:.0%}"
 
 
 def to_timeline(worker: int, event: Pipeline | None) -> Timeline | None:

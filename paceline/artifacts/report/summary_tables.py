@@ -130,6 +130,9 @@ def show(summary: Summary, console: Console) -> None:
         cells += [f"{100 * share:.0f}%" if row.steps else "-" for share in row.shares.values()]
         cells += [*(str(row.discarded) for _ in discards), _loss(row.loss, row.not_finite)]
         workers.add_row(*cells, *_traffic(row.bytes_in, row.bytes_out, row.status))
+    if is_one_model:  # The worker's number and its traffic with the server say nothing.
+        workers = _select_columns(workers, range(1, len(workers.columns) - 2))
+        workers.title = Text("Time breakdown", "bold")
     show_table(workers, console)
     servers = table("Servers", "server", "updates", "updating", "idle", "in", "out")
     for server in summary.servers:
@@ -139,20 +142,21 @@ def show(summary: Summary, console: Console) -> None:
     if not is_one_model or any(server.updates for server in summary.servers):
         show_table(servers, console)
     for timeline in most_idle(summary.pipelines):
-        show_table(_pipeline(timeline, max(20, min(100, console.width - 12))), console)
+        show_table(_pipeline(timeline, max(20, min(100, console.width - 15)), is_one_model), console)
     if summary.machine_bytes:
         print_text(console, f"traffic between the machines: {in_bytes(summary.machine_bytes)}")
     if summary.network:
         print_text(console, f"emulated network: {summary.network}")
+    who = "the script" if is_one_model else "worker {}"
     for name, status in [
-        *((f"worker {row.worker}", row.status) for row in summary.workers),
-        *((f"server {server.server}", server.status) for server in summary.servers),
+        *((who.format(row.worker), row.status) for row in summary.workers),
+        *((f"server {server.server}", server.status) for server in summary.servers if not is_one_model),
     ]:
         if status != "finished":
             print_text(console, f"{name} {status}", style="yellow")
     for row in summary.workers:
         if row.not_finite:
-            text = f"worker {row.worker} logged a NaN or infinite loss {times(row.not_finite)}"
+            text = f"{who.format(row.worker)} logged a NaN or infinite loss {times(row.not_finite)}"
             print_text(console, text, style="yellow")
     if len(summary.staleness) > 1 or summary.max_staleness:
         staleness = table("Staleness (updates between read and use)", "updates", "gradients", "")
@@ -189,10 +193,11 @@ def show_weights(folder: Path, console: Console) -> None:
         print_text(console, f"weights: {weights}")
 
 
-def _pipeline(timeline: Timeline, width: int) -> Table:
+def _pipeline(timeline: Timeline, width: int, is_one_model: bool) -> Table:
     has_weights = any(span.kind == "weights" for span in timeline.spans)
     legend = "F forward, B backward" + ", W weight gradients" * has_weights
-    made = table(timeline.title, "rank", "idle", f"{in_milliseconds(timeline.seconds)} ({legend}, . idle)")
+    title, member = (f"Pipeline, {timeline.figures}", "machine") if is_one_model else (timeline.title, "rank")
+    made = table(title, member, "idle", f"{in_milliseconds(timeline.seconds)} ({legend}, . idle)")
     for rank, idle in enumerate(timeline.idle):
         made.add_row(str(rank), f"{idle:.0%}", timeline.strip(rank, width))
     return made

@@ -71,6 +71,7 @@ def _straggler(workers: list[Profile], job: Job) -> Finding | None:
 
 def _wait_less(quorum: int, job: Job) -> str:
     backend = "" if job.via == "servers" else ' with via="servers"'
+    backend = ' in place of preset="auto"' if job.autotune else backend
     return f'Try when="quorum:{quorum}" or when="asp"{backend}, so that updates do not wait for the slowest worker.'
 
 
@@ -78,7 +79,8 @@ def _data(workers: list[Profile]) -> Finding | None:
     worst = max(workers, key=lambda w: w.data_s / w.total_s)
     if (share := worst.data_s / worst.total_s) < LOST_SHARE:
         return None
-    evidence = f"Worker {worst.rank} waits {duration(worst.data_s)} a step for batches, {share:.0%} of its time."
+    who = f"Worker {worst.rank}" if workers[1:] or worst.rank else "The script"
+    evidence = f"{who} waits {duration(worst.data_s)} a step for batches, {share:.0%} of its time."
     advice = "Try a larger num_workers in the DataLoader, or preprocess the data before training."
     return Finding("data", "Data loading is slow", evidence, advice)
 
@@ -100,14 +102,16 @@ def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Job) 
     has_servers = job.via == "servers"
     rarely = f"every={max(8, 2 * job.every)}" if isinstance(job.every, int) else "a larger `every`"
     if busy > share / 2:
-        advice = f'Try servers={2 * len(servers)}, via="allreduce" or {rarely}.' if has_servers else ""
+        others = "" if job.autotune else f', via="allreduce" or {rarely}'
+        advice = f"Try servers={2 * len(servers)}{others}." if has_servers else ""
         evidence = f"{waits}, and server {server} is busy {busy:.0%} of the time."
         return Finding("server", f"Server {server} is overloaded", evidence, advice or "Try a larger batch_size.")
     evidence = f"{waits}: {duration(least.exchange_s)} a step"
     evidence += f" for {size(least.nbytes)}." if has_servers else "."
     evidence += "" if server is None else f" The busiest server is idle {1 - busy:.0%} of the time."
-    codec = ', or codec="int8" to send less' if job.codec == "none" else ""
-    advice = "Try a larger batch_size." if job.via == "shared" else f"Try {rarely} to exchange less often{codec}."
+    codec = ', or codec="int8" to send less' if job.codec == "none" and not job.via.startswith("allreduce") else ""
+    is_fixed = job.via == "shared" or job.autotune
+    advice = "Try a larger batch_size." if is_fixed else f"Try {rarely} to exchange less often{codec}."
     return Finding("network", "The network or exchange overhead limits throughput", evidence, advice)
 
 
@@ -139,7 +143,8 @@ def _bubble(pipelines: Sequence[PipelineState], job: Job) -> Finding | None:
     worst = max(pipelines, key=lambda each: each.bubble, default=None)
     if worst is None or worst.bubble < LOST_SHARE:
         return None
-    evidence = f"The stages of worker {worst.worker} were idle for {worst.bubble:.0%} of step {worst.step:,}."
+    owner = f" of worker {worst.worker}" if pipelines[1:] or worst.worker else ""
+    evidence = f"The stages{owner} were idle for {worst.bubble:.0%} of step {worst.step:,}."
     busy = [1 - stage.idle for stage in worst.stages]
     if max(busy) > SLOWER * min(busy):
         evidence += (

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from paceline.artifacts.watch.snapshot import FIGURES, MemoryState, PipelineState, Snapshot
+
+ABOUT_WORKERS = ("worker", "staleness", "sent", "received", "sent_bytes", "received_bytes")
+"""The columns and figures that say nothing about machines that form one worker."""
 
 
 def number(value: float | None) -> str:
@@ -29,6 +33,21 @@ def size(nbytes: float) -> str:
     return f"{nbytes:.0f} B"
 
 
+def process_name(run: Snapshot, name: str) -> str:
+    """Return the name to show for a process. `Snapshot.memory` and Prometheus keep the given one.
+
+    >>> [process_name(Snapshot(is_pooled=True), name) for name in ("worker 0", "worker 0, rank 1", "server 0")]
+    ['machine 0', 'machine 1', 'coordinator']
+    """
+    if not run.is_pooled:
+        return name
+    return "coordinator" if name == "server 0" else re.sub(r"^worker (0, rank )?", "machine ", name)
+
+
+def shown_columns(run: Snapshot, row: dict[str, str]) -> dict[str, str]:
+    return {key: text for key, text in row.items() if not (run.is_pooled and key in ABOUT_WORKERS)}
+
+
 def headline(run: Snapshot) -> dict[str, str]:
     """Return the run's figures as text, by label."""
     formats: dict[str, Callable[[float], str]] = {
@@ -37,7 +56,8 @@ def headline(run: Snapshot) -> dict[str, str]:
         "received_bytes": size,
         "machine_bytes": size,
     }
-    return {label: formats.get(key, number)(run.figures[key]) for key, label in FIGURES.items() if key in run.figures}
+    labels = shown_columns(run, FIGURES)
+    return {label: formats.get(key, number)(run.figures[key]) for key, label in labels.items() if key in run.figures}
 
 
 def tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
@@ -61,14 +81,18 @@ def tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
         {"server": str(s.server), "busy": percent(s.busy), "sent": size(s.bytes_out), "received": size(s.bytes_in)}
         for s in run.servers
     ]
-    memory = [_memory_row(each, any(other.devices for other in run.memory)) for each in run.memory]
-    return {title: rows for title, rows in (("Workers", workers), ("Servers", servers), ("Memory", memory)) if rows}
+    found = {"Workers": workers, "Servers": servers}
+    if run.is_pooled:
+        found = {"Training": [shown_columns(run, row) for row in workers]}
+    found["Memory"] = [_memory_row(run, each) for each in run.memory]
+    return {title: rows for title, rows in found.items() if rows}
 
 
-def _memory_row(state: MemoryState, has_devices: bool) -> dict[str, str]:
+def _memory_row(run: Snapshot, state: MemoryState) -> dict[str, str]:
+    has_devices = any(each.devices for each in run.memory)
     devices = ", ".join(f"{each.name} {size(each.used_bytes)} of {size(each.total_bytes)}" for each in state.devices)
     return {
-        "process": state.process,
+        "process": process_name(run, state.process),
         "host": state.host,
         "resident": size(state.resident_bytes),
         "available": f"{size(state.available_bytes)} of {size(state.total_bytes)}",
@@ -78,19 +102,20 @@ def _memory_row(state: MemoryState, has_devices: bool) -> dict[str, str]:
 
 def pipeline_tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
     """Return the stages of each of `run.pipelines`, by title."""
-    return {_pipeline_title(each): _stage_rows(each) for each in run.pipelines}
+    return {_pipeline_title(run, each): _stage_rows(run, each) for each in run.pipelines}
 
 
-def _pipeline_title(state: PipelineState) -> str:
+def _pipeline_title(run: Snapshot, state: PipelineState) -> str:
     bubble = f"bubble {percent(state.bubble)} of {duration(state.seconds)}"
-    return f"Pipeline of worker {state.worker}, step {state.step:,}: {bubble}"
+    owner = "" if run.is_pooled else f" of worker {state.worker}"
+    return f"Pipeline{owner}, step {state.step:,}: {bubble}"
 
 
-def _stage_rows(state: PipelineState) -> list[dict[str, str]]:
+def _stage_rows(run: Snapshot, state: PipelineState) -> list[dict[str, str]]:
     return [
         {
             "stage": str(number),
-            "rank": str(stage.rank),
+            "machine" if run.is_pooled else "rank": str(stage.rank),
             **({"host": stage.host, "blocks": stage.blocks} if any(each.host for each in state.stages) else {}),
             "idle": percent(stage.idle),
         }

@@ -203,7 +203,8 @@ function summary({ run, headline, progress: phrases }) {
 }
 
 function details({ run, tables, pipelines }, axis) {
-  const workers = tables.Workers?.map((row, i) => ({ ...row, "recent time": bar(run.workers[i].shares) }));
+  const title = run.is_pooled ? "Training" : "Workers";
+  const workers = tables[title]?.map((row, i) => ({ ...row, "recent time": bar(run.workers[i].shares) }));
   return [
     metricCharts(state, axis),
     html("h2", "heading", "System"),
@@ -213,7 +214,7 @@ function details({ run, tables, pipelines }, axis) {
     tables.Memory && memory(tables.Memory, run.memory),
     html("div", "charts", run.charts.filter((each) => each.kind === "system").map((each) => chart(each, "", axis))),
     workers && html("div", "row",
-      table("Workers", workers, legend(Object.keys(run.workers[0].shares))),
+      table(title, workers, legend(Object.keys(run.workers[0].shares))),
       tables.Servers && table("Servers", tables.Servers)),
     timeline(run.timeline, axis),
     run.notes.map((note) => html("p", "dim", note)),

@@ -144,6 +144,8 @@ class Snapshot(Struct):
     """The lines that explain how `machines` have chosen to share the work."""
     notes: list[str] = []
     scanning: bool = False
+    is_pooled: bool = False
+    """Whether several machines form the only worker. Displays then speak of machines."""
 
     @property
     def is_over(self) -> bool:

@@ -12,7 +12,15 @@ from rich.text import Text
 from paceline.artifacts.live.progress import CONTROL
 from paceline.artifacts.report.summary_tables import table
 from paceline.artifacts.watch.curves import mean
-from paceline.artifacts.watch.formatting import duration, headline, number, percent, pipeline_tables, tables
+from paceline.artifacts.watch.formatting import (
+    duration,
+    headline,
+    number,
+    percent,
+    pipeline_tables,
+    shown_columns,
+    tables,
+)
 from paceline.artifacts.watch.monitor import REFRESH_S, Monitor
 from paceline.artifacts.watch.snapshot import Chart, Snapshot
 
@@ -58,6 +66,7 @@ def _sections(run: Snapshot) -> Iterator[RenderableType]:
     if learning[MAX_CHARTS:]:
         yield _plain(f"--web and --json show {len(learning) - MAX_CHARTS:,} more.", "dim")
     times = [{"worker": str(w.worker)} | {kind: percent(x) for kind, x in w.shares.items()} for w in run.workers]
+    times = [shown_columns(run, row) for row in times]
     for title, rows in {"Recent time": times, **tables(run), **pipeline_tables(run)}.items():
         if rows:
             shown = table(title, *rows[0])

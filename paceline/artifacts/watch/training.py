@@ -18,6 +18,7 @@ from paceline.artifacts.report.machines import choice_lines
 from paceline.artifacts.watch import machines, metrics
 from paceline.artifacts.watch.curves import Axes, averaged, slopes
 from paceline.artifacts.watch.diagnosis import diagnose
+from paceline.artifacts.watch.formatting import process_name
 from paceline.artifacts.watch.sampled_log import SampledLog
 from paceline.artifacts.watch.snapshot import MAX_CURVES, Chart, Mark, Points, ServerState, Snapshot, WorkerState
 from paceline.protocol.actions import LEFT_ON_REQUEST
@@ -42,6 +43,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     updates, applied, examples = _applied(coordinator.history(ev.Update), axes)
     seconds = applied.seconds
     run = Snapshot(settings=_settings(job, workers), status="running" if any(steps.values()) else "starting")
+    run.is_pooled = job.machines > 1 and len(workers) <= 1
     newest_s = max((log.tail[-1].t for log in logs.values() if log.tail), default=now_s)
     if isinstance(end := launcher.last(ev.Job, ev.Resume, ev.End), ev.End):
         run.status, run.error = "finished" if end.status == "ok" else end.status, end.error or ""
@@ -74,7 +76,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     elif (findings := diagnose(active, run.servers, job, [p for p in run.pipelines if p.worker in active])) is not None:
         run.findings, run.verdict = findings, "" if findings else "No bottleneck was found in the recent steps."
 
-    run.timeline = sorted([*_timeline(logs, axes), *_pauses(coordinator, job, axes)], key=lambda mark: mark.at)
+    run.timeline = sorted([*_timeline(run, logs, axes), *_pauses(coordinator, job, axes)], key=lambda mark: mark.at)
     for mark in run.timeline:
         mark.step = axes.step(mark.at)
     clocks = {rank: _loop_clock(log, steps[rank]) for rank, log in workers.items()}
@@ -105,12 +107,15 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
         run.figures["learning_rate"] = rates.last
     run.charts.insert(sum("loss" in chart.metric.lower() for chart in run.charts[:2]), rates)
     system = [
-        Chart("Throughput, examples/s", {"all workers": slopes(examples)}),
+        Chart("Throughput, examples/s", {"all machines" if run.is_pooled else "all workers": slopes(examples)}),
         *machines.memory_charts(memory, axes, seconds),
-        *_worker_charts(run.workers, steps, axes),
-        Chart("Server load, %", {f"server {i}": _load(log, axes, seconds) for i, log in servers.items()}),
+        *_worker_charts(run, steps, axes),
     ]
+    if not run.is_pooled:
+        loads = {f"server {index}": _load(log, axes, seconds) for index, log in servers.items()}
+        system.append(Chart("Server load, %", loads))
     for chart in system:
+        chart.series = {process_name(run, name): points for name, points in chart.series.items()}
         chart.by_step = {name: axes.by_step(points) for name, points in chart.series.items()}
     run.charts += system
     if any(log.is_sampled for log in logs.values()):
@@ -220,19 +225,16 @@ def _applied(samples: list[ev.Update], axes: Axes) -> tuple[int, Throughput, Poi
     return sum(versions.values()), applied, curve
 
 
-def _worker_charts(workers: list[WorkerState], steps: Mapping[int, list[ev.Step]], axes: Axes) -> list[Chart]:
-    slowest = sorted(workers, key=lambda w: -w.step_s * w.shares["computing"])[:MAX_CURVES]
+def _worker_charts(run: Snapshot, steps: Mapping[int, list[ev.Step]], axes: Axes) -> list[Chart]:
+    slowest = sorted(run.workers, key=lambda w: -w.step_s * w.shares["computing"])[:MAX_CURVES]
     compute, staleness, traffic = {}, {}, {}
     for rank in sorted(w.worker for w in slowest):
         name, timed = f"worker {rank}", [(axes.seconds(e.t), e) for e in steps[rank][1:]]
         compute[name] = averaged([(at, 1000 * e.compute_s) for at, e in timed])
         staleness[name] = averaged([(at, e.staleness) for at, e in timed])
         traffic[name] = slopes([(at, (e.bytes_in + e.bytes_out) / 1e6) for at, e in timed if e.bytes_out or e.bytes_in])
-    return [
-        Chart("Compute per step, ms", compute),
-        Chart("Staleness, updates", staleness),
-        Chart("Traffic, MB/s", traffic),
-    ]
+    exchange = [] if run.is_pooled else [Chart("Staleness, updates", staleness), Chart("Traffic, MB/s", traffic)]
+    return [Chart("Compute per step, ms", compute), *exchange]
 
 
 def _pauses(coordinator: SampledLog, job: ev.Job, axes: Axes) -> Iterator[Mark]:
@@ -242,7 +244,7 @@ def _pauses(coordinator: SampledLog, job: ev.Job, axes: Axes) -> Iterator[Mark]:
             yield Mark(axes.seconds(e.t), "failure" if job.machines > 1 else "info", f"The run paused, {e.detail}")
 
 
-def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
+def _timeline(run: Snapshot, logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
     rare, clock = logs["server-0"].rare, axes.seconds
     failed = {e.cut for e in rare(ev.CutFailed)}
     yield from (Mark(clock(e.t), "checkpoint", f"Checkpoint {e.cut}") for e in rare(ev.Cut) if e.cut not in failed)
@@ -252,13 +254,15 @@ def _timeline(logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
     resumes = [e.t for e in logs["launcher"].rare(ev.Resume)]
     restarts = {max((t for t in resumes if t <= e.t), default=None) for e in logs["launcher"].rare(ev.Again)}
     yield from (Mark(clock(e.t), "info", "The run resumed") for e in rare(ev.Resume) if e.t not in restarts)
-    yield from (Mark(clock(e.t), "info", f"Worker {e.worker} joined") for e in rare(ev.Join) if clock(e.t) > 0)
+    who = "The machines" if run.is_pooled else "Worker {}"
+    yield from (Mark(clock(e.t), "info", f"{who.format(e.worker)} joined") for e in rare(ev.Join) if clock(e.t) > 0)
     for e in rare(ev.Leave):
         if e.reason == LEFT_ON_REQUEST or e.outcome == "suspended":
-            yield Mark(clock(e.t), "info", f"Worker {e.worker} left: {e.reason}")
+            yield Mark(clock(e.t), "info", f"{who.format(e.worker)} left: {e.reason}")
         elif e.reason != "finished":
-            yield Mark(clock(e.t), "failure", f"Worker {e.worker} left: {e.reason}")
+            yield Mark(clock(e.t), "failure", f"{who.format(e.worker)} left: {e.reason}")
     for name, log in logs.items():
         for error in log.rare(ev.Error):
-            yield Mark(clock(error.t), "failure" if error.outcome == "failed" else "info", f"{name}: {error.message}")
+            text = error.message if run.is_pooled else f"{name}: {error.message}"
+            yield Mark(clock(error.t), "failure" if error.outcome == "failed" else "info", text)
         yield from (Mark(clock(e.t), "failure", f"{e.lost}; restarting {e.how}") for e in log.rare(ev.Again))

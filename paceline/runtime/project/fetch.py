@@ -153,7 +153,7 @@ class _Download:
         def receive() -> m.FileData:
             reply = transport.await_reply(sock, m.DECODER, (m.FileData, m.ProjectFileChanged), REPLY_TIMEOUT_S)
             if isinstance(reply, m.ProjectFileChanged):
-                what = f"nothing was fetched, because {file.path} has changed on the server since it was offered"
+                what = f"nothing was fetched, because {file.path} has changed on the first machine since it was offered"
                 raise JobError(what, "restore it there, or start the run again; list output files in .gitignore")
             return reply
 

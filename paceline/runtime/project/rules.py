@@ -105,7 +105,7 @@ def check_offer(offer: m.ProjectOffer) -> None:
     if offer.script and not offer.script[0].partition(":")[2].replace(".", "_").isidentifier():
         problems.append(f"{offer.script[0]} (not a train function)")
     if problems:
-        what = f"nothing was fetched, because the server offers {shortened(problems, 20)}"
+        what = f"nothing was fetched, because the run offers {shortened(problems, 20)}"
         raise JobError(what, "paceline makes no such offer, so check who gave you the invitation")
 
 

@@ -63,7 +63,7 @@ def advice(served: m.Libraries) -> Iterator[str]:
             found.append(state)
             requirements.append(f"{name}=={version}")
     if requirements:
-        yield f"this machine has {', '.join(found)}. To match the server: pip install {shlex.join(requirements)}"
+        yield f"this machine has {', '.join(found)}. To match the first machine: pip install {shlex.join(requirements)}"
 
 
 def installed_libraries(command: Sequence[str]) -> m.Libraries:
