@@ -31,6 +31,18 @@ KINDS = {
     "micro-batches": "micro-batches",
     "pipeline": "a pipeline",
 }
+NAMES = {
+    "alone": "machine {names} alone",
+    "turns": "machines {names} in turn, with {shares} passes of each step",
+    "divided": "machines {names} with {shares} rows of each batch",
+    "pipeline": "a pipeline of machines {names}, cut at {cuts}",
+}
+SENTENCES = {
+    "alone": "machine {names} trains alone",
+    "turns": "machines {names} take turns, and compute {shares} of each step's passes",
+    "divided": "machines {names} divide each batch, and compute {shares} of its rows",
+    "pipeline": "machines {names} form a pipeline, and each holds a part of the model",
+}
 
 
 def describe(way: Way, machines: Sequence[int]) -> str:
@@ -39,15 +51,7 @@ def describe(way: Way, machines: Sequence[int]) -> str:
     >>> describe(Way("pipeline", (0, 1), cuts=(4,), micro_batches=8), [0, 2])
     'a pipeline of machines 0 and 2, cut at block 4, in 8 micro-batches'
     """
-    names = listed([machines[rank] for rank in way.ranks])
-    if len(way.ranks) == 1:
-        text = f"machine {names} alone"
-    elif way.kind == "turns":
-        text = f"machines {names} in turn, with {listed(way.shares)} passes of each step"
-    elif way.kind == "divided":
-        text = f"machines {names} with {listed(way.shares)} rows of each batch"
-    else:
-        text = f"a pipeline of machines {names}, cut at block{'s' * (len(way.cuts) > 1)} {listed(way.cuts)}"
+    text = _fill_in(NAMES, way, machines)
     text += f", in {way.micro_batches} micro-batches" if way.micro_batches > 1 else ""
     return text + (", with recomputation" if way.recomputes else "")
 
@@ -58,16 +62,15 @@ def choice_sentence(way: Way, machines: Sequence[int]) -> str:
     >>> choice_sentence(Way("divided", (0, 1), shares=(5, 3)), [0, 1])
     'machines 0 and 1 divide each batch, and compute 5 and 3 of its rows'
     """
-    names = listed([machines[rank] for rank in way.ranks])
-    if len(way.ranks) == 1:
-        text = f"machine {names} trains alone"
-    elif way.kind == "turns":
-        text = f"machines {names} take turns, and compute {listed(way.shares)} of each step's passes"
-    elif way.kind == "divided":
-        text = f"machines {names} divide each batch, and compute {listed(way.shares)} of its rows"
-    else:
-        text = f"machines {names} form a pipeline, and each holds a part of the model"
-    return text + (", with recomputation to save memory" if way.recomputes else "")
+    return _fill_in(SENTENCES, way, machines) + (", with recomputation to save memory" if way.recomputes else "")
+
+
+def _fill_in(templates: dict[str, str], way: Way, machines: Sequence[int]) -> str:
+    return templates["alone" if len(way.ranks) == 1 else way.kind].format(
+        names=listed([machines[rank] for rank in way.ranks]),
+        shares=way.shares and listed(way.shares),
+        cuts=way.cuts and f"block{'s' * (len(way.cuts) > 1)} {listed(way.cuts)}",
+    )
 
 
 def listed(numbers: Sequence[float]) -> str:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from importlib.metadata import entry_points
 
 from paceline.errors import ScriptError
+from paceline.runtime.project.rules import printable
 from paceline.runtime.script.loading import parse
 
 PYTHON = re.compile(r"python[\d.]*")
@@ -65,4 +66,4 @@ def names_python_program(command: Sequence[str]) -> bool:
 
 def shown(command: Sequence[str]) -> str:
     """Return the command as it is typed. It may come from another machine, so control characters are escaped."""
-    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in shlex.join(command))
+    return printable(shlex.join(command))
