@@ -174,7 +174,7 @@ class Job:
     """PyTorch threads per process; 0 divides the cores among the workers, and lets servers use those that are free."""
     save_every: int | str = 0
     """The checkpoint interval, in updates (500) or as a time ("60s"). 0 saves only the final weights. "auto", the
-    default of `serve`, saves once a minute, or as much less often as keeps the cost under 2% of the time."""
+    default of `run` and `serve`, saves once a minute, or less often if that would cost over 2% of the time."""
     keep: int = 2
     """The number of most recent checkpoints to keep."""
     copy_base: Literal["at_end", "always", "never"] = "always"

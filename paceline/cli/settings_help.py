@@ -122,6 +122,8 @@ def _choices(kind: Any) -> str:
 
 
 def _default(field: dataclasses.Field[Any]) -> str:
+    if field.name == "save_every":  # It depends on the command, as its description says.
+        return ""
     made = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
     return "" if made in ([], {}) else shown_value(made)
 
