@@ -15,7 +15,7 @@ PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 ## make demo: install, compare four policies with one slow worker, and fine-tune on two emulated machines
 demo: $(READY)
 	$(INSTALL) -e '.[huggingface]'
-	$(BIN)/paceline compare examples/digits.toml --when bsp --when quorum:3 --when ssp:3 --when asp
+	$(BIN)/paceline compare examples/digits.toml --args.epochs 4 --when bsp --when quorum:3 --when ssp:3 --when asp
 	$(BIN)/python -m examples.two_machines
 
 ## make test: lint, and the fast tier of the tests that need no optional software

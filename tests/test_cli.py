@@ -26,7 +26,7 @@ def paceline_command(*argv: str, timeout_s: float = 200) -> subprocess.Completed
 
 @pytest.mark.timeout(400)
 def test_the_demo_reaches_97_percent_under_every_policy(tmp_path: Path) -> None:
-    """What `make demo` runs: four policies, four workers, two servers, one slow; a table, a picture, a sentence."""
+    """The comparison of `make demo`, with more epochs. It must end with a table, a picture and a sentence."""
     flags = [word for when in ("bsp", "quorum:3", "ssp:3", "asp") for word in ("--when", when)]
     flags += ["--args.epochs", "7", "--runs", str(tmp_path)]
     done = paceline_command("compare", "examples/digits.toml", *flags, timeout_s=390)
