@@ -59,7 +59,7 @@ def train(worker: Any) -> None:
 
 
 def unmodified_command(long: bool = False) -> Rows:
-    """Whole commands of an unmodified `trl sft` and of the edited script on two machines. It takes about 20 minutes."""
+    """Whole commands of an unmodified `trl sft` and of the edited script on two machines. It takes about 25 minutes."""
     if lacking := namespaces.why_unavailable():
         raise Unavailable(lacking)
     download("smollm")
