@@ -16,7 +16,10 @@ from safetensors.torch import load_file
 
 from tests.scripts import deployed_site
 from tests.support.deployment import wait_for
+from tests.support.guides import ROOT, blocks
 from tests.support.hosts import SCRIPT, SITES, Hosts
+
+GUIDES = ROOT / "docs/guides"
 
 
 @pytest.fixture
@@ -117,17 +120,41 @@ def test_one_file_configures_both_modes_and_sites_keep_their_own_arguments(hosts
     assert model.exists(), "a finished run delivers its model again"
 
 
-def test_the_guide_runs(hosts: Hosts) -> None:
-    text = (Path(__file__).parents[2] / "docs/guides/federated.md").read_text("utf-8")
-    script, make_data = re.findall(r"```python\n(.*?)```", text, re.DOTALL)[:2]
-    site_file = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)[0]
-    simulate, enrol, run_site, _, serve = re.findall(r"^paceline federate (.*)", text, re.MULTILINE)[:5]
+def guide_commands(page: str) -> list[str]:
+    """Return the words after `paceline federate` in a guide's commands, as for a rehearsal on one machine."""
+    text = re.sub(r" --listen \S+", "", (GUIDES / page).read_text("utf-8"))
+    return re.findall(r"^paceline federate (.*)", text, re.MULTILINE)
+
+
+def write_guide_files(hosts: Hosts) -> str:
+    """Give the hosts the guide's script and data, and return the script."""
+    files = {block.file: block.text for block in blocks(GUIDES / "federated.md")}
     for host in ("laptop", *SITES):
-        (hosts.root / host / "train.py").write_text(script)
+        (hosts.root / host / "train.py").write_text(files["train.py"])
         with contextlib.chdir(hosts.root / host):
-            exec(make_data, {})
+            exec(files["make_data.py"], {})
+    return files["train.py"]
+
+
+def test_the_guides_single_study_runs(hosts: Hosts) -> None:
+    write_guide_files(hosts)
+    serve, *joins = guide_commands("federated-sites.md")[:4]
+    hosts.run = hosts.run.with_name("once")
+    hosts.start("server", serve)
+    for site, join in zip(sorted(SITES), joins, strict=True):
+        hosts.deliver_key(site)
+        hosts.start(site, join)
+    assert "5 of 5 requested rounds applied" in hosts.expect_exit("server")
+    hosts.assert_same_weights(hosts.run)
+
+
+def test_the_guide_runs(hosts: Hosts) -> None:
+    script = write_guide_files(hosts)
+    (site_file,) = (block.text for block in blocks(GUIDES / "federated-sites.md") if block.language == "toml")
+    (simulate,) = guide_commands("federated.md")
+    enrol, run_site, serve, *administration = guide_commands("federated-sites.md")[4:]
     hosts.start("laptop", simulate)
-    hosts.start("server", re.sub(r"--(listen|address) \S+", "", enrol))
+    hosts.start("server", enrol)
     hosts.expect_exit("server")
     for site in SITES:
         folder = hosts.root / site
@@ -145,3 +172,8 @@ def test_the_guide_runs(hosts: Hosts) -> None:
             expected = load_file(hosts.root / "laptop/runs/trial" / name)
             torch.testing.assert_close(load_file(path), expected, rtol=0, atol=0)
     assert hosts.events("evaluation")[-1]["metrics"]["accuracy"] > 0.9
+
+    for command in administration:
+        hosts.start("server", command)
+        output = hosts.expect_exit("server")
+    assert re.search(r"south +revoked\nwest +invited", output)

@@ -306,7 +306,8 @@ def test_a_script_has_its_own_data_args_and_rules() -> None:
 
 
 def test_the_guides_site_file_is_valid() -> None:
-    guide = (Path(__file__).parents[2] / "docs/guides/federated-sites.md").read_text("utf-8")
+    pages = ("docs/guides/federated-sites.md", "docs/reference/federation.md")
+    guide = "".join((Path(__file__).parents[2] / page).read_text("utf-8") for page in pages)
     Path("site.toml").write_text("".join(re.findall(r"```toml\n(.*?)```", guide, re.DOTALL)), "utf-8")
     Path("train.py").touch()
     with pytest.raises(JobError, match=file_hash("train.py")):

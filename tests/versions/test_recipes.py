@@ -28,7 +28,7 @@ def assert_one_process(run, tolerance=1e-5):
 
 
 def blocks(page, language):
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    return re.findall(rf"```{language}[^\n]*\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
 def test_the_environment_is_the_declared_one():

@@ -266,7 +266,7 @@ def test_an_ordinary_run_raises_or_warns(tmp_path, capsys, every):
 
 def test_the_guides_example(tmp_path):
     guide = (Path(__file__).parents[3] / "docs/guides/privacy.md").read_text("utf-8")
-    (script := tmp_path / "private.py").write_text(re.search(r"```python\n(.*?)```", guide, re.S)[1])
+    (script := tmp_path / "private.py").write_text(re.search(r"```python[^\n]*\n(.*?)```", guide, re.S)[1])
     run = simulate(f"{script}:train", clients=3, rounds=50, max_epsilon=3, runs=str(tmp_path), processes=1)
     assert 2.7 < run.example_epsilon <= 3
     assert run.metrics["accuracy"] > 0.8
