@@ -125,7 +125,7 @@ def api_page() -> Iterator[str]:
     yield (
         "Separate pages cover [`Job`](job.md), the [policy classes](policies.md), "
         "[federated learning](federated-api.md), and the "
-        "[Hugging Face](../guides/huggingface.md) and [Lightning](../guides/lightning.md) integrations."
+        "[Hugging Face](../guides/libraries.md) and [Lightning](../guides/libraries.md) integrations."
     )
     elsewhere = {"Job", "PacelineError", *(cls.__name__ for cls in policies.REGISTRY.values())}
     for name in dict.fromkeys(["launch", "join", "serve", "compare", "Worker", "Run", *paceline.__all__]):
@@ -253,7 +253,7 @@ def codecs_page() -> Iterator[str]:
     yield "# Codecs"
     yield (
         "Set `codec` or `codec_down` to `kind:first,second`, such as `topk:1%,fp16` or `powersgd:2`. The sizes are for "
-        "a float32 matrix of 1,024 × 1,024 with default options. See the [compression guide](../guides/compression.md)."
+        "a float32 matrix of 1,024 × 1,024 with default options. See the [compression guide](../guides/slow-links.md#compress-the-exchange)."
     )
     for kind, cls in sorted(codecs.REGISTRY.items()):
         defaults = ", ".join(f"`{field.name}={field.default!r}`" for field in dataclasses.fields(cls))

@@ -78,7 +78,7 @@ def page(table: Callable[[Sequence[str], Iterable[Sequence[object]]], str]) -> I
     yield "## When the checkpoint cannot be saved"
     yield (
         "SIGTERM saves nothing new while a run is starting. The exit code is then 75 if an earlier checkpoint exists, "
-        "and otherwise 143. The same codes apply if [a worker hangs](../guides/leaving-a-run.md#stopping). If the "
+        "and otherwise 143. The same codes apply if [a worker hangs](recovery.md#stopping). If the "
         "checkpoint cannot be written, the code is 8. A process that has not yet entered its run dies of the signal."
     )
     yield "## Time limits"

@@ -12,7 +12,7 @@ def page(table):
     equal, shared = sum(each.result == "equal" for each in chosen), sum(each.uses_both for each in chosen)
     yield "# Which recipes use two machines"
     yield (
-        f"`make corpus` trains {len(rows)} ordinary scripts on two [machines](../guides/pooled-machines.md), and "
+        f"`make corpus` trains {len(rows)} ordinary scripts on two [machines](../guides/two-machines.md), and "
         f"compares their weights and buffers with one plain process, to {results.TOLERANCE:g}. With the choice left to "
         f"paceline, {equal} are equal, and {shared} put both machines to work. The scripts are in "
         "`tests/corpus/recipes/`. They use the real libraries and tiny models, on CPUs, without dropout or gradient "

@@ -1,4 +1,4 @@
-"""Name a run's bottlenecks from its recent steps. docs/guides/monitoring.md#bottlenecks lists the rules."""
+"""Name a run's bottlenecks from its recent steps. docs/reference/monitoring.md#bottlenecks lists the rules."""
 
 from __future__ import annotations
 

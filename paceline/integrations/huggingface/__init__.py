@@ -1,4 +1,4 @@
-"""Distributed training for transformers' Trainer classes and accelerate loops. See docs/guides/huggingface.md."""
+"""Distributed training for transformers' Trainer classes and accelerate loops. See docs/guides/libraries.md."""
 
 from importlib.util import find_spec
 

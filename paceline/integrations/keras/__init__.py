@@ -1,4 +1,4 @@
-"""Distributed and federated training for Keras 3 on TensorFlow, JAX or PyTorch. See docs/guides/keras.md."""
+"""Distributed and federated training for Keras 3 on TensorFlow, JAX or PyTorch. See docs/guides/libraries.md#keras."""
 
 from paceline import libraries
 

@@ -1,4 +1,4 @@
-"""A Lightning strategy that trains on paceline's workers. See docs/guides/lightning.md."""
+"""A Lightning strategy that trains on paceline's workers. See docs/guides/libraries.md."""
 
 import dataclasses
 from importlib.util import find_spec
