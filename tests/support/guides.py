@@ -9,6 +9,7 @@ import socket
 from pathlib import Path
 from typing import NamedTuple
 
+from paceline import cli
 from tests.support.terminals import Terminal
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -40,6 +41,14 @@ def runnable_guides(*, with_extras: bool) -> list[Path]:
 
 def follow(page: Path, folder: Path) -> None:
     """Write the page's files into `folder`, and assert that each of its commands succeeds there."""
+    try:
+        _run_blocks(page, folder)
+    finally:
+        for invitation in folder.glob("runs/*/invitation"):  # A failure may have left a detached run.
+            cli.run(["stop", str(invitation.parent)])
+
+
+def _run_blocks(page: Path, folder: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     for block in filter(lambda block: block.is_run, blocks(page)):
