@@ -36,6 +36,10 @@ from paceline.train.lockstep import (
     register_missed_schedulers,
 )
 
+REPLAYED_EPOCH = (
+    "resuming: the completed epochs get no batches, but the rest of their code runs with the checkpoint's weights. "
+    "Ignore the metrics that the program prints or logs for them"
+)
 LOADER_FILE = "loader.paceline"
 """The file in the folder of `save_state` that holds the training loader's position and seed."""
 
@@ -355,6 +359,8 @@ class TrainingLoader(ShardedLoader):
             return
         if self._checkpoints.skip_completed_epoch():
             if not self._retries.is_retry():
+                if lockstep.worker.job.command:  # Such a program has no `worker.epochs` to skip the whole epoch.
+                    notice(REPLAYED_EPOCH)
                 return
             while self._checkpoints.skip_completed_epoch():
                 pass
