@@ -75,6 +75,9 @@ def page(table: Callable[[Sequence[str], Iterable[Sequence[object]]], str]) -> I
         "The script gets `KeyboardInterrupt` on every machine of that worker. A script that calls `paceline.join()` "
         "and does not catch it ends as any Python program does, with a traceback and 130, also where the table says 0."
     )
+    yield (
+        "`paceline run` answers signals as `serve` does. If Ctrl-C ends its own copy of the program, it exits with 130."
+    )
     yield "## When the checkpoint cannot be saved"
     yield (
         "SIGTERM saves nothing new while a run is starting. The exit code is then 75 if an earlier checkpoint exists, "

@@ -107,6 +107,19 @@ def test_ctrl_c_while_the_first_weights_arrive_is_no_failure(folder, command):
     assert not (folder / "runs/r/model.safetensors").exists()
 
 
+def test_a_joiner_reports_its_ctrl_c_although_the_script_catches_it(folder):
+    (folder / "slow").touch()
+    (folder / "catch.py").write_text("import contextlib\nwith contextlib.suppress(KeyboardInterrupt): import loop")
+    with Terminal(folder, f"{PIPELINE} --listen 127.0.0.1:0 -- catch.py") as run:
+        run.wait_for((folder / "runs/r/invitation").exists)
+        with Terminal(folder, "paceline join") as joiner:
+            joiner.wait_for((folder / "training").exists)
+            joiner.process.send_signal(signal.SIGINT)
+            assert "--resume" in run.expect_exit(130)
+            joiner.process.wait(60)
+            assert "has ended training early" in joiner.output
+
+
 def is_alive(process):
     try:
         return process.status() != psutil.STATUS_ZOMBIE
@@ -138,15 +151,26 @@ def test_a_detached_run_is_stopped_and_a_joiner_runs_no_shell_unasked(folder):
         ("-- torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 loop.py", 2, "starts 2 training", 0),
         ("--listen 127.0.0.1:0 -- sh -c 'python loop.py & python loop.py; wait'", 2, "a second training process", 2),
         ("-- parent.py loop.py fail", 1, "ValueError: no such column", 2),
+        ("-- torchrun --standalone --local-addr 127.0.0.1 loop.py fail", 1, "ValueError: no such column", 2),
         ("--workers 2 -- parent.py loop.py fail", 1, "ValueError: no such column", 2),
     ],
-    ids=["plain loop", "no training", "exit code", "torchrun", "two processes", "machines fail", "workers fail"],
+    ids=[
+        "plain loop",
+        "no training",
+        "exit code",
+        "torchrun",
+        "two processes",
+        "machines fail",
+        "child fails",
+        "workers fail",
+    ],
 )
 def test_a_program_that_cannot_be_shared_ends_the_run_with_the_reason(folder, words, code, said, starts):
     (folder / "starts").touch()
     output = execute(folder, f"paceline run {words}", code)
     assert said in output.rpartition("error: ")[2]
     assert "CalledProcessError" not in output
+    assert "ChildFailedError" not in output
     assert (folder / "starts").read_text().count("started") == starts
     assert not any(folder.glob("*.pt"))
 

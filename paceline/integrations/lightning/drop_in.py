@@ -16,6 +16,14 @@ REPLACED = ("auto", "single_device", "SingleDeviceStrategy", "DDPStrategy")
 class _DropInStrategy(PacelineStrategy):
     def on_train_start(self) -> None:
         super().on_train_start()
+        self._report_output()
+
+    def on_train_end(self) -> None:
+        """A resumed run has meanwhile returned to the folder of its earlier checkpoints."""
+        super().on_train_end()
+        self._report_output()
+
+    def _report_output(self) -> None:
         workers.report_output(getattr(self._trainer.checkpoint_callback, "dirpath", None))
 
 

@@ -14,8 +14,8 @@ RANK_ZERO_MISSING = (
     "worker. The run folder has the final weights, in model.safetensors"
 )
 STOPPED_EARLY = (
-    "the run was stopped on the serving machine, so this epoch ends early, and the script exits if it begins another. "
-    "Whatever it evaluates or saves until then is a partly trained model"
+    "the run was stopped on the serving machine, so the script exits before its next epoch. "
+    "Anything that it still evaluates or saves is a partly trained model"
 )
 
 

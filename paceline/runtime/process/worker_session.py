@@ -29,7 +29,7 @@ from paceline.exchange.client.interrupts import Interrupts, runs_script
 from paceline.exchange.client.reconnection import Reconnector
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange, JoinResult
-from paceline.protocol.lifecycle.state_machine import Role
+from paceline.protocol.lifecycle.state_machine import Event, Role
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.membership.log_locations import LogLocations
 from paceline.runtime.cluster import launcher_environment
@@ -184,6 +184,8 @@ class Session:
         totals = {key: round(value, 6) for key, value in self._meter.totals.items()}
         self._log.write("end", **totals, bytes_in=bytes_in, bytes_out=bytes_out, peak_bytes=peak_bytes())
         if self._is_guest_rank:
+            # Lightning, for one, catches KeyboardInterrupt and exits.
+            is_interrupted |= self._job.is_pooled and self.lifecycle.decisions.cause is Event.CTRL_C
             joined_status.finish(self._run_name, early or is_interrupted, is_stopped)
 
     def fail(self, error: BaseException) -> PacelineError:

@@ -112,7 +112,9 @@ class Channel:
         return by_name(found[0])(*found[1:]) if (found := self._read("end")) else None
 
     def report_output(self, folder: str | os.PathLike[str]) -> None:
-        """Name the folder that the program's library saves to."""
+        """Name the folder that the program's library saves to. The last one counts."""
+        with contextlib.suppress(OSError):
+            (self.folder / "output").unlink()
         self._write_once("output", os.path.abspath(folder))
 
     @property

@@ -53,7 +53,8 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
 
 def _print_unless_reported(channel: Channel, previous: Any, kind: type, error: BaseException, trace: Any) -> None:
     """Leave paceline's errors to the supervisor, and drop a launcher's complaint about its training process."""
-    is_echo = isinstance(error, subprocess.CalledProcessError) and channel.trainer != os.getpid() and channel.error
+    is_about_child = isinstance(error, subprocess.CalledProcessError) or kind.__name__ == "ChildFailedError"  # torchrun
+    is_echo = is_about_child and channel.trainer != os.getpid() and channel.error
     if isinstance(error, PacelineError):
         channel.report_end(error)
     elif not (is_echo or channel.refusal or isinstance(error, KeyboardInterrupt)):
