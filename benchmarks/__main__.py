@@ -18,6 +18,9 @@ from benchmarks import pages, report
 from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
+    "whole_lora": "pooled.whole_jobs",
+    "whole_full": "pooled.whole_jobs",
+    "whole_tiny": "pooled.whole_jobs",
     "recipes_sft": "pooled.recipes",
     "recipes_qlora": "pooled.recipes",
     "recipes_loop": "pooled.recipes",
@@ -25,7 +28,6 @@ BENCHMARKS = {
     "recipes_full_gigabit": "pooled.recipes",
     "recipes_four_machines": "pooled.recipes",
     "recipes_resnet": "pooled.recipes",
-    "recipes_whole_command": "pooled.recipes",
     "unmodified_command": "pooled.unmodified",
     "large_lora": "large.memory",
     "large_qlora": "large.memory",

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness import interleave, row
 from benchmarks.pooled.runs import Run, slowed
-from benchmarks.pooled.speed import WHOLE_COMMAND_S, Rows, loss_agreement
+from benchmarks.pooled.speed import Rows, loss_agreement
 from benchmarks.pooled.tasks import MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 
@@ -109,16 +109,6 @@ def recipes_resnet(long: bool = False) -> Rows:
     return compare_steps([JOBS["resnet"]], _turns(long))
 
 
-def recipes_whole_command(long: bool = False) -> Rows:
-    """Whole commands against DDP, for a LoRA job that takes one process 10 minutes. A pair takes about 13 minutes."""
-    with Run("plain", SFT._replace(steps=3)) as plain:
-        plain.start_plain()
-        plain.advance(1)
-        step_s = plain.advance(1)
-    job = JOBS["sft"]._replace(recipe=SFT._replace(steps=round(WHOLE_COMMAND_S / step_s)))
-    yield from compare_commands(job, 3 if long else 1)
-
-
 def compare_steps(jobs: Sequence[Job], turns: int) -> Rows:
     """Yield the rows of jobs that have the same recipe, and that therefore share their plain processes."""
     warm_up = 1 if jobs[0].recipe.trainer else 2  # A plain loop shows the length of its step only by taking one.
@@ -145,7 +135,7 @@ def compare_steps(jobs: Sequence[Job], turns: int) -> Rows:
         print(f"The seconds of each step: {seen}", file=sys.stderr, flush=True)
 
         how = (
-            f"{_describe(recipe, jobs)}; the sides take turns of one step, after {warm_up} for warm-up; the start "
+            f"{describe(recipe, jobs)}; the sides take turns of one step, after {warm_up} for warm-up; the start "
             "lasts from the first command until all machines are about to take a step"
         )
         for job, run, limited in zip(jobs, runs, has_limit, strict=True):
@@ -163,45 +153,6 @@ def compare_steps(jobs: Sequence[Job], turns: int) -> Rows:
                 higher_is_better=False,
             )
             yield loss_agreement(job.name, plain[PLAIN], run)
-
-
-def compare_commands(job: Job, pairs: int) -> Rows:
-    """Yield the rows of a job's whole commands under paceline and under DDP."""
-    notes: dict[str, str] = {}
-    with contextlib.ExitStack() as stack:
-        last: dict[str, Run] = {}
-
-        def seconds(side: str) -> float:
-            run = last[side] = stack.enter_context(Run(side, job.recipe))
-            ddp = functools.partial(run.start_ddp, job.machines, job.bits_per_s, job.latency_s)
-            taken_s = run.whole_command_s(ddp if side == DDP else functools.partial(job.start, run))
-            if len(run.losses()) != job.recipe.steps:
-                raise RuntimeError(f"{side} took {len(run.losses())} steps of {job.recipe.steps}.")
-            steps_s = [step["ended_s"] - step["began_s"] for step in run.reports("step")]
-            notes[side] = (
-                f"{side} took {run.start_s():.1f} s to start, {steps_s[0]:.1f} s for its first step, a median of "
-                f"{statistics.median(steps_s):.2f} s for a step, and {taken_s - run.start_s() - sum(steps_s):.1f} s "
-                "to save and end"
-            )
-            print(f"{notes[side]}: {taken_s:.1f} s in all.", file=sys.stderr, flush=True)
-            return taken_s
-
-        seen = interleave({side: functools.partial(seconds, side) for side in (POOLED, DDP)}, pairs)
-        choice = last[POOLED].choice()
-        how = (
-            f"{job.recipe.steps} steps, from the first command until the weights are saved and all commands have "
-            f"ended; {_describe(job.recipe, [job])}; DDP runs the same script under torchrun with gloo on the same "
-            "link, divides the passes, sums the gradients once in a step (`no_sync`), and neither sends the frozen "
-            f"weights nor looks for unused ones; in the last pair, {notes[POOLED]}, and the choice was "
-            f"{choice.seconds:.1f} s of that; {notes[DDP]}"
-        )
-        yield _speed(f"a whole command of {job.name}: {DDP} / {choice}", seen, (DDP, POOLED), 1.0, how)
-
-        steps = min(2, job.recipe.steps)
-        plain = stack.enter_context(Run("plain", job.recipe))
-        plain.start_plain()
-        plain.advance(steps)
-        yield loss_agreement(f"{POOLED} and {DDP}", plain, *last.values(), steps=steps)
 
 
 def _turns(long: bool) -> int:
@@ -234,7 +185,8 @@ def _describe_training(recipe: Recipe) -> list[str]:
     ]
 
 
-def _describe(recipe: Recipe, jobs: Sequence[Job]) -> str:
+def describe(recipe: Recipe, jobs: Sequence[Job]) -> str:
+    """Return the method of a benchmark's rows."""
     facts = [
         *_describe_training(recipe),
         f"`serve` and `join` with TLS, {jobs[0].bits_per_s / 1e6:g} Mbit/s and {jobs[0].latency_s * 1e3:g} ms each way",

@@ -15,9 +15,10 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.pooled.recipes import JOBS, Job, compare_commands, compare_steps
+from benchmarks.pooled.recipes import JOBS, Job, compare_steps
 from benchmarks.pooled.runs import Run
 from benchmarks.pooled.tasks import Recipe
+from benchmarks.pooled.whole_jobs import compare_commands
 
 SIDES = ("paceline", "plain", "limit", "ddp", "all", "commands")
 JOB_FIELDS = ("machines", "bits_per_s", "latency_s", "slowdown")
@@ -72,7 +73,8 @@ def main() -> None:
 
     os.environ.setdefault("POOLED_RUNS", str(Path(tempfile.gettempdir(), "paceline-recipes")))
     if arguments.side in ("all", "commands"):
-        for row in compare_steps([job], job.recipe.steps) if arguments.side == "all" else compare_commands(job, 1):
+        steps = job.recipe.steps
+        for row in compare_steps([job], steps) if arguments.side == "all" else compare_commands(job, steps, 1):
             print(json.dumps(row), flush=True)
     else:
         run_side(job, arguments.side)

@@ -6,6 +6,7 @@ Under torchrun, a recipe with a trainer uses DDP.
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 import os
@@ -143,9 +144,9 @@ def fit_with_trainer(recipe: Recipe, model: nn.Module, examples: Any, tokenizer:
     if _uses_ddp():
         settings |= {"use_cpu": True, "ddp_backend": "gloo"}
         settings |= {"ddp_find_unused_parameters": False, "ddp_broadcast_buffers": False}
-        # DDP would otherwise begin by sending the frozen weights, which both hosts already have.
-        frozen = [name for name, each in model.named_parameters(remove_duplicate=False) if not each.requires_grad]
-        nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, frozen)
+        # DDP would otherwise begin by sending the weights, which both hosts have. Trainer has no setting for that.
+        ddp: Any = nn.parallel.DistributedDataParallel
+        ddp.__init__ = functools.partialmethod(ddp.__init__, init_sync=False)
 
     if recipe.trainer == "SFTTrainer":
         from datasets import Dataset as Table
