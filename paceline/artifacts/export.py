@@ -42,12 +42,12 @@ def export(run: Path, out: Path) -> str:
     if final.exists():
         weights, which = deferred_weights(final), "the final weights"
         started = replay(run / "events" / "server-0.jsonl", ev.TrainingStage)
-        training_stage = max((event.index for event in started), default=0)
+        training_phase = max((event.index for event in started), default=0)
     else:
         checkpoint = checkpoint_folder.resumable(run)
         weights, which = _weights(checkpoint), f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
-        training_stage = checkpoint.manifest.training_stage
-    if out.suffix not in FILE_SUFFIXES and (pretrained := _find_pretrained(run, training_stage)) is not None:
+        training_phase = checkpoint.manifest.training_stage
+    if out.suffix not in FILE_SUFFIXES and (pretrained := _find_pretrained(run, training_phase)) is not None:
         _write_pretrained(pretrained, weights, out)
         return f"{which}, for from_pretrained()"
     if final.exists():
@@ -87,11 +87,11 @@ def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Tensor]:
     return {name: tensors[place] for name, place in names.items()}
 
 
-def _find_pretrained(run: Path, training_stage: int) -> Pretrained | None:
-    """Return the description of a stage's Hugging Face model, or None if it trained another model."""
+def _find_pretrained(run: Path, training_phase: int) -> Pretrained | None:
+    """Return the description of a phase's Hugging Face model, or None if it trained another model."""
     for path in event_log.paths(run).values():
         for event in replay(path, ev.Pretrained):
-            if event.training_stage == training_stage:
+            if event.training_stage == training_phase:
                 return msgspec.convert(event.model, Pretrained)
     return None
 

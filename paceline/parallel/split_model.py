@@ -41,7 +41,7 @@ from paceline.parallel.tensor import apply_tensor_parallel
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.parallel.whole.model import WholeParameters
 
-OWN_RUN = "start a new run for this stage, and load the weights of the previous one"
+OWN_RUN = "start a new run for this phase, and load the weights of the previous one"
 
 
 class SplitModel:
@@ -132,7 +132,7 @@ class SplitModel:
         for tensor in spec.tensors:
             if tensor.group != FROZEN and tensor.name not in self._trained_dtypes and {tensor.dtype} != dtypes:
                 what = f"{tensor.name} was frozen as {tensor.dtype} when the model was split, and cannot be thawed"
-                raise ModelError(what, f"give all parameters one dtype before the first stage, or {OWN_RUN}")
+                raise ModelError(what, f"give all parameters one dtype before the first phase, or {OWN_RUN}")
         self.optimizers, self.spec = optimizers, spec
 
     def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:

@@ -73,7 +73,7 @@ class Manifest(Struct, frozen=True):
     progress: m.Progress | None = None
     """The furthest progress report, for workers that enter the resumed run without a state file."""
     training_stage: int = 0
-    """The number of earlier training stages. The file omits 0, so that older releases can read it."""
+    """The number of earlier training phases. The file omits 0, so that older releases can read it."""
 
     @property
     def stages(self) -> dict[int, m.CheckpointFile]:
@@ -82,9 +82,9 @@ class Manifest(Struct, frozen=True):
         return {int(part.file.removeprefix(STAGE_PREFIX).partition(".")[0]): part for part in parts}
 
     def check_resumable(self) -> None:
-        """Raise JobError if a script would have to skip earlier training stages to reach this checkpoint."""
+        """Raise JobError if a script would have to skip earlier training phases to reach this checkpoint."""
         if self.training_stage:
             raise JobError(
-                f"the run was saved in training stage {self.training_stage + 1}, and only the first stage can resume",
+                f"the run was saved in training phase {self.training_stage + 1}, and only the first phase can resume",
                 "write its weights with `paceline export`, and start a new run that loads them and trains the rest",
             )

@@ -80,8 +80,8 @@ class BaseWorker(ABC):
     def prepare(self, *things: Any, shard: bool = True, per_rank: bool = False) -> Any:
         """Join distributed training. The models are set in place to worker 0's initial weights.
 
-        A further call, which every worker must make, ends the current training stage and starts another. Its models,
-        optimizers and loader may be new, or those of an earlier stage. An optimizer keeps its state.
+        A further call, which every worker must make, ends the current training phase and starts another. Its models,
+        optimizers and loader may be new, or those of an earlier phase. An optimizer keeps its state.
 
         A DataLoader's examples are assigned to workers on demand, in batches of each worker's `batch_size`. A custom
         `batch_sampler`'s batches stay whole. Each worker reads other or infinite iterables in full, and keeps every
@@ -97,7 +97,7 @@ class BaseWorker(ABC):
             The objects to use in the loop, in the order of the arguments.
 
         Raises:
-            ModelError: The model is missing or unsupported, or this job allows only one training stage.
+            ModelError: The model is missing or unsupported, or this job allows only one training phase.
             OptimizerError: The optimizer is missing, or cannot run with the job's settings.
             DataError: The loader cannot be sharded.
 

@@ -45,10 +45,10 @@ class WorkerContext:
     """Whether machines join by invitation, and the script has had no reason to give this worker other data so far."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """Removes hooks and patches when the worker leaves."""
-    stage_cleanup: ExitStack = field(default_factory=ExitStack)
-    """Removes those of the prepared model and optimizers, when the training stage ends or the worker leaves."""
+    phase_cleanup: ExitStack = field(default_factory=ExitStack)
+    """Removes those of the prepared model and optimizers, when the training phase ends or the worker leaves."""
     earlier_updates: int = 0
-    """The number of updates in the training stages that have ended."""
+    """The number of updates in the training phases that have ended."""
     progress: LoopProgress = field(default_factory=LoopProgress)
     loops: StepLoops = field(init=False)
 

@@ -11,7 +11,7 @@ class LoopProgress:
     """Collects what a worker's loops and loader know. They all restore their own positions on resume.
 
     Attributes:
-        stated_steps: The number given to `worker.expect_steps` for this training stage, or 0.
+        stated_steps: The number given to `worker.expect_steps` for this training phase, or 0.
         library_step: The number of a library's current step, from 1, and its total.
     """
 
@@ -55,7 +55,7 @@ class LoopProgress:
             self._step = None
 
     def after_step(self, steps: int) -> Position | None:
-        """Return the position after an optimizer step. `steps` is their number in this training stage."""
+        """Return the position after an optimizer step. `steps` is their number in this training phase."""
         self._has_stepped = True
         if self.library_step is not None:
             return Position("step", *self.library_step)
@@ -74,7 +74,7 @@ class LoopProgress:
             return None
         return Position("epoch", *self._epoch, 1.0, self._batch is not None and self._batch.is_common)
 
-    def begin_stage(self) -> None:
-        """Forget the training stage that has ended. A length that was stated after its last step is the next one's."""
+    def begin_phase(self) -> None:
+        """Forget the training phase that has ended. A length that was stated after its last step is the next one's."""
         self.stated_steps = 0 if self._has_stepped else self.stated_steps
         self.library_step = self._batch = None

@@ -101,7 +101,7 @@ class Preparation:
 
     def _transform_model(self) -> None:
         job = self._context.job
-        self._context.stage_cleanup.callback(remove_gradient_hooks, list(self._model.parameters()))
+        self._context.phase_cleanup.callback(remove_gradient_hooks, list(self._model.parameters()))
         remove_wrappers(self._model)
         self._stepper.statistics.watch(self._model)
         keep_formats(self._model)
@@ -191,7 +191,7 @@ class Preparation:
         stepper.clipper.watch(model, is_independent)
         buffers = [buffer.name for buffer in spec.buffers]
         stepper.buffer_check.watch(model, buffers)
-        context.stage_cleanup.callback(stepper.buffer_check.close)
+        context.phase_cleanup.callback(stepper.buffer_check.close)
         if context.job.max_workers > 1:
             stepper.mask_check = BlendedMaskCheck(stepper.report, model, buffers)
         if context.job.max_workers * context.job.parallel.fsdp > 1 and context.job.on_mismatch != "ignore":
@@ -204,8 +204,8 @@ class Preparation:
         if context.rank == 0:
             context.log.write("model", spec=spec, data=data)
             if context.pretrained is not None:
-                stage = context.client.protocol.training_stage
-                context.log.write("pretrained", model=context.pretrained, training_stage=stage)
+                phase = context.client.protocol.training_phase
+                context.log.write("pretrained", model=context.pretrained, training_stage=phase)
         context.meter.queue = DeviceQueue.of(named.values())
         context.meter.ready()
         return result
@@ -273,8 +273,8 @@ class Preparation:
         return wrapped
 
     def _add_hooks(self, prepared: Sequence[PreparedOptimizer]) -> None:
-        """Connect the model to the patches and checks until the training stage ends."""
-        stepper, job, cleanup = self._stepper, self._context.job, self._context.stage_cleanup
+        """Connect the model to the patches and checks until the training phase ends."""
+        stepper, job, cleanup = self._stepper, self._context.job, self._context.phase_cleanup
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
@@ -299,7 +299,7 @@ class Preparation:
         check.watch([window.parameters for window in self._stepper.windows])
         for index, optimizer in enumerate(prepared):
             optimizer.step_checks.append(before_step := functools.partial(check.before_step, index, optimizer))
-            self._context.stage_cleanup.callback(optimizer.step_checks.remove, before_step)
+            self._context.phase_cleanup.callback(optimizer.step_checks.remove, before_step)
 
 
 def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:

@@ -407,14 +407,14 @@ class Stepper:
             self._in_flight.stopped = result.stop
 
     def finish_recording(self) -> None:
-        """Let the message that ends this training stage carry the settings of its last steps."""
+        """Let the message that ends this training phase carry the settings of its last steps."""
         while self.recorders:
             self.recorders.pop().finish()
 
-    def begin_stage(self) -> None:
-        """Forget the optimizers and the loader of the training stage that has ended."""
+    def begin_phase(self) -> None:
+        """Forget the optimizers and the loader of the training phase that has ended."""
         self.windows.clear()
-        self._context.progress.begin_stage()
+        self._context.progress.begin_phase()
         self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
         self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
         self.kept_check, self.random_check = KeptGradientCheck(self.report), RandomNumberCheck()

@@ -99,7 +99,7 @@ class SharedStatistics:
         self._layers, is_split = sync_layers(model), job.parallel.ranks > 1
         self._can_share = job.max_workers > 1 and job.when.in_step and not is_split
         self._warning = "" if job.max_workers == 1 else SPLIT if is_split else NOT_IN_STEP
-        cleanup = context.cleanup if is_split else context.stage_cleanup
+        cleanup = context.cleanup if is_split else context.phase_cleanup
         cleanup.callback(setattr, self, "_can_share", False)
         if self._can_share:
             for index, layer in enumerate(self._layers):

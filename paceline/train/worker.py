@@ -26,7 +26,7 @@ from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.serialization.weights_file import save_weights
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
-from paceline.train import training_stages
+from paceline.train import training_phases
 from paceline.train.base_worker import BaseWorker, Kept
 from paceline.train.context import WorkerContext
 from paceline.train.data.in_flight_batches import InFlightBatches
@@ -106,9 +106,9 @@ class Worker(BaseWorker):
         self._stepper = self._stepper_class(self._context)
         self.on_prepared: Callable[[JoinResult], None] = lambda _: None
         self.new_exchange: Callable[[], Exchange] = lambda: create_exchange(job, client, meter)
-        """Builds the exchange of a later training stage."""
-        self._stage_objects: list[Any] = []
-        """The models and the prepared optimizers of the current training stage."""
+        """Builds the exchange of a later training phase."""
+        self._phase_objects: list[Any] = []
+        """The models and the prepared optimizers of the current training phase."""
         self.record_weight = self._stepper.add_weight
         self._context.cleanup.enter_context(table.applied(job.patch_torch))
         self._context.cleanup.enter_context(torch_save.watching(lambda: state.is_replaying))
@@ -144,7 +144,7 @@ class Worker(BaseWorker):
             raise DataError("prepare() got per_rank=True for a loader that it shards", "pass shard=False too")
         preparation = self._preparation(things, shard, per_rank)
         if not (is_first := self._context.model is None):
-            self._end_stage()
+            self._end_phase()
         result = preparation.join()
         prepared = self._wrap(preparation)
         if is_first:
@@ -153,21 +153,21 @@ class Worker(BaseWorker):
 
     def _wrap(self, preparation: Preparation) -> tuple[Any, ...]:
         prepared = preparation.wrap(self._add_param_group)
-        self._stage_objects = [each for each in prepared if isinstance(each, torch.nn.Module | PreparedOptimizer)]
+        self._phase_objects = [each for each in prepared if isinstance(each, torch.nn.Module | PreparedOptimizer)]
         return prepared
 
-    def _end_stage(self) -> None:
-        optimizers = [each for each in self._stage_objects if isinstance(each, PreparedOptimizer)]
-        training_stages.end_stage(self._context, self._stepper, optimizers)
+    def _end_phase(self) -> None:
+        optimizers = [each for each in self._phase_objects if isinstance(each, PreparedOptimizer)]
+        training_phases.end_phase(self._context, self._stepper, optimizers)
         self._context.exchange = self.new_exchange()
 
     def _add_param_group(self, add: AddGroup) -> None:
-        """Go on to a training stage with the same objects, in which an optimizer has one more param group."""
-        training_stages.check_can_add_group(self._context)
+        """Go on to a training phase with the same objects, in which an optimizer has one more param group."""
+        training_phases.check_can_add_group(self._context)
         trained = [each for window in self._stepper.windows for each in window.parameters.values()]
-        preparation = self._preparation(self._stage_objects, True, False)
-        self._end_stage()
-        with training_stages.requiring_gradients([*trained, *add()]):
+        preparation = self._preparation(self._phase_objects, True, False)
+        self._end_phase()
+        with training_phases.requiring_gradients([*trained, *add()]):
             preparation.join()
             self._wrap(preparation)
 
@@ -352,7 +352,7 @@ class Worker(BaseWorker):
 
     def close(self) -> None:
         """Release this worker's hooks and patches of PyTorch. paceline calls this last, however the run ended."""
-        self._context.stage_cleanup.close()
+        self._context.phase_cleanup.close()
         self._context.cleanup.close()
 
 

@@ -143,7 +143,7 @@ def test_checkpoints_of_either_backend_resume_anywhere(tmp_path: Path, starts_on
         assert difference(run.weights(), expected) <= 1e-9
 
 
-def test_each_training_stage_chooses_for_itself_and_closes_its_group(
+def test_each_training_phase_chooses_for_itself_and_closes_its_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def train(worker: Any, has_devices: bool) -> None:

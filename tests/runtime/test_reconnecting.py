@@ -87,7 +87,7 @@ def assert_each_example_applied_once(served: Serving, exactly: bool = True) -> N
 
 
 @pytest.mark.parametrize(("backend", "workers"), [(name, 1 if name == "local" else 2) for name in BACKENDS])
-def test_all_links_are_reset_at_every_stage(backend: str, workers: int, tmp_path: Path) -> None:
+def test_all_links_are_reset_at_every_point(backend: str, workers: int, tmp_path: Path) -> None:
     """Gossip and shared memory apply a step before they announce it, so their weights can differ from the log."""
     gate = tmp_path / "gate"
     args = {"gate": str(gate), "custom": backend == "relayed"}

@@ -65,7 +65,7 @@ def take_part(folder: Path, key_file: Path) -> None:
     assignment = study_process.Assignment(str(folder / "site.toml"), str(folder / "site"), key, current_study(key))
     with open(folder / "output", "a") as output:
         os.dup2(output.fileno(), 2)
-        assert study_process.take_part(assignment, lambda _: None).stage == "ended"
+        assert study_process.take_part(assignment, lambda _: None).status == "ended"
 
 
 def main(folder: Path, words: list[str]) -> None:

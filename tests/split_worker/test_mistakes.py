@@ -50,13 +50,13 @@ def test_the_error_names_the_mistake(tmp_path: Path, mistake: str, parallel: str
         scripts.launch(train, tmp_path, parallel, args={"mistake": mistake})
 
 
-def train_another_stage(worker: paceline.Worker) -> None:
+def train_another_phase(worker: paceline.Worker) -> None:
     model, *_ = worker.prepare(*scripts.build())
     with pytest.raises(ModelError, match="cannot change to another model"):
         worker.prepare(*scripts.build())
     worker.prepare(model, torch.optim.SGD(list(model.parameters())[worker.process_rank :]))
 
 
-def test_a_later_stage_needs_the_same_model_and_groups_on_all_ranks(tmp_path: Path) -> None:
+def test_a_later_phase_needs_the_same_model_and_groups_on_all_ranks(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="in different param groups"):
-        paceline.launch(train_another_stage, workers=1, pipeline=2, runs=str(tmp_path))
+        paceline.launch(train_another_phase, workers=1, pipeline=2, runs=str(tmp_path))

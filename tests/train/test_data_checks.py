@@ -94,7 +94,7 @@ def read_ahead(loader: Any, depth: int) -> Iterator[Tensor]:
     yield from held
 
 
-STAGES: dict[str, tuple[Callable[[Any], Iterable[Tensor]], bool]] = {
+PHASES: dict[str, tuple[Callable[[Any], Iterable[Tensor]], bool]] = {
     "second loader": (lambda loader: chain(loader, DataLoader(torch.arange(4), shuffle=True)), True),
     "after a break": (lambda loader: chain(islice(loader, 2), torch.arange(4).split(1)), True),
     "one more step": (lambda loader: chain(*[loader, [torch.arange(1)]] * 4), False),
@@ -103,9 +103,9 @@ STAGES: dict[str, tuple[Callable[[Any], Iterable[Tensor]], bool]] = {
 }
 
 
-@pytest.mark.parametrize("stages", STAGES)
-def test_a_second_stage_on_another_loader_warns(stderr: Stderr, stages: str) -> None:
-    batches, warns = STAGES[stages]
+@pytest.mark.parametrize("phases", PHASES)
+def test_a_second_phase_on_another_loader_warns(stderr: Stderr, phases: str) -> None:
+    batches, warns = PHASES[phases]
 
     def train(worker: Any) -> None:
         model, data = Tagger(), DataLoader(torch.arange(12))
@@ -118,7 +118,7 @@ def test_a_second_stage_on_another_loader_warns(stderr: Stderr, stages: str) -> 
     assert ("a loader that prepare() never saw" in stderr(train)) == warns
 
 
-def test_a_second_stage_on_a_prepared_loader_uses_its_examples_once(tmp_path: Path) -> None:
+def test_a_second_phase_on_a_prepared_loader_uses_its_examples_once(tmp_path: Path) -> None:
     def train(worker: Any) -> None:
         model = Tagger()
         optimizer = torch.optim.SGD(model.parameters())

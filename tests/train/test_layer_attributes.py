@@ -22,9 +22,9 @@ def prepared(p: float = 0.5) -> tuple[Any, LayerAttributes]:
 def test_only_changed_attributes_are_restored() -> None:
     (model, saved), (resumed, restored) = prepared(), prepared(p=0.25)
     saved.observe()
-    model[1].momentum, model[2].size, model.stage = None, (4, 4), "fine"
+    model[1].momentum, model[2].size, model.phase = None, (4, 4), "fine"
     restored.load_state_dict(saved.state_dict())
-    assert (resumed[0].p, resumed[1].momentum, resumed[2].size, resumed.stage) == (0.25, None, (4, 4), "fine")
+    assert (resumed[0].p, resumed[1].momentum, resumed[2].size, resumed.phase) == (0.25, None, (4, 4), "fine")
     assert restored.state_dict() == saved.state_dict()
 
 

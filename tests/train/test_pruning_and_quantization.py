@@ -171,14 +171,14 @@ def test_an_entering_worker_prunes_by_the_runs_weights():
     assert layer.weight.tolist() == [[4, 1, 3, 2]]
 
 
-@pytest.mark.parametrize(("start", "reported_at"), [("write", 21), ("stage", 21), ("unseen write", CHECK_EVERY)])
+@pytest.mark.parametrize(("start", "reported_at"), [("write", 21), ("phase", 21), ("unseen write", CHECK_EVERY)])
 def test_a_buffer_that_starts_to_differ_late_is_reported(start, reported_at):
     model, reports = nn.Module(), []
     model.register_buffer("usage", torch.ones(3))
     check = AveragedBufferCheck(lambda what, fix: reports.append(step), wait=lambda: None)
     check.watch(model, ["usage"])
     for step in range(1, 2 * CHECK_EVERY):
-        if step == 21 and start == "stage":
+        if step == 21 and start == "phase":
             check.watch(model, ["usage"])
         if step >= 21:
             (model.usage if start == "write" else model.usage.data).add_(1)

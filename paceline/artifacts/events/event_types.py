@@ -388,6 +388,8 @@ class Backend(_Tagged):
 
 
 class TrainingStage(_Tagged):
+    """A later training phase begins. The class name gives the stored `kind`."""
+
     index: int = 0
 
 

@@ -121,7 +121,7 @@ class RunTotals:
         processes: Each process's own totals, by its name.
         applied: The examples in updates. `applied_weight` has their weights, which may count tokens.
         versions: The latest version of each optimizer group.
-        earlier_updates: The sum of the versions with which earlier training stages ended.
+        earlier_updates: The sum of the versions with which earlier training phases ended.
         discards: The number of unused contributions by worker. `discarded` has them by reason.
         left: Each worker's last departure.
     """

@@ -133,12 +133,12 @@ class Client(ServerLinks):
 
     hold, persist, place = run, retry, property(lambda self: self.protocol)  # for legacy custom exchanges
 
-    def begin_stage(self) -> None:
-        """Detach the exchange of the training stage that has ended."""
+    def begin_phase(self) -> None:
+        """Detach the exchange of the training phase that has ended."""
         self.request_handlers.clear()
         self.outbox.may_hold = False
         self.abort_group = lambda: None
-        self.protocol.begin_stage()
+        self.protocol.begin_phase()
 
     def send(self, message: m.Message) -> None:
         """Send a message to the coordinator. It is dropped if the run has ended without this worker."""
@@ -146,11 +146,11 @@ class Client(ServerLinks):
             message = msgspec.structs.replace(
                 message,
                 reconnect_s=self.reconnect_s,
-                training_stage=self.protocol.training_stage,
+                training_phase=self.protocol.training_phase,
                 setup=self.setup,
                 devices=self.devices,
             )
-        elif self.spans and isinstance(message, m.Announce | m.EndStage | m.Finished):
+        elif self.spans and isinstance(message, m.Announce | m.EndPhase | m.Finished):
             message, self.spans = msgspec.structs.replace(message, spans=tuple(self.spans[-MAX_SPANS:])), []
         if self._links:
             self._loop.call(self.outbox.put, message)

@@ -140,13 +140,13 @@ class LastingSite:
         with contextlib.closing(_Child(assignment)) as child:
             self._watch(child)
         report = child.report()
-        if report.stage == "refused":
+        if report.status == "refused":
             raise AuthError(report.what, report.fix)
-        if report.stage == "ended":
+        if report.status == "ended":
             self._join_at_s = math.inf
-        elif report.stage != "lost" and not self._stop.is_set():
+        elif report.status != "lost" and not self._stop.is_set():
             logger.error("the study's process ended with code %s; retrying in %g s", child.exit_code, self._retry_s)
-            self._crashes_at_import += report.stage == "started"
+            self._crashes_at_import += report.status == "started"
             self._join_at_s, self._retry_s = time.monotonic() + self._retry_s, min(2 * self._retry_s, MAX_RETRY_S)
 
     def _watch(self, child: _Child) -> None:
@@ -154,7 +154,7 @@ class LastingSite:
         asked_s, stale_since_s = time.monotonic(), math.inf
         while child.exit_code is None and not self._stop.wait(0.1):
             now_s = time.monotonic()
-            if now_s - stale_since_s > (SAVING_S if child.report().stage == "saving" else STALE_S):
+            if now_s - stale_since_s > (SAVING_S if child.report().status == "saving" else STALE_S):
                 logger.warning("the server has started anew, so the earlier study's process is being stopped")
                 return
             if stale_since_s == math.inf and now_s - asked_s >= WATCH_S:

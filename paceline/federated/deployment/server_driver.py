@@ -275,7 +275,7 @@ class WaitMonitor:
 
     def __init__(self, server: Server, folder: Path, timeout_s: float, now: float) -> None:
         self._server, self._folder, self._timeout_s = server, folder, timeout_s
-        self._stage, self._since_s = (server.state.round, server.open_round), now
+        self._position, self._since_s = (server.state.round, server.open_round), now
         self._report_after_s = FIRST_REPORT_S
         self._last_dropout: dict[tuple[str, str], str] = {}
 
@@ -284,8 +284,8 @@ class WaitMonitor:
         server = self._server
         if server.done:
             return
-        if (stage := (server.state.round, server.open_round)) != self._stage:
-            self._stage, self._since_s, self._report_after_s = stage, now, FIRST_REPORT_S
+        if (position := (server.state.round, server.open_round)) != self._position:
+            self._position, self._since_s, self._report_after_s = position, now, FIRST_REPORT_S
         waited_s = now - self._since_s
         if waited_s >= self._timeout_s and server.open_round is None and server.deadline == math.inf:
             resume = f"paceline federate serve --resume {shlex.quote(str(self._folder))}"

@@ -43,7 +43,7 @@ class Assignment(Struct, frozen=True):
 class Report(Struct, frozen=True):
     """How far the process has come. It has crashed if it exits before "ended", "lost" or "refused"."""
 
-    stage: Literal["started", "loaded", "saving", "ended", "lost", "refused"]
+    status: Literal["started", "loaded", "saving", "ended", "lost", "refused"] = msgspec.field(name="stage")
     what: str = ""
     fix: str = ""
 

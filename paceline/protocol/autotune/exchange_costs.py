@@ -14,7 +14,7 @@ CODECS = ("none", *ELEMENT_BYTES)
 """From the mildest."""
 SEND_S, ENCODE_S_PER_ELEMENT = 0.003, 8e-9
 """Until it is measured: a worker's time for sending any delta, and in addition for compressing one."""
-CODING_STAGES = 3
+CODING_FACTOR = 3
 """The CPU time of a whole exchange, with the server's and the merge, as a multiple of the worker's time for sending."""
 SEND_OVERHEAD = 0.05
 """Sending cannot overlap compute, so the interval keeps it below this share of the compute time."""
@@ -66,7 +66,7 @@ class ExchangeCosts:
         if not total_s / LINK_CHANGE <= self.measured_s.setdefault(codec, total_s) <= total_s * LINK_CHANGE:
             self.measured_s = {codec: total_s}
         rest_s = max(total_s - self.latency_s, 1e-6)
-        transfer_s = max(rest_s - CODING_STAGES * self.send_s(codec), 0.1 * rest_s)
+        transfer_s = max(rest_s - CODING_FACTOR * self.send_s(codec), 0.1 * rest_s)
         self._bytes_per_s = 2 * max(self.nbytes(codec), 1) / transfer_s
 
     def send_s(self, codec: str) -> float:
@@ -78,7 +78,7 @@ class ExchangeCosts:
         """Return the time from the start of an exchange until the new weights have arrived."""
         if codec in self.measured_s:
             return self.measured_s[codec]
-        return self.latency_s + 2 * self.nbytes(codec) / self._rate() + CODING_STAGES * self.send_s(codec)
+        return self.latency_s + 2 * self.nbytes(codec) / self._rate() + CODING_FACTOR * self.send_s(codec)
 
     def _rate(self) -> float:
         """Before a measurement, the servers' links are taken to be as fast as the best worker's."""

@@ -72,7 +72,7 @@ class InitialWeights:
     ) -> tuple[int, list[Action]]:
         """Ask for each chunk from the nearest worker that holds it. Return the main provider and the requests.
 
-        Only `reliable` workers, whose failure at this stage ends the run, share the upload. Otherwise start-up could
+        Only `reliable` workers, whose failure at this point ends the run, share the upload. Otherwise start-up could
         begin again while a survivor's chunks are still in flight.
         """
         provider = min(registered)

@@ -8,7 +8,7 @@ from paceline.protocol.coordinator.state import RunState
 
 
 class BackendChoice:
-    """Answers the proposals of one training stage. A worker that registers without proposing has chosen the servers.
+    """Answers the proposals of one training phase. A worker that registers without proposing has chosen the servers.
 
     Workers that arrive after the choice follow it, whatever their device.
     """

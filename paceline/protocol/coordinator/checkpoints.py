@@ -1,4 +1,4 @@
-"""Track each checkpoint through its stages: due, captured, saving, committing.
+"""Track each checkpoint through its states: due, captured, saving, committing.
 
 While a checkpoint is due, each worker captures its state (RNGs, schedulers, kept objects) at every batch. Once all have
 done so since the last update, those states match the weights, and shards and workers write their files. With an
@@ -112,9 +112,9 @@ class CheckpointTracker:
     """The updates in the newest checkpoint. Contributions that were already announced can add more meanwhile."""
     archived: dict[str, str] = field(default_factory=dict)
     retries: int = 0
-    training_stage: int = 0
+    training_phase: int = 0
     is_paused: bool = False
-    """Whether a worker has ended the training stage, so that its state belongs to no step of it."""
+    """Whether a worker has ended the training phase, so that its state belongs to no step of it."""
     longest_pause_s: float = 0.0
     """The longest time between two updates."""
     vote_s: float = 0.0
@@ -129,9 +129,9 @@ class CheckpointTracker:
     _last_periodic: tuple[int, float] | None = None
     _interval_s: float = 0.0
 
-    def begin_stage(self, training_stage: int) -> None:
-        """Count updates from 0 again. A checkpoint that is due is taken in the new stage."""
-        self.training_stage, self.is_paused, self._last_periodic = training_stage, False, None
+    def begin_phase(self, training_phase: int) -> None:
+        """Count updates from 0 again. A checkpoint that is due is taken in the new phase."""
+        self.training_phase, self.is_paused, self._last_periodic = training_phase, False, None
         self._forget_owed()
         self.captured.clear()
 
@@ -249,7 +249,7 @@ class CheckpointTracker:
         self.saving = Manifest(
             self.number, versions, self.spec, data, order, plan=plan, format=FORMAT, archived=self.archived
         )
-        self.saving = msgspec.structs.replace(self.saving, training_stage=self.training_stage)
+        self.saving = msgspec.structs.replace(self.saving, training_stage=self.training_phase)
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.captured}
         self.is_due, self.number, self.saved_updates = False, self.number + 1, sum(versions)

@@ -15,7 +15,7 @@ from paceline.protocol.coordinator.preemption import Preemption
 from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import RunState
-from paceline.protocol.coordinator.training_stages import TrainingStages
+from paceline.protocol.coordinator.training_phases import TrainingPhases
 from paceline.protocol.membership import leases
 from paceline.protocol.membership.leases import Member, name
 
@@ -30,7 +30,7 @@ class Coordinator:
         self.preemption = Preemption(run, self.shutdown)
         self.completion = Completion(run.checkpoints, self.preemption, self.checkpoint_committed)
         self.departures = Departures(run, self.startup, self.shutdown)
-        self.stages = TrainingStages(run, self.startup)
+        self.training_phases = TrainingPhases(run, self.startup)
 
     def assign_slot(self, wanted: int = -1, former: Collection[int] = ()) -> tuple[int, int]:
         """Return the rank and incarnation for an external worker, or raise NoPlace or RunOver.
@@ -40,8 +40,8 @@ class Coordinator:
         run = self.run
         if run.phase in ("saving", "ended") or run.interrupted or (run.training and run.training.updates.stopping):
             raise RunOver("the run is over and accepts no more workers", "start another one: paceline serve JOB.toml")
-        if run.training_stage:
-            raise RunOver("the run accepts workers only in its first training stage", "start each stage as its own run")
+        if run.training_phase:
+            raise RunOver("the run accepts workers only in its first training phase", "start each phase as its own run")
         may_return = {*self.departures.timed_out, *self.departures.absent}
         if wanted < 0 and run.phase == "running":
             awaited = run.missing.reasons.keys() - run.connected - may_return - {*range(run.admission.requested)}
@@ -90,7 +90,7 @@ class Coordinator:
         out += self.run.complete_gather()  # a worker may have left before training began
         if self.run.training is not None and self.run.phase == "running":
             out += self.run.training.forget_layers(now_s - self.run.lease_s)
-        out += self.stages.advance()
+        out += self.training_phases.advance()
         return out + (
             self.startup.check_timeout(now_s)
             or self.departures.check_missing(now_s)
@@ -112,7 +112,7 @@ class Coordinator:
             return []
         try:
             out = self.run.training.checkpoint_committed(number, problem)
-            return out + self.preemption.release_workers(number, problem) + self.stages.advance()
+            return out + self.preemption.release_workers(number, problem) + self.training_phases.advance()
         except PacelineError as error:
             return self.run.abort(type(error).__name__, error.what, error.fix)
 
@@ -150,7 +150,7 @@ class Coordinator:
                     if not (what.startswith(name(member)) or (run.is_pooled and role == "worker")):
                         what = f"{name(member)}: {what}"
                     return self.departures.on_error(member, incarnation, m.Failed(error, what, fix), now_s)
-                case m.Announce() | m.EndStage() | m.Finished() if role == "worker" and (
+                case m.Announce() | m.EndPhase() | m.Finished() if role == "worker" and (
                     message.spans or (isinstance(message, m.Announce) and message.sample)
                 ):
                     out = self._compare(index, message)
@@ -197,9 +197,9 @@ class Coordinator:
                 run.checkpoints.may_save_alone = False  # The last worker saves the weights instead.
             case m.Finished(early):
                 out = run.review_missing() + self.departures.on_finished(rank, incarnation, early, now_s)
-                return out + self.stages.advance()
-            case m.EndStage():
-                return self.stages.on_end(rank, message)
+                return out + self.training_phases.advance()
+            case m.EndPhase():
+                return self.training_phases.on_end(rank, message)
             case m.WeightsSaved() if rank == self.shutdown.saver:
                 return self.shutdown.on_weights_saved(rank, incarnation)
             case m.Gather() if run.phase == "running" and rank not in run.registered:

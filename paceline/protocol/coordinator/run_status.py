@@ -27,8 +27,8 @@ def run_status(run: RunState, machines: Status | None = None) -> Status:
         return Status("stopping", detail + holdup)
     if machines is not None and is_held_up:
         return machines
-    if run.phase != "running" and run.training_stage:
-        return Status("training", "preparing the next training stage")
+    if run.phase != "running" and run.training_phase:
+        return Status("training", "preparing the next training phase")
     if run.phase != "running":
         return (
             machines

@@ -55,11 +55,11 @@ class Startup:
         if run.phase == "saving":
             what = f"worker {rank} joined when the run was over"
             return [SendTo(("worker", rank), m.Abort("WorkerLost", what, "nothing is left to do"))]
-        if message.training_stage != run.training_stage:
+        if message.training_phase != run.training_phase:
             raise WorkerLost(
-                f"worker {rank} is in training stage {message.training_stage + 1}, and cannot skip to the run's stage "
-                f"{run.training_stage + 1}",
-                "workers can join or restart only in the first stage; start a new run from the last saved weights",
+                f"worker {rank} is in training phase {message.training_phase + 1}, and cannot skip to the run's phase "
+                f"{run.training_phase + 1}",
+                "workers can join or restart only in the first phase; start a new run from the last saved weights",
             )
         warnings = self.compare(run.registered or self._reference, rank, message)
         run.registered[rank] = message
@@ -87,7 +87,7 @@ class Startup:
     def await_replacement(self, rank: int, reason: str) -> list[Action]:
         """Keep a served run from starting without a worker that has left. A script may also fail by returning."""
         run = self.run
-        if run.phase != "gathering" or run.admission.launched or run.training_stage or run.interrupted:
+        if run.phase != "gathering" or run.admission.launched or run.training_phase or run.interrupted:
             return []
         if run.on_loss == "continue" and (run.expected or run.registered):
             return self._start_without(rank)
@@ -163,8 +163,8 @@ class Startup:
         self._expect_any_ranks()
         return self.set_up_if_ready()
 
-    def begin_stage(self) -> None:
-        """Accept another model, optimizers and data than those of the training stage that has ended."""
+    def begin_phase(self) -> None:
+        """Accept another model, optimizers and data than those of the training phase that has ended."""
         self.provider, self._began_s, self._reference, self._digest = -1, None, {}, ""
         self.backend_choice = BackendChoice(self.run)
 
@@ -250,7 +250,7 @@ class Startup:
     def _expect_any_ranks(self) -> None:
         """A run that launched no workers waits for a number of them, not for particular ranks."""
         run = self.run
-        if run.phase == "gathering" and not run.admission.launched and not run.training_stage:
+        if run.phase == "gathering" and not run.admission.launched and not run.training_phase:
             free = (rank for rank in range(run.admission.slots) if rank not in run.registered)
             run.expected = set(islice(free, max(0, self._needed - len(run.registered))))
 
@@ -285,7 +285,7 @@ class Startup:
 
     def _record_code(self) -> list[Action]:
         run, (first,) = self.run, self._reference.values()
-        if first.setup is None or run.training_stage:
+        if first.setup is None or run.training_phase:
             return []
         return setups.record_code(first.setup, run.resumed_code, sorted(run.registered))
 
@@ -305,7 +305,7 @@ class Startup:
                 out.append(SendTo(("worker", rank), m.Archived(run.initial.archived)))
             if register.digests:
                 out += run.training.backend.command(m.HoldsInitial(rank, incarnation, run.initial.held_by(register)))
-        if not run.loading and not run.training_stage:  # A worker that is still loading may take the free device.
+        if not run.loading and not run.training_phase:  # A worker that is still loading may take the free device.
             out += devices.warn_of_sharing(run.registered, ranks)
         return out + run.training.end_turn()
 

@@ -64,8 +64,8 @@ class RunState:
     gathers: dict[int, m.Gather] = field(default_factory=dict)  # workers waiting in an all-gather
     initial: InitialWeights = field(default_factory=InitialWeights)
     training: Training | None = None
-    training_stage: int = 0  # the number of times that the workers have called `prepare()` again
-    ending: dict[int, Literal["waiting", "loading", "loaded"]] = field(default_factory=dict)  # workers between stages
+    training_phase: int = 0  # the number of times that the workers have called `prepare()` again
+    ending: dict[int, Literal["waiting", "loading", "loaded"]] = field(default_factory=dict)  # between training phases
     empty_since_s: float | None = None  # when the last training worker failed
     named_loading: set[int] = field(default_factory=set)  # workers whose slow start the user has been told of
     interrupted: bool = False

@@ -19,7 +19,7 @@ from paceline.protocol.messages.relay import *
 from paceline.protocol.messages.shard_control import *
 from paceline.protocol.messages.tensors import *
 from paceline.protocol.messages.to_worker import *
-from paceline.protocol.messages.training_stages import *
+from paceline.protocol.messages.training_phases import *
 
 MESSAGES = (
     Hello | Heartbeat | Register | WeightsDigest | EpochOrder | RequestBatch | ReturnBatches | LeaveEpoch | Stop
@@ -33,14 +33,14 @@ MESSAGES = (
     | CannotCheckpoint | RequestCheckpoint | CheckpointDone | NextCheckpoint | CheckpointOffer | StageFailed
     | SaveCheckpoint | CheckpointSaved | AwaitingRelease | AverageModels | Halt | Halted | SnapshotTaken | WriteArchive
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay
-    | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndStage | StageEnded | ClearShard
+    | Relayed | CoClipped | Rejoin | RejoinReply | FindLeader | Leader | EndPhase | PhaseEnded | ClearShard
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
     | StandBy | ProposeBackend | BackendChosen | Mismatch | Version | RelayRequest | RelayReply | Unreachable | Notice
     | RandomStates | UnweightedRows | RunStatus | MachineTraffic | RequestProject | ProjectOffer | ProjectFileChanged
     | RequestLibraries | Libraries
 )  # fmt: skip
 
-Compared = Announce | EndStage | Finished | RandomStates | UnweightedRows
+Compared = Announce | EndPhase | Finished | RandomStates | UnweightedRows
 """The messages that can carry a summary of their worker."""
 
 DECODER = msgspec.msgpack.Decoder(MESSAGES | list[MESSAGES])

@@ -63,7 +63,7 @@ class Register(Message, frozen=True, tag="Register"):
     """How this worker's ranks divide the model, if they sum gradients with the same ranks of the other workers."""
     endpoints: tuple[tuple[str, str, Gpu | None], ...] = ()
     """With a `split`, the address, host and GPU of each rank."""
-    training_stage: int = 0
+    training_phase: int = field(default=0, name="training_stage")
     """The number of this worker's earlier calls of `prepare()`."""
     setup: Setup | None = None
     devices: Devices | None = None

@@ -42,7 +42,7 @@ class CaptureSlot(Generic[Capture]):
         return capture
 
     def drop_capture(self) -> None:
-        """Forget a capture of an earlier training stage. The checkpoint stays due."""
+        """Forget a capture of an earlier training phase. The checkpoint stays due."""
         self._capture = None
 
     def reset(self) -> None:

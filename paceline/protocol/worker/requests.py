@@ -93,8 +93,8 @@ class WorkerProtocol:
     """Whether Ctrl-C abandoned a request, after which only the next incarnation can make another."""
     is_remote: bool = False
     """Whether the coordinator is on another host, in which case batches are prefetched."""
-    training_stage: int = 0
-    """The number of training stages that have ended."""
+    training_phase: int = 0
+    """The number of training phases that have ended."""
     _prefetch_depth: int = 1
     """Grows by one whenever the worker has to wait for a prefetched batch."""
     _requested: int = 0
@@ -257,20 +257,20 @@ class WorkerProtocol:
         yield from self.weights.finish_replay()
         yield Send(m.CaughtUp())
 
-    # Training stages --------------------------------------------------------------------------------------------------
+    # Training phases --------------------------------------------------------------------------------------------------
 
-    def end_stage(self, has_loaded: bool) -> Coroutine[m.StageEnded]:
-        """Wait for all workers at one of the two barriers between training stages."""
+    def end_phase(self, has_loaded: bool) -> Coroutine[m.PhaseEnded]:
+        """Wait for all workers at one of the two barriers between training phases."""
 
-        def request() -> Coroutine[m.StageEnded]:
-            yield Send(m.EndStage(has_loaded))
-            return (yield Await((m.StageEnded,), others=True))
+        def request() -> Coroutine[m.PhaseEnded]:
+            yield Send(m.EndPhase(has_loaded))
+            return (yield Await((m.PhaseEnded,), others=True))
 
         return self.with_rejoin(request)
 
-    def begin_stage(self) -> None:
-        """Forget the backend and the batches of the stage that has ended. The next numbers its batches anew."""
-        self.training_stage, self.weights, self._ordered = self.training_stage + 1, WeightSync(), None
+    def begin_phase(self) -> None:
+        """Forget the backend and the batches of the phase that has ended. The next numbers its batches anew."""
+        self.training_phase, self.weights, self._ordered = self.training_phase + 1, WeightSync(), None
         self._requested = self._stale_replies = 0
         self._last_used = self._last_assigned = self._last_revoked = -1
         self._inbox.clear()

@@ -44,7 +44,7 @@ class Recorder:
         train(worker)
 
     def _prepare(self, *things: Any, **options: Any) -> Any:
-        if self._context.model is not None:  # Only the first training stage is compared.
+        if self._context.model is not None:  # Only the first training phase is compared.
             raise Stopped
         prepared = Worker.prepare(self._worker, *things, **options)
         self._probe = probe = Probe(things)

@@ -62,10 +62,10 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
     """Add the location of the saved weights, or the command to resume, to an error."""
     if (folder / "model.safetensors").exists():
         hint = f"the weights so far are in {folder / 'model.safetensors'}"
-        if checkpoint_folder.any_saved(folder) and not _is_past_first_stage(folder):
+        if checkpoint_folder.any_saved(folder) and not _is_past_first_phase(folder):
             hint += f"; continue from the last checkpoint with --resume {folder}"
-    elif _is_past_first_stage(folder):
-        hint = f"a later training stage cannot resume; write its saved weights with `paceline export {folder} OUT`"
+    elif _is_past_first_phase(folder):
+        hint = f"a later training phase cannot resume; write its saved weights with `paceline export {folder} OUT`"
         if isinstance(error, Suspended):
             error.fix = ""
     elif isinstance(error, Suspended):
@@ -81,7 +81,7 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
         error.args = (hint,)
 
 
-def _is_past_first_stage(folder: Path) -> bool:
+def _is_past_first_phase(folder: Path) -> bool:
     with contextlib.suppress(PacelineError):  # A damaged checkpoint is reported when it is used.
         for number in checkpoint_folder.committed(folder)[:1]:
             return checkpoint_folder.load(checkpoint_folder.folder_of(folder, number)).manifest.training_stage > 0

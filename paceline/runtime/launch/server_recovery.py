@@ -18,7 +18,7 @@ def restart_point(folder: Path) -> int:
     """Return the number of the checkpoint that a restart would resume, or -1.
 
     Raises:
-        JobError: The newest checkpoint is of a later training stage.
+        JobError: The newest checkpoint is of a later training phase.
     """
     found = next(iter(checkpoint_folder.pending(folder)), None) or checkpoint_folder.newest(folder)
     if found is None:

@@ -40,7 +40,7 @@ class Peer:
         self._liveness = pulse
 
     def forget_weights(self) -> None:
-        """Start again with the shard of another training stage."""
+        """Start again with the shard of another training phase."""
         self.sent, self.announced_slots, self.held, self.revisions, self.codec = 0, 0, {}, {}, None
 
     def seen_s(self) -> float:

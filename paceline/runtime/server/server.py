@@ -415,7 +415,7 @@ class Server:
             link.peer.forget_weights()
 
     def _shard_summary(self) -> dict[str, Any]:
-        """Add up the work of this server's shards in all training stages."""
+        """Add up the work of this server's shards in all training phases."""
         current = self._shard.summary() if self._shard is not None else {}
         return {key: earlier + current.get(key, 0) for key, earlier in self._shard_totals.items()}
 

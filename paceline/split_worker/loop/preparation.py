@@ -92,7 +92,7 @@ class SplitPreparation(Preparation):
         compare_setups(self._mesh, context.job, replace(context.client.setup, data=data))
 
     def _set_up_model(self) -> None:
-        """In a later training stage, the model is split already."""
+        """In a later training phase, the model is split already."""
         if not self._is_split:
             super()._set_up_model()
             return

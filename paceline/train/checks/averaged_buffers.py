@@ -54,7 +54,7 @@ class AveragedBufferCheck:
         self._has_warned = False
 
     def watch(self, model: nn.Module, names: Iterable[str]) -> None:
-        """Start a training stage."""
+        """Start a training phase."""
         self.on_finish()
         names = [name for name in names if not BATCH_NORM.search(name)]
         self._model, self._writes = model, BufferWrites(model, names)

@@ -43,13 +43,13 @@ class UnpatchedChecks:
         versions: dict[int, int] = {}  # parameter hooks must not reference the model, or it is never freed
         self._versions = versions
         for optimizer in optimizers:
-            context.stage_cleanup.enter_context(optimizer.register_step_pre_hook(self._before_step))
+            context.phase_cleanup.enter_context(optimizer.register_step_pre_hook(self._before_step))
             for parameter in parameters_of(optimizer):
                 if isinstance(parameter, torch.nn.Parameter) and parameter.requires_grad:
                     on_gradient(parameter, lambda p: versions.update({id(p): _gradient_version(p)}))
         if context.loader is not None:
             context.loader.on_replayed_epoch = lambda: _warn(REPLAY)
-        context.stage_cleanup.callback(setattr, pace, "on_uneven_epoch", pace.on_uneven_epoch)
+        context.phase_cleanup.callback(setattr, pace, "on_uneven_epoch", pace.on_uneven_epoch)
         pace.on_uneven_epoch = lambda: _warn(SCHEDULE) if self._has_batch_schedule else None
 
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:

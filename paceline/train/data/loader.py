@@ -69,7 +69,7 @@ class EpochIterator:
         self._early_peeks = Peeks()
         self._retries = script_loops.RetryDetector()
         self._client = client
-        self._training_stage = client.protocol.training_stage
+        self._training_phase = client.protocol.training_phase
         self._in_flight = in_flight
         self._meter = meter
         self._look_ahead = self._reads_ahead = look_ahead
@@ -111,8 +111,8 @@ class EpochIterator:
 
     def training_pass(self) -> Iterator[Any]:
         """End the previous pass, and yield this worker's share. Raises Stopped if training has ended."""
-        if self._training_stage != self._client.protocol.training_stage:
-            what = "this loader belongs to a training stage that has ended"
+        if self._training_phase != self._client.protocol.training_phase:
+            what = "this loader belongs to a training phase that has ended"
             raise DataError(what, "pass it to the new call of prepare(), and use the loader that this returns")
         if self._state.is_replaying:
             script_loops.check_no_library_loop()

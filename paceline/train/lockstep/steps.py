@@ -98,7 +98,7 @@ class Lockstep(Peers):
         """Start training together, and return the optimizers that exchange gradients.
 
         Parameters that only the optimizers hold, such as those of a loss, are trained as a further model. Each call
-        starts a training stage.
+        starts a training phase.
         """
         inside = {parameter for model in models for parameter in model.parameters()}
         stepped = [p for each in optimizers for group in each.param_groups for p in group["params"]]

@@ -28,7 +28,7 @@ AddGroup = Callable[[], list[Tensor]]
 class PreparedOptimizer(torch.optim.Optimizer):
     """An optimizer whose `step` exchanges gradients. It shares `inner`'s param groups, so schedulers work on either.
 
-    Call `attach` for each training stage that it takes part in, and `detach` when that stage ends.
+    Call `attach` for each training phase that it takes part in, and `detach` when that phase ends.
 
     Attributes:
         step_checks: Are called in each step. Unlike a pre-hook, they come after the closure.
@@ -63,14 +63,14 @@ class PreparedOptimizer(torch.optim.Optimizer):
         home: OptimizerHome,
         switching_mode: Callable[[str], AbstractContextManager[object]] = nullcontext,
     ) -> None:
-        """Connect the optimizer to a training stage.
+        """Connect the optimizer to a training phase.
 
         Args:
             exchange: Makes the step. Its argument says whether a loss scaler has skipped it.
             fetch_state: Returns the current state.
             tables: The gradients of the optimizer's sparse tables.
             forget: Reports a `zero_grad`.
-            add_group: Starts another stage, and calls its argument to change the param groups in between.
+            add_group: Starts another phase, and calls its argument to change the param groups in between.
             home: Where the optimizer steps.
             switching_mode: Surrounds the optimizer's `train()` and `eval()`, and provides their state.
         """
@@ -212,7 +212,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
 
 def _refuse_step(_skipped: bool) -> None:
     raise OptimizerError(
-        "step() of an optimizer whose training stage has ended, because prepare() was called again without it",
+        "step() of an optimizer whose training phase has ended, because prepare() was called again without it",
         "prepare all models and optimizers that train together in one call",
     )
 

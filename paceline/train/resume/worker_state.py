@@ -280,8 +280,8 @@ class WorkerState:
         self._variables.kept = self._kept_objects
         self._layers = LayerAttributes(model)
 
-    def begin_stage(self) -> None:
-        """Forget the checkpoint and the position at which this worker entered an earlier training stage."""
+    def begin_phase(self) -> None:
+        """Forget the checkpoint and the position at which this worker entered an earlier training phase."""
         self._checkpoint = self.position = None
         self._captures.drop_capture()
         self._folder.archived, self.data = {}, DictState({})

@@ -58,7 +58,7 @@ def own_rows(worker: Any, steps: int) -> list[Any]:
     return [(X[rows], Y[rows])] * steps
 
 
-def stages(worker: Any) -> Any:
+def phases(worker: Any) -> Any:
     """Train the head, then everything, then a new head, and at last another model on the first one's outputs."""
     model = network()
     model[0].requires_grad_(False)
@@ -94,7 +94,7 @@ def assert_saved(folder: Path, model: nn.Module) -> None:
     torch.testing.assert_close(load_file(folder / "model.safetensors"), dict(model.state_dict()), atol=1e-5, rtol=0)
 
 
-@pytest.mark.parametrize("script", [stages, thawing])
+@pytest.mark.parametrize("script", [phases, thawing])
 @pytest.mark.parametrize("settings", [{"servers": 2}, {"via": "allreduce"}, {"overlap": "full"}], ids=str)
 def test_equal_to_one_process(script: Any, settings: dict[str, Any], tmp_path: Path) -> None:
     run = launch_threads(script, workers=2, runs=tmp_path, **settings)
@@ -102,7 +102,7 @@ def test_equal_to_one_process(script: Any, settings: dict[str, Any], tmp_path: P
 
 
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
-def test_local_steps_are_exchanged_before_the_next_stage(via: str, tmp_path: Path) -> None:
+def test_local_steps_are_exchanged_before_the_next_phase(via: str, tmp_path: Path) -> None:
     """Workers with the same data make the same local steps, so their average is the result of one process."""
 
     def train(worker: Any) -> Any:
@@ -120,7 +120,7 @@ def test_local_steps_are_exchanged_before_the_next_stage(via: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
-def test_a_worker_that_ends_a_stage_early_gets_its_later_updates(via: str, tmp_path: Path) -> None:
+def test_a_worker_that_ends_a_phase_early_gets_its_later_updates(via: str, tmp_path: Path) -> None:
     def train(worker: Any) -> Any:
         model = network()
         for steps in (1 if worker and worker.rank == 0 else 3, 2):
@@ -130,14 +130,14 @@ def test_a_worker_that_ends_a_stage_early_gets_its_later_updates(via: str, tmp_p
     assert_saved(launch_threads(train, workers=2, via=via, runs=tmp_path).folder, train(None))
 
 
-def test_no_stage_follows_a_stop(tmp_path: Path) -> None:
+def test_no_phase_follows_a_stop(tmp_path: Path) -> None:
     started = []
 
     def train(worker: Any) -> None:
         model = network()
-        for stage in range(2):
+        for phase in range(2):
             prepared = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
-            started.append(stage)
+            started.append(phase)
             train_on(*prepared, own_rows(worker, 1))
             worker.synchronize()
             worker.all_gather("trained")
@@ -148,16 +148,16 @@ def test_no_stage_follows_a_stop(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
-def test_only_the_first_stage_resumes(via: str, tmp_path: Path) -> None:
+def test_only_the_first_phase_resumes(via: str, tmp_path: Path) -> None:
     fails_in = [0]
 
     def train(worker: Any) -> Any:
         model = network()
-        for stage in range(2):
+        for phase in range(2):
             _, optimizer, loader = prepare(worker, model, torch.optim.Adam(model.parameters(), lr=0.05), data(worker))
             for epoch in worker.epochs(4) if worker else range(4):
                 train_on(model, optimizer, loader)
-                if worker and epoch == 2 and stage in fails_in:
+                if worker and epoch == 2 and phase in fails_in:
                     raise RuntimeError("the script fails")
         return model
 
@@ -168,14 +168,14 @@ def test_only_the_first_stage_resumes(via: str, tmp_path: Path) -> None:
     job = jobs.load(folder / "job.toml")
     assert_saved(launch_threads(train, job, resume=folder).folder, train(None))
     assert checkpoint_folder.resumable(folder).manifest.training_stage == 1
-    with pytest.raises(JobError, match="saved in training stage 2"):
+    with pytest.raises(JobError, match="saved in training phase 2"):
         launch_threads(train, job, resume=folder)
     (folder / "model.safetensors").unlink()
     add_recovery_hint(error := Suspended("SIGTERM", "continue with --resume"), folder)
-    assert error.fix.startswith("a later training stage cannot resume")
+    assert error.fix.startswith("a later training phase cannot resume")
 
 
-def test_objects_of_an_ended_stage_do_not_train(tmp_path: Path) -> None:
+def test_objects_of_an_ended_phase_do_not_train(tmp_path: Path) -> None:
     def train(worker: Any) -> None:
         model = network()
         _, first, loader = worker.prepare(model, torch.optim.Adam(model[2].parameters()), data(worker))
@@ -184,7 +184,7 @@ def test_objects_of_an_ended_stage_do_not_train(tmp_path: Path) -> None:
         train_on(model, first, loader)
         worker.prepare(model, torch.optim.SGD(model.parameters()))
         assert first.state_dict()["state"][0]["step"] == 4
-        with pytest.raises(OptimizerError, match="stage has ended"):
+        with pytest.raises(OptimizerError, match="phase has ended"):
             first.step()
         next(iter(loader))
 
@@ -192,8 +192,8 @@ def test_objects_of_an_ended_stage_do_not_train(tmp_path: Path) -> None:
         launch_threads(train, workers=1, runs=tmp_path)
 
 
-def test_gossip_has_one_stage(tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match="only one training stage"):
+def test_gossip_has_one_phase(tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match="only one training phase"):
         launch_threads(thawing, workers=2, via="gossip", runs=tmp_path)
 
 

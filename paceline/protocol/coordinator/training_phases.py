@@ -1,7 +1,7 @@
-"""Take a run from one training stage to the next, when its workers call `prepare` again.
+"""Take a run from one training phase to the next, when its workers call `prepare` again.
 
-The workers pass two barriers. After the first, no update follows, and they load the stage's weights and optimizer
-state. After the second, nobody needs the stage any more. The coordinator forgets it, and start-up begins again.
+The workers pass two barriers. After the first, no update follows, and they load the phase's weights and optimizer
+state. After the second, nobody needs the phase any more. The coordinator forgets it, and start-up begins again.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import RunState
 
 NOT_RESUMABLE = (
-    "checkpoints of a second or later training stage can be exported, but the run cannot resume or restart from them"
+    "checkpoints of a second or later training phase can be exported, but the run cannot resume or restart from them"
 )
-STOPPED = "training was stopped, so the script's next training stage does not start"
+STOPPED = "training was stopped, so the script's next training phase does not start"
 
 
-class TrainingStages:
-    """Owns `RunState.ending` and `RunState.training_stage`."""
+class TrainingPhases:
+    """Owns `RunState.ending` and `RunState.training_phase`."""
 
     def __init__(self, run: RunState, startup: Startup) -> None:
         self.run = run
         self.startup = startup
 
-    def on_end(self, rank: int, message: m.EndStage) -> list[Action]:
+    def on_end(self, rank: int, message: m.EndPhase) -> list[Action]:
         """Take a worker out of training, like one that has finished. The others may still make steps."""
         run = self.run
         if run.training is None or run.phase != "running" or rank not in run.registered:
@@ -45,10 +45,10 @@ class TrainingStages:
             return []
         if run.training.updates.stopping:
             ranks, run.ending = sorted(run.ending), {}
-            return [notice(STOPPED), *broadcast(ranks, m.StageEnded(sum(run.versions), stop=True))]
+            return [notice(STOPPED), *broadcast(ranks, m.PhaseEnded(sum(run.versions), stop=True))]
         if waiting := sorted(rank for rank, status in run.ending.items() if status == "waiting"):
             run.ending.update(dict.fromkeys(waiting, "loading"))
-            return broadcast(waiting, m.StageEnded(sum(run.versions)))
+            return broadcast(waiting, m.PhaseEnded(sum(run.versions)))
         if "loading" in run.ending.values() or checkpoints.saving is not None or checkpoints.is_committing:
             return []
         return self._begin_next()
@@ -59,13 +59,13 @@ class TrainingStages:
         for rank in sorted(run.standby):  # Their scripts have ended, and their weights are no longer the final ones.
             run.membership.seen_s.pop(("worker", rank), None)
             out.append(SendTo(("worker", rank), m.Goodbye(False, versions)))
-            out.append(notice(f"worker {rank} returned before the next training stage; the others continue without it"))
-        run.training_stage += 1
+            out.append(notice(f"worker {rank} returned before the next training phase; the others continue without it"))
+        run.training_phase += 1
         run.phase, run.training, run.resumed, run.initial = "gathering", None, None, InitialWeights()
         run.expected, run.registered, run.standby, run.ending = set(ranks), {}, set(), {}
-        run.checkpoints.begin_stage(run.training_stage)
-        self.startup.begin_stage()
-        out.append(LogEvent("training_stage", {"index": run.training_stage}))
-        if run.training_stage == 1 and run.checkpoints.is_enabled:
+        run.checkpoints.begin_phase(run.training_phase)
+        self.startup.begin_phase()
+        out.append(LogEvent("training_stage", {"index": run.training_phase}))
+        if run.training_phase == 1 and run.checkpoints.is_enabled:
             out.append(notice(NOT_RESUMABLE))
-        return out + broadcast(ranks, m.StageEnded(sum(versions)))
+        return out + broadcast(ranks, m.PhaseEnded(sum(versions)))

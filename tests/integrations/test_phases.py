@@ -41,7 +41,7 @@ def trainer_again(worker: Any, out: Path) -> tuple[Any, list[float]]:
     return model, [*losses, trainer.train().training_loss]
 
 
-def trainer_stages(worker: Any, out: Path) -> tuple[Any, list[float]]:
+def trainer_phases(worker: Any, out: Path) -> tuple[Any, list[float]]:
     """After those, another model trains with another optimizer."""
     _, losses = trainer_again(worker, out)
     model = gpt()
@@ -70,7 +70,7 @@ def lightning_trainer(worker: Any, out: Path, **settings: Any) -> Any:
     )
 
 
-def lightning_stages(worker: Any, out: Path) -> tuple[Any, list[float]]:
+def lightning_phases(worker: Any, out: Path) -> tuple[Any, list[float]]:
     """The same Trainer fits for one more epoch. Then a new one freezes the backbone, and thaws it during its fit."""
     model, trainer = Pretrained(), lightning_trainer(worker, out, max_epochs=1)
     steps = [fit(worker, trainer, model, 12)]
@@ -90,10 +90,10 @@ def train(worker: Any) -> None:
 @pytest.mark.parametrize(
     ("script", "settings"),
     [
-        (trainer_stages, {"workers": 2, "save_every": 1}),
-        (lightning_stages, {"workers": 2, "via": "allreduce", "save_every": 1}),
+        (trainer_phases, {"workers": 2, "save_every": 1}),
+        (lightning_phases, {"workers": 2, "via": "allreduce", "save_every": 1}),
         (trainer_again, {"workers": 1, "pipeline": 2}),
-        *[(lightning_stages, {"workers": 1, split: 2}) for split in ("fsdp", "pipeline", "tensor")],
+        *[(lightning_phases, {"workers": 1, split: 2}) for split in ("fsdp", "pipeline", "tensor")],
     ],
 )
 def test_equal_to_one_process(script: Any, settings: dict[str, Any], tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""End a worker's training stage, so that `prepare` can start another. `TrainingStages` is the coordinator's side."""
+"""End a worker's training phase, so that `prepare` can start another. `TrainingPhases` is the coordinator's side."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from paceline.train.context import WorkerContext
 from paceline.train.optim.wrappers import PreparedOptimizer
 from paceline.train.step import Stepper
 
-OWN_RUN = "start a new run for each stage, and load the weights of the previous one"
+OWN_RUN = "start a new run for each phase, and load the weights of the previous one"
 ALL_GROUPS = "add all param groups before prepare(); lr = 0 freezes a group until it is needed"
 
 
-def end_stage(context: WorkerContext, stepper: Stepper, optimizers: Sequence[PreparedOptimizer]) -> None:
-    """Wait for all workers, and leave the stage's result in the script's model and optimizers. Close the exchange.
+def end_phase(context: WorkerContext, stepper: Stepper, optimizers: Sequence[PreparedOptimizer]) -> None:
+    """Wait for all workers, and leave the phase's result in the script's model and optimizers. Close the exchange.
 
     Raises:
-        ModelError: The job or the model allows only one stage.
+        ModelError: The job or the model allows only one phase.
         Stopped: A worker has stopped training.
     """
     _check_supported(context, stepper)
@@ -36,24 +36,24 @@ def end_stage(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
         client.retry(exchange.publish_edits)
         exchange.refresh()
     for optimizer_index in range(len(optimizers)):
-        exchange.optimizer_state(optimizer_index)  # A later stage, or the script, may use the optimizer again.
+        exchange.optimizer_state(optimizer_index)  # A later phase, or the script, may use the optimizer again.
     _barrier(context, has_loaded=True)
 
     for optimizer in optimizers:
         optimizer.detach()
-    client.begin_stage()
+    client.begin_phase()
     exchange.close()
-    context.stage_cleanup.close()
-    context.state.begin_stage()
-    stepper.begin_stage()
+    context.phase_cleanup.close()
+    context.state.begin_phase()
+    stepper.begin_phase()
     if context.loader is not None:
         context.loader = context.loops.loader = None
     context.model, context.earlier_updates = None, context.earlier_updates + updates
 
 
 def _barrier(context: WorkerContext, has_loaded: bool) -> int:
-    """Return the stage's number of updates once all workers are here."""
-    reply: m.StageEnded = context.client.run(context.client.protocol.end_stage(has_loaded))
+    """Return the phase's number of updates once all workers are here."""
+    reply: m.PhaseEnded = context.client.run(context.client.protocol.end_phase(has_loaded))
     if reply.stop:
         context.in_flight.stopped = True
         raise Stopped
@@ -63,19 +63,19 @@ def _barrier(context: WorkerContext, has_loaded: bool) -> int:
 def _check_supported(context: WorkerContext, stepper: Stepper) -> None:
     job = context.job
     if job.exchange.kind not in ("servers", "allreduce"):
-        raise ModelError(f'a run with via = "{job.via}" has only one training stage', f'use "servers", or {OWN_RUN}')
+        raise ModelError(f'a run with via = "{job.via}" has only one training phase', f'use "servers", or {OWN_RUN}')
     if find_embeddings(context.prepared_model("prepare")):
-        raise ModelError("a run with a paceline.nn.Embedding has only one training stage", OWN_RUN)
+        raise ModelError("a run with a paceline.nn.Embedding has only one training phase", OWN_RUN)
     if context.loader is not None and context.loader.is_iterating:
         what = "prepare() was called again during a pass over the prepared loader"
         raise ModelError(what, "leave the loop first, and close any iterator of the loader that the script holds")
     if context.in_flight.has_stated_weight or any(window.weight for window in stepper.windows):
-        what = "a new training stage would start between a backward pass and its optimizer step"
+        what = "a new training phase would start between a backward pass and its optimizer step"
         raise ModelError(what, "call prepare() or add_param_group() after optimizer.step()")
 
 
 def check_can_add_group(context: WorkerContext) -> None:
-    """Raise OptimizerError unless `add_param_group` can start another stage without the script's help."""
+    """Raise OptimizerError unless `add_param_group` can start another phase without the script's help."""
     if context.loader is not None:
         what = "add_param_group() cannot continue the epochs of a loader from prepare()"
         raise OptimizerError(what, f"call prepare() again with a new optimizer, or {ALL_GROUPS}")
