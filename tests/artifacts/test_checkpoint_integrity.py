@@ -27,7 +27,7 @@ from paceline.model.serialization import state_dicts
 from paceline.protocol import messages as m
 from paceline.protocol.coordinator import message_validation
 from paceline.runtime.launch.threads import launch_threads
-from tests.artifacts.test_checkpoints import write_cut
+from tests.artifacts.test_checkpoints import write_checkpoint
 
 
 def train(worker: Any) -> None:
@@ -44,7 +44,7 @@ def train(worker: Any) -> None:
 def run(tmp_path: Path) -> Path:
     folder = make_folder(Job(runs=str(tmp_path)))
     for number in range(2):
-        write_cut(folder, number)
+        write_checkpoint(folder, number)
     return folder
 
 

@@ -140,7 +140,7 @@ class Killed(BaseException):
     """The process ends here."""
 
 
-def write_cut(run: Path, number: int, keep: int = 2, is_synced: bool = True) -> None:
+def write_checkpoint(run: Path, number: int, keep: int = 2, is_synced: bool = True) -> None:
     """As the processes of a run do it."""
     state = EncodedState({"number": number, "values": torch.full((1000,), number)}, "state")
     saved = checkpoint_folder.save(RunFolder(run), number, {checkpoint_folder.worker_state_file(0): state})
@@ -154,11 +154,11 @@ def write_cut(run: Path, number: int, keep: int = 2, is_synced: bool = True) -> 
 
 
 def test_an_interrupted_save_leaves_a_valid_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever call to the file system is a process's last, the newest cut is the one before or the new one."""
+    """Whichever file system call is a process's last, the newest checkpoint is the previous or the new one."""
     for last in range(1000):
         run = tmp_path / str(last)
         for number in range(3):
-            write_cut(run, number)
+            write_checkpoint(run, number)
         calls = [last]
 
         def counted(call: Any, calls: list[int] = calls) -> Any:
@@ -174,7 +174,7 @@ def test_an_interrupted_save_leaves_a_valid_checkpoint(tmp_path: Path, monkeypat
             for name in ("fsync", "replace", "rename", "unlink", "rmdir", "mkdir", "open"):
                 patched.setattr(os, name, counted(getattr(os, name)))
             try:
-                write_cut(run, 3)
+                write_checkpoint(run, 3)
                 is_done = True
             except Killed:
                 is_done = False
@@ -190,7 +190,7 @@ def test_an_interrupted_save_leaves_a_valid_checkpoint(tmp_path: Path, monkeypat
 
 def test_a_damaged_checkpoint_is_ignored(tmp_path: Path) -> None:
     for number in range(2):
-        write_cut(tmp_path, number)
+        write_checkpoint(tmp_path, number)
     path = checkpoint_folder.folder_of(tmp_path, 1) / checkpoint_folder.worker_state_file(0)
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
@@ -202,7 +202,7 @@ def test_a_damaged_checkpoint_is_ignored(tmp_path: Path) -> None:
 
 def test_unsynced_checkpoints_never_evict_synced_ones(tmp_path: Path) -> None:
     for number in range(9):
-        write_cut(tmp_path, number, is_synced=number % 3 == 0)
+        write_checkpoint(tmp_path, number, is_synced=number % 3 == 0)
     assert sorted(int(path.name) for path in (tmp_path / "cuts").iterdir()) == [3, 6, 7, 8]
 
 

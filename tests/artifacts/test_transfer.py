@@ -26,7 +26,7 @@ from paceline.protocol.actions import CommitCheckpoint, CompleteCheckpoint, Disc
 from paceline.protocol.completion.events import CheckpointCompleted, FolderOpened, ManifestWritten
 from paceline.runtime.launch.mirror import Mirror
 from paceline.split_worker.ranks.checkpoint_copy import copy_to_followers
-from tests.artifacts.test_checkpoints import write_cut
+from tests.artifacts.test_checkpoints import write_checkpoint
 
 NAME = "cuts/1/stage-0.safetensors"
 PACE = Pace(100, 400)
@@ -213,7 +213,7 @@ def test_a_stream_continues_or_starts_again(change, remote, tmp_path: Path) -> N
 
 
 def test_a_mirror_continues_an_interrupted_checkpoint(tmp_path: Path) -> None:
-    write_cut(tmp_path, 0)
+    write_checkpoint(tmp_path, 0)
     source, requests, starts = checkpoint_folder.newest(tmp_path), deque(), []
     (incoming := tmp_path / "incoming").mkdir()
     partial_path(incoming / "worker-1.safetensors", 5, 5).touch()  # of an earlier checkpoint
@@ -241,7 +241,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 def test_a_follower_gets_the_manifest_and_the_workers_state(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("paceline.split_worker.ranks.checkpoint_copy.MAX_CHUNK_BYTES", 100)
-    write_cut(tmp_path, 0)
+    write_checkpoint(tmp_path, 0)
     source, sent = checkpoint_folder.folder_of(tmp_path, 0), deque()
     leader = SimpleNamespace(is_leader=True, broadcast=lambda value, name: sent.append(value))
     follower = SimpleNamespace(is_leader=False, broadcast=lambda name: sent.popleft())
@@ -255,7 +255,7 @@ class Owned:
     """A run folder with checkpoint 0, and the manifest of checkpoint 1, whose one stage file has yet to arrive."""
 
     def __init__(self, run: Path) -> None:
-        write_cut(run, 0)
+        write_checkpoint(run, 0)
         first = checkpoint_folder.newest(run)
         self.data = first.path_of("worker-0.safetensors").read_bytes()
         self.part = msgspec.structs.replace(first.manifest.parts[0], file=Path(NAME).name)

@@ -204,7 +204,7 @@ def _with_buffers(worker: Any, steps: int) -> None:
 
 
 def test_the_average_is_bitwise_independent_of_earlier_sums(tmp_path: Path) -> None:
-    """So a run that goes on from a cut does too."""
+    """So a run that resumes from a checkpoint does too."""
 
     def train(worker: Any, before: float) -> None:
         model = small_model()

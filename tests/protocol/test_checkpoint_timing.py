@@ -58,7 +58,7 @@ def due_times(run, count, **costs):
     while len(times) < count:
         for due in sent(run.step(1.0), m.CheckpointDue):
             times.append(run.now_s)
-            run.save(due.cut, **costs)
+            run.save(due.number, **costs)
     return times
 
 
@@ -132,7 +132,7 @@ def test_a_checkpoint_that_is_never_saved_is_reported_once(is_captured, text):
     while not (due := sent(run.step(1.0), m.CheckpointDue)):
         pass
     if is_captured:
-        run.say(0, m.StateCaptured(due[0].cut))
+        run.say(0, m.StateCaptured(due[0].number))
     (warning,) = overdue_warnings([action for _ in range(2000) for action in run.step(1.0)])
     assert text in warning
 
@@ -142,5 +142,5 @@ def test_checkpoints_that_are_saved_are_never_overdue():
     for _ in range(400):
         actions += (out := run.step(10.0))
         for due in sent(out, m.CheckpointDue):
-            run.save(due.cut)
+            run.save(due.number)
     assert not overdue_warnings(actions)

@@ -55,7 +55,7 @@ class Pooled(Served):
 
 def asked(out):
     return [
-        (each.request.cut, each.request.is_urgent)
+        (each.request.number, each.request.is_urgent)
         for each in out
         if isinstance(each, RequestStage) and each.request.part
     ]

@@ -61,7 +61,7 @@ def test_each_optimizer_has_its_own_versions() -> None:
     (record,) = [out.fields for out in outs if isinstance(out, LogEvent)]
     assert record["part"] == 0
     (now,) = sent(run.say(0, m.FetchWeights()), m.WeightsSent)
-    assert now.versions == (1, 2), "one cut of all optimizers"
+    assert now.versions == (1, 2), "one checkpoint of all optimizers"
 
 
 def test_the_grace_of_an_optimizer_is_its_own() -> None:

@@ -76,7 +76,7 @@ def test_a_library_that_starts_threads_is_left_to_the_workers(tmp_path: Path) ->
                 server = base()
             child = server.fork(theirs.fileno(), writer)
             assert child.poll() is None
-        while child.poll() is None:  # The child exits when this closes. is cut
+        while child.poll() is None:  # The child exits when this closes.
             pass
         child.send_signal(signal.SIGKILL)  # nobody's process id any more
     os.close(output)

@@ -80,12 +80,12 @@ def test_a_stopped_run_waits_for_a_slow_mirror(machines):
 
         next_offer()
         server.send_signal(signal.SIGINT)
-        offer = wait_for(lambda: (found := next_offer()).cut >= 0 and found)
+        offer = wait_for(lambda: (found := next_offer()).number >= 0 and found)
         with pytest.raises(subprocess.TimeoutExpired):
             server.wait(2)
         assert "was saved" not in machines.output("server")
         with contextlib.suppress(FrameError):  # The server ends instead of answering.
-            next_offer(offer.session, offer.cut)
+            next_offer(offer.session, offer.number)
     assert [process.wait(HANGS_S) for process in (server, *joined)] == [130, 0, 0]
     assert "was saved" in machines.output("server")
 

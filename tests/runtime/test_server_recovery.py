@@ -47,7 +47,7 @@ def test_recovery_reaches_the_same_weights(
     assert run.metrics["updates"] == updates
     if "replicas" in trial.victim:
         kinds = [event["kind"] for event in stream(run.folder / "events" / "server-0.jsonl", "update", "cut")]
-        assert kinds == ["update", "cut"] * (updates - 1) + ["update"], "no update waits for more than one cut"
+        assert kinds == ["update", "cut"] * (updates - 1) + ["update"], "no update waits for more than one checkpoint"
 
 
 @pytest.mark.parametrize("command", ["paceline join benchmarks.killed:train", "joins_itself"])

@@ -172,10 +172,10 @@ class Script(SimWorker):
                 state = WorkerState(order.epoch, self.step, (self, self.incarnation))
         batch = reassigned or (yield from self.protocol.next_batch(order))
         if state is not None and batch is not None and (due := captures.due) is not None:
-            capture = {f"worker-{self.rank}.safetensors": state, **self._replica()}, self._save_stages(due.cut)
+            capture = {f"worker-{self.rank}.safetensors": state, **self._replica()}, self._save_stages(due.number)
             yield Busy(0, self.scenario.batch_s)
-            if captures.offer(due.cut, capture):
-                yield Send(m.StateCaptured(due.cut))
+            if captures.offer(due.number, capture):
+                yield Send(m.StateCaptured(due.number))
         return batch
 
     def _replica(self) -> Files:

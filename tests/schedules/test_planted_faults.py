@@ -25,7 +25,7 @@ def train_on_during_the_final_checkpoint(patch):
 
 def assume_that_no_command_interrupts_a_capture(patch):
     offer = CaptureSlot.offer
-    patch.setattr(CaptureSlot, "offer", lambda self, _, capture: offer(self, self.due.cut, capture))
+    patch.setattr(CaptureSlot, "offer", lambda self, _, capture: offer(self, self.due.number, capture))
 
 
 def wait_only_for_workers_that_have_uploaded(patch):
@@ -37,7 +37,7 @@ PLANTED = [  # Each search skips the jobs that cannot show its fault, which only
     (keep_a_capture_past_the_end_of_its_epoch, "loses examples", lambda run: run.carries and run.window > 1),
     (let_shards_save_without_any_worker_state, "lacks the state", lambda run: not run.job.sends_reports),
     (train_on_during_the_final_checkpoint, "training went on", lambda run: any(run.job.saves)),
-    (assume_that_no_command_interrupts_a_capture, "no attribute 'cut'", lambda run: any(run.job.saves)),
+    (assume_that_no_command_interrupts_a_capture, "no attribute 'number'", lambda run: any(run.job.saves)),
     (wait_only_for_workers_that_have_uploaded, "before the last events", lambda run: run.is_served),
 ]
 

@@ -119,7 +119,7 @@ class Worker(RunProcess):
 
     def _on_written(self, stages: tuple[m.CheckpointFile, ...], saved: m.CheckpointSaved) -> None:
         self.writes -= 1
-        self.send(m.CheckpointSaved(saved.cut, saved.parts + stages, saved.problem))
+        self.send(m.CheckpointSaved(saved.number, saved.parts + stages, saved.problem))
 
     def _interrupt(self) -> None:
         self._must_interrupt = True

@@ -96,7 +96,7 @@ def test_the_loop_resumes_where_it_was(kind: str, patch_torch: bool, tmp_path: P
 
 
 def begun(tmp_path: Path, script: Callable[[Any], None]) -> Path:
-    """A run's folder, with a cut."""
+    """A run's folder, with a checkpoint."""
     return launch_threads(script, workers=1, save_every=2, keep=100, runs=tmp_path, name="run").folder
 
 

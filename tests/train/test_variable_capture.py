@@ -110,7 +110,7 @@ def test_variables_are_restored(tmp_path: Path) -> None:
                 checkpoint_folder.remove(folder, later)
         best_of_all = 0.0
         launch_threads(fit, run.job, resume=folder)
-        assert seen[-1] == seen[0], f"after cut {number}"
+        assert seen[-1] == seen[0], f"after checkpoint {number}"
 
 
 PROJECT = """

@@ -16,7 +16,9 @@ from paceline.model.serialization.weights_file import complete_weights
 from paceline.protocol import messages as m
 
 WEIGHTS = "model.safetensors"
-CHECKPOINT_FILE = re.compile(r"cuts/(?P<cut>\d{1,18})/(worker|replica|stage)-(?P<rank>\d{1,9})\.safetensors", re.ASCII)
+CHECKPOINT_FILE = re.compile(
+    r"cuts/(?P<number>\d{1,18})/(worker|replica|stage)-(?P<rank>\d{1,9})\.safetensors", re.ASCII
+)
 EVENT_LOG = re.compile(r"events/worker-(?P<rank>\d{1,9})\.jsonl", re.ASCII)
 
 Writer = tuple[int, int]
@@ -81,7 +83,7 @@ class Uploads:
     def _is_obsolete(self, name: str) -> bool:
         if (match := CHECKPOINT_FILE.fullmatch(name)) is None:
             return False
-        return int(match["cut"]) <= self._newest_complete or int(match["cut"]) in self._discarded
+        return int(match["number"]) <= self._newest_complete or int(match["number"]) in self._discarded
 
     def _store(self, part: m.CheckpointFile, path: Path, write: m.WriteFile, data: memoryview) -> int:
         incoming = self._incoming.get(part)

@@ -398,7 +398,7 @@ class Notice(_Tagged):
 
 
 class Cut(_Tagged):
-    """The checkpoint with the number `cut`."""
+    """The checkpoint with the number `cut`. The class name gives the stored `kind`."""
 
     cut: int = 0
 

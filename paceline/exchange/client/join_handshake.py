@@ -92,7 +92,7 @@ def download_checkpoint(sock: socket.socket, welcome: m.Welcome, into: Path) -> 
 
     Raises TimedOut, FrameError, or SaveError for an invalid file name or checksum.
     """
-    folder = into / "cut"
+    folder = into / "checkpoint"
     folder.mkdir()
     downloader = Downloader.over(sock, REPLY_TIMEOUT_S)
     (folder / checkpoint_folder.MANIFEST).write_bytes(downloader.read(checkpoint_folder.MANIFEST))

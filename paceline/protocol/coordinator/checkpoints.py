@@ -222,7 +222,7 @@ class CheckpointTracker:
         return True
 
     def on_captured(self, worker: int, message: m.StateCaptured) -> None:
-        if self.is_due and message.cut == self.number:
+        if self.is_due and message.number == self.number:
             self.captured[worker] = message.edits
             if self.automatic is not None:
                 self.automatic.on_captured(worker, message.seconds)
@@ -261,7 +261,7 @@ class CheckpointTracker:
 
     def on_saved(self, member: Member, message: m.CheckpointSaved) -> bool:
         """Add a member's files, or abandon the checkpoint on a problem. Return False for an unexpected message."""
-        if self.saving is None or message.cut != self.saving.number or member not in self.missing:
+        if self.saving is None or message.number != self.saving.number or member not in self.missing:
             return False
         self.missing.discard(member)
         parts = (*self.saving.parts, *message.parts)

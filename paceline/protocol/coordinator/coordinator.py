@@ -133,7 +133,7 @@ class Coordinator:
                 case m.CheckpointSaved() if run.training is not None:
                     out = run.training.checkpoint_saved(member, message)
                     if message.problem:
-                        out += self.preemption.release_workers(message.cut, message.problem)
+                        out += self.preemption.release_workers(message.number, message.problem)
                     return out
                 case m.Suspend(alone=True) if role == "worker":
                     run.sigterm_on[index] = run.name_machine(index, message.machine)

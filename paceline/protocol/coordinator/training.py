@@ -278,7 +278,7 @@ class Training:
 
     def checkpoint_saved(self, member: Member, message: m.CheckpointSaved) -> list[Action]:
         if self.checkpoints.on_saved(member, message) and message.problem:
-            return self._end_checkpoint(message.cut, message.problem) + self.end_turn()
+            return self._end_checkpoint(message.number, message.problem) + self.end_turn()
         return self.end_turn()
 
     def checkpoint_committed(self, number: int, problem: str) -> list[Action]:
@@ -322,7 +322,7 @@ class Training:
             save = self.checkpoints.start_saving(updates.versions, position, order, updates.last_optimizer, plan)
             assert self.checkpoints.saving is not None
             self.checkpoints.saving = replace(self.checkpoints.saving, progress=self.progress.furthest())
-            out.append(LogEvent("cut", {"cut": save.cut, "versions": updates.versions}))
+            out.append(LogEvent("cut", {"cut": save.number, "versions": updates.versions}))
             out += self.backend.command(save) + broadcast(updates.workers, save)
         if (manifest := self.checkpoints.pop_complete()) is not None:
             out.append(CommitCheckpoint(manifest, self.checkpoints.needs_fsync))

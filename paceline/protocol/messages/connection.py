@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
+from msgspec import field
+
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
@@ -54,7 +56,7 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     folder: str
     host: str
     time_s: float
-    cut: int = -1
+    checkpoint: int = field(default=-1, name="cut")
     """The checkpoint to resume from. It is set only for the initial workers of a resumed run."""
     protocol: int = 1
     session: str = ""

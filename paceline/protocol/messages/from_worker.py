@@ -189,10 +189,10 @@ class CaughtUp(Message, frozen=True, tag="CaughtUp"):
 
 
 class StateCaptured(Message, frozen=True, tag="Taken"):
-    """The worker has captured its state, as of just before its current batch, for checkpoint number `cut`. `edits` is a
+    """The worker has captured its state, as of just before its current batch, for checkpoint `number`. `edits` is a
     digest of the script's edits to this worker's replica, and `seconds` the time that the capture took."""
 
-    cut: int
+    number: int = field(name="cut")
     edits: float = 0.0
     seconds: float = 0.0
 

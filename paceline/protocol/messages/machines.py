@@ -89,9 +89,9 @@ class Segment(Message, frozen=True, tag="Segment"):
 
 
 class CopyStage(Message, frozen=True, tag="CopyStage"):
-    """Asks a machine to upload its file of checkpoint `cut`, or none if that is -1, and to `keep` only these."""
+    """Asks a machine to upload its file of checkpoint `number`, or none if that is -1, and to `keep` only these."""
 
-    cut: int
+    number: int = field(name="cut")
     is_urgent: bool
     keep: tuple[int, ...]
     part: CheckpointFile | None = None
@@ -99,7 +99,7 @@ class CopyStage(Message, frozen=True, tag="CopyStage"):
 
 
 class StageFailed(Message, frozen=True, tag="StageFailed"):
-    """A machine cannot upload its file of checkpoint `cut`."""
+    """A machine cannot upload its file of checkpoint `number`."""
 
-    cut: int
+    number: int = field(name="cut")
     problem: str

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import field
+
 from paceline.protocol.messages.base import Message
 
 
@@ -13,7 +15,7 @@ class NextCheckpoint(Message, frozen=True, tag="NextCut"):
 
 
 class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
-    """The reply to `NextCheckpoint`. `cut` is -1 if there is no newer one yet.
+    """The reply to `NextCheckpoint`. `number` is -1 if there is no newer one yet.
 
     `files` has the sizes of the checkpoint's files, the event logs and the settings, by their path in the run folder.
     The mirror may request them with `ReadFile`.
@@ -22,5 +24,5 @@ class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
     run: str
     session: str
     saves: bool
-    cut: int = -1
+    number: int = field(default=-1, name="cut")
     files: dict[str, int] = {}  # noqa: RUF012

@@ -132,10 +132,10 @@ class TablesSaved(Message, frozen=True, tag="Kept"):
 
 
 class SaveCheckpoint(Message, frozen=True, tag="SaveCut"):
-    """Write checkpoint number `cut`. Workers save the state that they captured last. Shards save their state at this
+    """Write checkpoint `number`. Workers save the state that they captured last. Shards save their state at this
     point in the command sequence, and take common buffers from `newest`, the optimizer group updated last."""
 
-    cut: int
+    number: int = field(name="cut")
     newest: int = 0
 
 
@@ -152,9 +152,9 @@ class CheckpointFile(Struct, frozen=True):
 
 
 class CheckpointSaved(Message, frozen=True, tag="CutSaved"):
-    """A shard or worker has written the files `parts` of checkpoint number `cut`, unless there was a `problem`."""
+    """A shard or worker has written the files `parts` of checkpoint `number`, unless there was a `problem`."""
 
-    cut: int
+    number: int = field(name="cut")
     parts: tuple[CheckpointFile, ...] = ()
     problem: str = ""
 

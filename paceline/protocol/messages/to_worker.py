@@ -125,9 +125,9 @@ class EpochOver(Message, frozen=True, tag="Over"):
 
 class CheckpointDue(Message, frozen=True, tag="CutDue"):
     """Capture worker state at every batch and reply with `StateCaptured`, until `SaveCheckpoint` arrives. The run exits
-    after the `last` checkpoint, so pending local updates must be sent first. A `cut` of -1 cancels the request."""
+    after the `last` checkpoint, so pending local updates must be sent first. A `number` of -1 cancels the request."""
 
-    cut: int
+    number: int = field(name="cut")
     last: bool = False
 
 

@@ -23,14 +23,14 @@ class CaptureSlot(Generic[Capture]):
 
     def on_due(self, message: m.CheckpointDue) -> None:
         """Record that a checkpoint is due, or with a negative number that it no longer is."""
-        self.due = message if message.cut >= 0 else None
+        self.due = message if message.number >= 0 else None
 
     def offer(self, number: int, capture: Capture) -> bool:
         """Keep a capture for checkpoint `number`, and return whether to report it with `StateCaptured`.
 
         The capture is dropped if the command to save has taken an earlier one while the loop was building it.
         """
-        if self.due is None or self.due.cut != number:
+        if self.due is None or self.due.number != number:
             return False
         self._capture = capture
         return True

@@ -130,9 +130,9 @@ def acquire_slot(
     is_local = has_run_folder(welcome)
     folder = RunFolder(Path(welcome.folder)) if is_local else RemoteRunFolder()
     checkpoint = ""
-    if welcome.cut >= 0:
+    if welcome.checkpoint >= 0:
         checkpoint = str(
-            checkpoint_folder.folder_of(folder.path, welcome.cut)
+            checkpoint_folder.folder_of(folder.path, welcome.checkpoint)
             if is_local
             else download_checkpoint(link, welcome, folder.path)
         )

@@ -85,7 +85,7 @@ class Mirror:
             try:
                 sock = sock or self._connect()
                 offer = offer or self._ask(sock)
-                if offer.cut >= 0:
+                if offer.number >= 0:
                     self._store(sock, offer)
             except (*UNREACHABLE, ConnectionError):  # The worker reports that itself.
                 if sock is not None:
@@ -104,7 +104,7 @@ class Mirror:
             raise
         except (JobError, OSError, SaveError) as error:
             notice(f"a checkpoint was not mirrored to {self._folder}: {error}")
-        self._has = m.NextCheckpoint(offer.session, offer.cut)
+        self._has = m.NextCheckpoint(offer.session, offer.number)
 
     def _copy(self, sock: socket.socket, offer: m.CheckpointOffer) -> None:
         """Fetch the offer's files, and commit its checkpoint last. Raises OSError, SaveError or the link's errors."""
@@ -114,7 +114,7 @@ class Mirror:
         incoming = folder / "cuts" / INCOMING
         incoming.mkdir(exist_ok=True)
         downloader = Downloader.over(sock, REPLY_TIMEOUT_S, PACE)
-        self._fetch_checkpoint(downloader, f"cuts/{offer.cut}/", incoming)
+        self._fetch_checkpoint(downloader, f"cuts/{offer.number}/", incoming)
         for name in filter(EVENT_LOG.fullmatch, offer.files):
             _fetch_log(
                 downloader, name, offer.files[name], folder / name, is_continued=self._logs_session == offer.session
@@ -127,7 +127,7 @@ class Mirror:
                 jobs.job(**tomllib.loads(downloader.read("job.toml").decode())), transport.own_host(sock)
             )
             temporary.write_text(jobs.to_toml(job), "utf-8")
-        checkpoint_folder.adopt(folder, incoming, offer.cut, job.keep)
+        checkpoint_folder.adopt(folder, incoming, offer.number, job.keep)
         if is_first:
             logger.info("mirroring checkpoints; if the run is lost, run `paceline serve --resume %s` here", folder)
 

@@ -69,7 +69,7 @@ class StageCopies:
     def _write(self, rank: int, write: m.WriteFile, data: memoryview, answer: Post) -> None:
         if (match := CHECKPOINT_FILE.fullmatch(write.name)) is None or not write.name.endswith(stage_file(rank)):
             raise FrameError(f"machine {rank} may not write {write.name!r}")
-        number = int(match["cut"])
+        number = int(match["number"])
 
         def on_written(written: m.FileWritten) -> None:
             answer(msgspec.msgpack.encode(written))

@@ -74,7 +74,7 @@ class StageStore(StageFolder):
             case m.FileWritten():
                 self._replies.put(message)
             case m.CopyStage():
-                is_new, self._request = message.cut != self._request.cut, message
+                is_new, self._request = message.number != self._request.number, message
                 self._delete(message.keep)
                 if is_new:
                     self._requests.put(message)
@@ -93,18 +93,18 @@ class StageStore(StageFolder):
     def _serve(self) -> None:
         for request in iter(self._requests.get, None):
             try:
-                if request.part is not None and self._is_wanted(request.cut):
-                    self._upload(request.cut, request.part)
+                if request.part is not None and self._is_wanted(request.number):
+                    self._upload(request.number, request.part)
             except (OSError, SaveError) as error:
-                if self._is_wanted(request.cut):
+                if self._is_wanted(request.number):
                     problem = error.what if isinstance(error, SaveError) else str(error)
-                    logger.warning("checkpoint %d cannot be copied to the run folder: %s", request.cut, problem)
-                    self._post(m.StageFailed(request.cut, problem))
+                    logger.warning("checkpoint %d cannot be copied to the run folder: %s", request.number, problem)
+                    self._post(m.StageFailed(request.number, problem))
             except CancelledError:
                 pass
 
     def _is_wanted(self, number: int) -> bool:
-        return self._request.cut == number and self._group.failure.error is None
+        return self._request.number == number and self._group.failure.error is None
 
     def _upload(self, number: int, part: m.CheckpointFile) -> None:
         """Send a file. Raises CancelledError if server 0 asks for another one meanwhile."""

@@ -371,13 +371,13 @@ class WorkerState:
         """Offer a snapshot for the due checkpoint. A later one may replace it."""
         if (due := self._due) is None or self._has_refused:
             return
-        stages = self._exchange.save_stages(due.cut)
+        stages = self._exchange.save_stages(due.number)
         model, edits = self._client.retry(self._exchange.snapshot) if stages is None else (None, 0.0)
         files: dict[str, checkpoint_folder.Writer] = {checkpoint_folder.worker_state_file(self._rank): state}
         if model is not None:
             files[f"replica-{self._rank}.safetensors"] = model
-        self._log.write("cut", cut=due.cut)
-        self._client.call(self._offer, Capture(files, stages or m.CheckpointSaved(due.cut)), edits)
+        self._log.write("cut", cut=due.number)
+        self._client.call(self._offer, Capture(files, stages or m.CheckpointSaved(due.number)), edits)
 
     # Restoring --------------------------------------------------------------------------------------------------------
 
@@ -469,8 +469,8 @@ class WorkerState:
     # Under the event loop's lock --------------------------------------------------------------------------------------
 
     def _offer(self, capture: Capture, edits: float) -> None:
-        if self._captures.offer(capture.stages.cut, capture):
-            self._client.send(m.StateCaptured(capture.stages.cut, edits, time.monotonic() - self._capture_began_s))
+        if self._captures.offer(capture.stages.number, capture):
+            self._client.send(m.StateCaptured(capture.stages.number, edits, time.monotonic() - self._capture_began_s))
 
     def _on_due(self, _: int, message: m.CheckpointDue, __: memoryview) -> None:
         self._captures.on_due(message)
@@ -485,8 +485,8 @@ class WorkerState:
 
     def _write(self, files: dict[str, checkpoint_folder.Writer], stages: m.CheckpointSaved) -> None:
         self._log.flush()
-        saved = checkpoint_folder.save(self._folder, stages.cut, files)
-        self._client.send(m.CheckpointSaved(saved.cut, saved.parts + stages.parts, saved.problem or stages.problem))
+        saved = checkpoint_folder.save(self._folder, stages.number, files)
+        self._client.send(m.CheckpointSaved(saved.number, saved.parts + stages.parts, saved.problem or stages.problem))
 
     def wait_for_write(self) -> None:
         if self._writer is not None:
