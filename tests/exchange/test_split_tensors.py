@@ -11,7 +11,7 @@ from paceline import Job
 from paceline.errors import ModelError, OptimizerError
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.commands import Commands
-from paceline.split_worker.exchange.mirror import Mirror
+from paceline.split_worker.exchange.leader_copy import LeaderCopy
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.state_view import StateView
 from paceline.split_worker.exchange.whole_model import WholeModel
@@ -28,17 +28,17 @@ def test_state_and_edits_follow_blocks_that_move_between_stages():
         weights, states = copy.deepcopy((model.state_dict(), optimizer.state_dict()["state"]))
         split, commands = SplitModel(model, [optimizer], mesh, Job(), lambda: 1.0), Commands(mesh)
         whole = WholeModel(RankShards(split), commands)
-        mirror = Mirror(whole, commands)
-        commands.lead(mirror.build)
+        leader_copy = LeaderCopy(whole, commands)
+        commands.lead(leader_copy.build)
         edited = {name: value + 1 for name, value in weights.items()}
         model.load_state_dict(edited)
         assert split.pipeline.restore_cuts((1,))
 
         def check():
-            mirror.gather_edits()
-            torch.testing.assert_close(dict(mirror.model.state_dict()), edited, rtol=0, atol=0)
+            leader_copy.gather_edits()
+            torch.testing.assert_close(dict(leader_copy.model.state_dict()), edited, rtol=0, atol=0)
             torch.testing.assert_close({index: whole.read_state(index) for index in states}, states, rtol=0, atol=0)
-            assert mirror.model.get_parameter("blocks.3.up.weight").untyped_storage().filename
+            assert leader_copy.model.get_parameter("blocks.3.up.weight").untyped_storage().filename
 
         commands.lead(check)
         assert whole.moves == 1

@@ -10,7 +10,7 @@ from tests.schedules.worker import Worker
 PARTS = 3
 
 
-class Mirror(Process):
+class SimulatedMirror(Process):
     """`has` is the number of its newest checkpoint. The server keeps offered files open, so a copy never fails."""
 
     def __init__(self, host: Worker, key: int) -> None:

@@ -16,7 +16,7 @@ from tests.schedules.folder import Example, Folder, ModelSlice
 from tests.schedules.invariants import Invariants
 from tests.schedules.launcher import Launcher
 from tests.schedules.machines import Machines
-from tests.schedules.mirror import Mirror
+from tests.schedules.mirror import SimulatedMirror
 from tests.schedules.processes import KILLED, Clock
 from tests.schedules.scenario import Scenario, draw
 from tests.schedules.worker import JoinedWorker, Worker
@@ -51,7 +51,7 @@ class World:
         self.carriers: dict[Example, tuple[object, int]] = {}
         self.disks: list[dict[int, ModelSlice]] = [{} for _ in range(job.machines)]
         self.joined: list[JoinedWorker] = []
-        self.mirrors: list[Mirror] = []
+        self.mirrors: list[SimulatedMirror] = []
 
     def play(self) -> World:
         """Run commands until one has finished the training. Raises AssertionError if an invariant fails."""
@@ -94,7 +94,7 @@ class World:
         if not is_pooled or primary.accepts_disks():
             self.joined.append((Machines if is_pooled else JoinedWorker)(self, *slot))
             if self.scenario.has_mirror and not _alive(self.mirrors):
-                self.mirrors.append(Mirror(self.joined[-1], len(self.mirrors)))
+                self.mirrors.append(SimulatedMirror(self.joined[-1], len(self.mirrors)))
 
     # Faults -----------------------------------------------------------------------------------------------------------
 

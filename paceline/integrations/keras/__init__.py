@@ -12,8 +12,8 @@ except ModuleNotFoundError as error:
 with libraries.checked(libraries.KERAS):
     from paceline.integrations.keras.callback import PacelineCallback
     from paceline.integrations.keras.devices import use_own_device
-    from paceline.integrations.keras.mirror import load_weights
     from paceline.integrations.keras.sharding import shard
+    from paceline.integrations.keras.torch_copy import load_weights
     from paceline.train.lockstep import on_assignment
 
 on_assignment(use_own_device)

@@ -14,8 +14,8 @@ from paceline.config import combinations
 from paceline.errors import ModelError, ScriptError
 from paceline.federated.site.worker import FederatedWorker
 from paceline.integrations.keras.epoch_metrics import average_logs
-from paceline.integrations.keras.mirror import Mirror, read
 from paceline.integrations.keras.state import FitState, SharedMomentum, has_own_step, other_optimizers
+from paceline.integrations.keras.torch_copy import TorchCopy, read
 from paceline.log import notice
 from paceline.policies import BSP
 from paceline.train.base_worker import BaseWorker
@@ -84,16 +84,16 @@ class PacelineCallback(keras.callbacks.Callback):
         model, worker = self.model, self._worker
         if worker.version >= 0:
             raise ScriptError("this worker has already called fit() or prepare()", "start another run for each fit()")
-        self._mirror = Mirror(model)
+        self._torch_copy = TorchCopy(model)
         if not model.optimizer.built:
             model.optimizer.build(model.trainable_weights)
         if self._is_federated and any(read(each.iterations) for each in [model.optimizer, *other_optimizers(model)]):
             what = "the Keras optimizer has already trained, so it may hold another client's state"
             raise ModelError(what, "build and compile the model inside the train function")
         self._numbers = StepNumbers(-(-(self.params["steps"] or 0) // model.steps_per_execution))
-        sgd = torch.optim.SGD([each for each in self._mirror.parameters() if each.requires_grad], lr=1.0)
-        _, self._sgd, self._loader = worker.prepare(self._mirror, sgd, self._numbers, shard=False)
-        self._momentum = SharedMomentum(model, self._mirror)
+        sgd = torch.optim.SGD([each for each in self._torch_copy.parameters() if each.requires_grad], lr=1.0)
+        _, self._sgd, self._loader = worker.prepare(self._torch_copy, sgd, self._numbers, shard=False)
+        self._momentum = SharedMomentum(model, self._torch_copy)
         self._state = FitState(model, self._kept, worker.rank)
         self._state.offset_seeds(random.getrandbits(30) if self._is_federated else worker.rank)
         self._epochs = worker.epochs(self.params["epochs"])
@@ -113,7 +113,7 @@ class PacelineCallback(keras.callbacks.Callback):
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         self._step, self._trained_examples = 0, 0.0
         if self._pass is None:
-            self._mirror.take_edits()
+            self._torch_copy.take_edits()
             self._load()
             self._open_epoch()
         else:
@@ -169,7 +169,7 @@ class PacelineCallback(keras.callbacks.Callback):
         if self.model.stop_training and not self._worker.stopped:
             self._worker.stop()
         # Later callbacks may still restore the best weights, so look for edits when the result is read.
-        self._mirror.register_state_dict_pre_hook(lambda mirror, *_: mirror.take_edits())
+        self._torch_copy.register_state_dict_pre_hook(lambda torch_copy, *_: torch_copy.take_edits())
 
     def _contribute(self, model: Any) -> None:
         loss, examples = (now - before for now, before in zip(_loss_totals(model), self._totals, strict=True))
@@ -184,7 +184,7 @@ class PacelineCallback(keras.callbacks.Callback):
         if self._is_federated:  # FedProx and SCAFFOLD add terms to the gradient, so it needs its true scale.
             lr = self._sgd.param_groups[0]["lr"] = float(read(model.optimizer.learning_rate)) * max(steps, 1) or 1e-12
         self._worker.weight(examples if examples > 0 else 1)
-        self._mirror.take_step(lr)
+        self._torch_copy.take_step(lr)
         self._sgd.step()
         self._sgd.zero_grad()
         self._drawn, self._has_trained = None, True
@@ -224,19 +224,19 @@ class PacelineCallback(keras.callbacks.Callback):
         self._load()
 
     def _load(self) -> None:
-        self._mirror.to_keras()
+        self._torch_copy.to_keras()
         self._version: int = self._worker.version
 
     def _load_updates(self, own: int) -> None:
         """Load new weights. In a synchronous run, also align the optimizer, which took part in `own` of the updates."""
         worker, job, optimizer = self._worker, self._worker.job, self.model.optimizer
-        before, updates = dict(self._mirror.loaded), worker.version - self._version
+        before, updates = dict(self._torch_copy.loaded), worker.version - self._version
         self._load()
         is_synchronous = isinstance(job.when, BSP) and job.via in ("servers", "allreduce")
         if not is_synchronous or worker.steps_locally or self.model.steps_per_execution > 1:
             return
         if updates == 1 and job.codec == job.codec_down == "none" and job.merge != "radial":
-            self._momentum.after_update(before, self._mirror.loaded)
+            self._momentum.after_update(before, self._torch_copy.loaded)
         if updates > own and isinstance(optimizer.iterations, keras.Variable):
             optimizer.iterations.assign_add(updates - own)  # Otherwise the workers' schedules would drift apart.
 

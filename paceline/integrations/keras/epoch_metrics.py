@@ -6,7 +6,7 @@ from typing import Any
 
 import keras
 
-from paceline.integrations.keras.mirror import read
+from paceline.integrations.keras.torch_copy import read
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 

@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from paceline.errors import OptimizerError, ScriptError
-from paceline.integrations.keras.mirror import Mirror, read, write
+from paceline.integrations.keras.torch_copy import TorchCopy, read, write
 
 COUNTERS = ("best", "best_epoch", "wait", "cooldown_counter")
 """The attributes that EarlyStopping, ReduceLROnPlateau and ModelCheckpoint carry between epochs."""
@@ -109,7 +109,7 @@ class SharedMomentum:
     The workers' own velocities average to that of one process only while their shares of the batch stay constant.
     """
 
-    def __init__(self, model: Any, mirror: Mirror) -> None:
+    def __init__(self, model: Any, torch_copy: TorchCopy) -> None:
         optimizer = self._optimizer = model.optimizer
         self._velocities: dict[str, Any] = {}
         self._previous: dict[str, Tensor] = {}
@@ -119,7 +119,7 @@ class SharedMomentum:
         if optimizer.weight_decay or optimizer.use_ema or optimizer.gradient_accumulation_steps:
             return  # The update is then more than the velocity, as it is under a constraint.
         if len(optimizer.momentums) == len(model.trainable_weights):
-            names = {id(each): name for name, each in mirror.variables.items()}
+            names = {id(each): name for name, each in torch_copy.variables.items()}
             pairs = zip(model.trainable_weights, optimizer.momentums, strict=True)
             self._velocities = {names[id(each)]: velocity for each, velocity in pairs if each.constraint is None}
 

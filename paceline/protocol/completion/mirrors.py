@@ -15,7 +15,7 @@ STALLED_S = 30.0
 
 
 @dataclass(slots=True)
-class _Mirror:
+class _MirrorState:
     has: int
     seen_s: float
     reply_by_s: float | None
@@ -27,7 +27,7 @@ class Mirrors:
     """Each request of a mirror gets one offer. The object is true while any mirror is connected."""
 
     def __init__(self) -> None:
-        self._mirrors: dict[int, _Mirror] = {}
+        self._mirrors: dict[int, _MirrorState] = {}
 
     def __bool__(self) -> bool:
         return bool(self._mirrors)
@@ -38,9 +38,9 @@ class Mirrors:
         No checkpoint is offered twice on a connection, so one that cannot be read holds nobody up.
         """
         if (known := self._mirrors.get(key)) is None:
-            self._mirrors[key] = _Mirror(has, now_s, -math.inf)
+            self._mirrors[key] = _MirrorState(has, now_s, -math.inf)
             return False
-        self._mirrors[key] = _Mirror(max(has, known.has, known.offered), now_s, now_s + IDLE_REPLY_S)
+        self._mirrors[key] = _MirrorState(max(has, known.has, known.offered), now_s, now_s + IDLE_REPLY_S)
         return has == known.offered >= 0
 
     def on_read(self, key: int, now_s: float) -> None:

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass
-class _Mirror:
+class _MirrorConnection:
     link: Link
     files: dict[str, BinaryIO] = field(default_factory=dict)
     """The offered files. They are open, so that pruning cannot take them from a slow mirror."""
@@ -39,7 +39,7 @@ class MirrorFeed:
         self, folder: Path, session: str, saves: bool, report: Callable[[events.CheckpointEvent], object]
     ) -> None:
         self._folder, self._session, self._saves, self._report = folder, session, saves, report
-        self._mirrors: dict[int, _Mirror] = {}
+        self._mirrors: dict[int, _MirrorConnection] = {}
 
     def receive(self, link: Link, message: m.NextCheckpoint | m.ReadFile) -> None:
         """Handle a mirror's request. Raises FrameError for a file that was not offered."""
@@ -52,7 +52,7 @@ class MirrorFeed:
             return
         if mirror is None and self._saves:
             logger.info("a joined machine asks to mirror this run's checkpoints")
-        self._mirrors.setdefault(id(link), _Mirror(link)).close_files()
+        self._mirrors.setdefault(id(link), _MirrorConnection(link)).close_files()
         self._report(events.MirrorAsked(id(link), message.has if message.session == self._session else -1))
 
     def on_closed(self, link: Link) -> None:

@@ -31,9 +31,9 @@ from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
 from paceline.split_worker.exchange.commands import Commands
+from paceline.split_worker.exchange.leader_copy import LeaderCopy
 from paceline.split_worker.exchange.local_sgd import ShardStepper
 from paceline.split_worker.exchange.machines import MachinesExchange
-from paceline.split_worker.exchange.mirror import Mirror
 from paceline.split_worker.exchange.optimizer_placement import local_optimizers, shard_problem, steps_on_servers
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
@@ -68,7 +68,7 @@ class SplitExchange(Exchange):
         self._is_leader = commands.mesh.is_leader
         self.inspections: Sequence[Inspection] = ()
         """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
-        self._mirror: Mirror | None = None
+        self._leader_copy: LeaderCopy | None = None
         self._share_buffers: Callable[[], object] = lambda: None
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
         self._is_state_for_all = True
@@ -98,8 +98,8 @@ class SplitExchange(Exchange):
         if on_servers and self._chooses_allreduce(split):
             on_servers, context = False, (jobs.job(job, via="allreduce"), self._client, self._meter)
         if on_servers or job.uses_local_steps:
-            self._mirror = Mirror(whole, commands)
-            self._stepper = ShardStepper(self._mirror)
+            self._leader_copy = LeaderCopy(whole, commands)
+            self._stepper = ShardStepper(self._leader_copy)
             self._inner = create_exchange(*context, self._stepper)
         elif job.backend.complete == "reported":
             self._inner = MachinesExchange(*context, whole, commands)
@@ -134,11 +134,11 @@ class SplitExchange(Exchange):
             if not self._has_joined:
                 return function()
             self._collect_edits()
-            if self._mirror is not None:
+            if self._leader_copy is not None:
                 self._stepper.catch_up()
             result = function()
-            if self._mirror is not None:
-                self._mirror.scatter()
+            if self._leader_copy is not None:
+                self._leader_copy.scatter()
             return result
 
         return self._commands.lead(synchronized, kind, name)
@@ -159,16 +159,16 @@ class SplitExchange(Exchange):
             self._is_evaluation_abandoned = False
             while self._evaluations:
                 self._lead("evaluate", self._evaluations.pop().close)
-        if self._mirror is not None:
-            self._mirror.gather_edits()
+        if self._leader_copy is not None:
+            self._leader_copy.gather_edits()
         if any(each.is_open for each in self._shards.custom.values()):
             self._take_edits()
         if edited := self._view.close():
             self._whole.refresh()
         for index, state in edited.items():
-            if self._mirror is not None and self.optimizer_home == "servers":
+            if self._leader_copy is not None and self.optimizer_home == "servers":
                 states = self._inner.optimizer_state(self.spec.tensors[index].optimizer_index)
-                states[self._mirror.parameters[index]] = state
+                states[self._leader_copy.parameters[index]] = state
             else:
                 self._whole.write_state(index, state)
 
@@ -198,14 +198,14 @@ class SplitExchange(Exchange):
         self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
     ) -> JoinResult:
         def join() -> JoinResult:
-            if (mirror := self._mirror) is None:
+            if (leader_copy := self._leader_copy) is None:
                 result = self._inner.join(model, optimizers, data, expected_weight)
             else:
-                mirror.build()
+                leader_copy.build()
                 for optimizer_index in range(len(optimizers) if self.optimizer_home == "servers" else 0):
-                    mirror.gather_state(optimizer_index, release=True)
-                result = self._inner.join(mirror.model, mirror.optimizers, data, expected_weight)
-                mirror.scatter()
+                    leader_copy.gather_state(optimizer_index, release=True)
+                result = self._inner.join(leader_copy.model, leader_copy.optimizers, data, expected_weight)
+                leader_copy.scatter()
             self._follow_inner()
             self._share_buffers()
             self._has_joined = True
@@ -281,15 +281,15 @@ class SplitExchange(Exchange):
 
     def _contribute(self, contribution: Contribution) -> StepResult:
         self._collect_edits()
-        if self._mirror is None:
+        if self._leader_copy is None:
             return self._inner.contribute(contribution)
         if not self.steps_locally:
-            gradients = self._mirror.gather_gradients() if contribution.weight > 0 else {}
+            gradients = self._leader_copy.gather_gradients() if contribution.weight > 0 else {}
             contribution = dataclasses.replace(contribution, gradients=gradients)
         result = self._inner.contribute(contribution)
         self._follow_inner()
         if not self._stepper.stale_optimizers:
-            self._mirror.scatter(is_step=True)
+            self._leader_copy.scatter(is_step=True)
         return result
 
     def skip_to(self, steps: Sequence[int]) -> None:
@@ -342,9 +342,9 @@ class SplitExchange(Exchange):
 
     def _open_state(self, optimizer_index: int) -> None:
         indices = self._shards.trained(optimizer_index)
-        if self._mirror is not None and self.optimizer_home == "servers":
+        if self._leader_copy is not None and self.optimizer_home == "servers":
             fetched = self._inner.optimizer_state(optimizer_index)
-            states = {index: fetched.get(self._mirror.parameters[index], {}) for index in indices}
+            states = {index: fetched.get(self._leader_copy.parameters[index], {}) for index in indices}
         else:
             self._whole.refresh()
             states = {index: self._whole.read_state(index) for index in indices}

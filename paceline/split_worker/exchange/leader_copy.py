@@ -18,7 +18,7 @@ from paceline.split_worker.exchange.rank_shards import copy_hyperparameters, cop
 from paceline.split_worker.exchange.whole_model import WholeModel
 
 
-class Mirror:
+class LeaderCopy:
     """All ranks construct it. The leader calls `build`, then `gather_edits` and `scatter` around each exchange."""
 
     def __init__(self, whole: WholeModel, commands: Commands) -> None:

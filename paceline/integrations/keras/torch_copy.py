@@ -43,11 +43,11 @@ def _frozen_ids(layer: Any) -> Iterator[int]:
         yield from (id(each) for each in layer.weights if "float" in each.dtype)
 
 
-class Mirror(nn.Module):
+class TorchCopy(nn.Module):
     """Holds trainable weights as parameters, frozen layers as frozen parameters, and other weights as buffers."""
 
     hides_learning_rate = True
-    """The mirror's optimizer only applies what the Keras optimizer has computed, so its rate means nothing."""
+    """The copy's optimizer only applies what the Keras optimizer has computed, so its rate means nothing."""
 
     def __init__(self, model: Any) -> None:
         super().__init__()
@@ -63,7 +63,7 @@ class Mirror(nn.Module):
                 self.register_buffer(name, read(variable))
 
     def to_keras(self) -> None:
-        """Load the mirror into the Keras model. Only the first call includes frozen layers."""
+        """Load the copy into the Keras model. Only the first call includes frozen layers."""
         for name in self._changing if self.loaded else self.variables:
             self.loaded[name] = getattr(self, name).detach().clone()
             write(self.variables[name], self.loaded[name])
