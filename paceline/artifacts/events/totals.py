@@ -19,6 +19,11 @@ def per_second(examples: float, seconds: float) -> float:
     return examples / seconds if seconds > 0 else 0.0
 
 
+def is_pooled_run(machines: int, workers: int) -> bool:
+    """Return whether several machines form the only worker. `workers` counts those that have an event log."""
+    return machines > 1 and workers <= 1
+
+
 class Throughput:
     """Counts examples from `start_s` on. Optimizer groups share examples, so only the group with the most counts.
 

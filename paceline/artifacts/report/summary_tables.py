@@ -12,6 +12,7 @@ from rich.text import Text
 
 from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, describe_steal
 from paceline.artifacts.events.event_types import ACTIVITIES
+from paceline.artifacts.events.totals import is_pooled_run
 from paceline.artifacts.report.pipeline_timeline import Timeline, most_idle
 from paceline.artifacts.report.prediction_error import Calibration
 from paceline.artifacts.report.summary import Summary
@@ -120,7 +121,7 @@ def _select_columns(whole: Table, which: Sequence[int]) -> Table:
 
 def show(summary: Summary, console: Console) -> None:
     """Print the summary. Machines that form the only worker use no policy, and compute nothing on the server."""
-    is_one_model = summary.machines > 1 and len(summary.workers) <= 1
+    is_pooled = is_pooled_run(summary.machines, len(summary.workers))
     discards = ("discarded",) if any(row.discarded for row in summary.workers) else ()
     workers = table(
         "Worker time breakdown", "worker", "steps", "examples", "ex/s", *ACTIVITIES, *discards, "loss", "in", "out"
@@ -130,7 +131,7 @@ def show(summary: Summary, console: Console) -> None:
         cells += [f"{100 * share:.0f}%" if row.steps else "-" for share in row.shares.values()]
         cells += [*(str(row.discarded) for _ in discards), _loss(row.loss, row.not_finite)]
         workers.add_row(*cells, *_traffic(row.bytes_in, row.bytes_out, row.status))
-    if is_one_model:  # The worker's number and its traffic with the server say nothing.
+    if is_pooled:  # The worker's number and its traffic with the server say nothing.
         workers = _select_columns(workers, range(1, len(workers.columns) - 2))
         workers.title = Text("Time breakdown", "bold")
     show_table(workers, console)
@@ -139,18 +140,18 @@ def show(summary: Summary, console: Console) -> None:
         cells = [str(server.updates), in_seconds(server.apply_s), in_seconds(server.idle_s)]
         cells += _traffic(server.bytes_in, server.bytes_out, server.status)
         servers.add_row(str(server.server), *(cells if server.status != "did not finish" else ["-"] * len(cells)))
-    if not is_one_model or any(server.updates for server in summary.servers):
+    if not is_pooled or any(server.updates for server in summary.servers):
         show_table(servers, console)
     for timeline in most_idle(summary.pipelines):
-        show_table(_pipeline(timeline, max(20, min(100, console.width - 15)), is_one_model), console)
+        show_table(_pipeline(timeline, max(20, min(100, console.width - 15)), is_pooled), console)
     if summary.machine_bytes:
         print_text(console, f"traffic between the machines: {in_bytes(summary.machine_bytes)}")
     if summary.network:
         print_text(console, f"emulated network: {summary.network}")
-    who = "the script" if is_one_model else "worker {}"
+    who = "the script" if is_pooled else "worker {}"
     for name, status in [
         *((who.format(row.worker), row.status) for row in summary.workers),
-        *((f"server {server.server}", server.status) for server in summary.servers if not is_one_model),
+        *((f"server {server.server}", server.status) for server in summary.servers if not is_pooled),
     ]:
         if status != "finished":
             print_text(console, f"{name} {status}", style="yellow")
@@ -167,7 +168,7 @@ def show(summary: Summary, console: Console) -> None:
         show_table(staleness, console)
     if summary.calibration is not None:
         show_table(predicted(summary.calibration), console)
-    if summary.stolen > STEAL_THRESHOLD and not is_one_model:
+    if summary.stolen > STEAL_THRESHOLD and not is_pooled:
         print_text(console, describe_steal(summary.stolen), style="yellow")
     explained = {NO_WEIGHT: "without examples (filler or skipped batches)"}
     discarded = ", ".join(f"{count} {explained.get(reason, reason)}" for reason, count in summary.discarded.items())
@@ -175,8 +176,8 @@ def show(summary: Summary, console: Console) -> None:
     epochs = sum(1 for epoch in summary.epochs if epoch.examples)
     whole = sum(1 for epoch in summary.epochs if epoch.used == epoch.examples > 0)
     used = f"; complete epochs: {whole} of {epochs}" if epochs and not summary.has_ended_early else ""
-    method = f"{summary.machines} machines" if is_one_model else summary.policy
-    unused = f"; discarded gradients: {discarded or 'none'}" if discarded or not is_one_model else ""
+    method = f"{summary.machines} machines" if is_pooled else summary.policy
+    unused = f"; discarded gradients: {discarded or 'none'}" if discarded or not is_pooled else ""
     totals = (
         f"{method}: {summary.updates} updates, {number(summary.examples)} examples in "
         f"{in_seconds(summary.seconds)} ({number(summary.examples_per_s)}/s){unused}{used}"
@@ -193,10 +194,10 @@ def show_weights(folder: Path, console: Console) -> None:
         print_text(console, f"weights: {weights}")
 
 
-def _pipeline(timeline: Timeline, width: int, is_one_model: bool) -> Table:
+def _pipeline(timeline: Timeline, width: int, is_pooled: bool) -> Table:
     has_weights = any(span.kind == "weights" for span in timeline.spans)
     legend = "F forward, B backward" + ", W weight gradients" * has_weights
-    title, member = (f"Pipeline, {timeline.figures}", "machine") if is_one_model else (timeline.title, "rank")
+    title, member = (f"Pipeline, {timeline.figures}", "machine") if is_pooled else (timeline.title, "rank")
     made = table(title, member, "idle", f"{in_milliseconds(timeline.seconds)} ({legend}, . idle)")
     for rank, idle in enumerate(timeline.idle):
         made.add_row(str(rank), f"{idle:.0%}", timeline.strip(rank, width))

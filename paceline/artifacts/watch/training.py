@@ -13,7 +13,7 @@ from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.logged_status import RELEVANT, logged_status
 from paceline.artifacts.events.reader import numbered
 from paceline.artifacts.events.time_left import LoopClock, estimate_run
-from paceline.artifacts.events.totals import DEPARTED, Throughput
+from paceline.artifacts.events.totals import DEPARTED, Throughput, is_pooled_run
 from paceline.artifacts.report.machines import choice_lines
 from paceline.artifacts.watch import machines, metrics
 from paceline.artifacts.watch.curves import Axes, averaged, slopes
@@ -43,7 +43,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     updates, applied, examples = _applied(coordinator.history(ev.Update), axes)
     seconds = applied.seconds
     run = Snapshot(settings=_settings(job, workers), status="running" if any(steps.values()) else "starting")
-    run.is_pooled = job.machines > 1 and len(workers) <= 1
+    run.is_pooled = is_pooled_run(job.machines, len(workers))
     newest_s = max((log.tail[-1].t for log in logs.values() if log.tail), default=now_s)
     if isinstance(end := launcher.last(ev.Job, ev.Resume, ev.End), ev.End):
         run.status, run.error = "finished" if end.status == "ok" else end.status, end.error or ""
