@@ -86,7 +86,7 @@ def fit(
     lr: float,
     before_epoch: Callable[[int], None] = lambda epoch: None,
 ) -> None:
-    """Train one stage on all workers. The data's targets are labels, or a teacher's probabilities."""
+    """Train one phase on all workers. The data's targets are labels, or a teacher's probabilities."""
     optimizer = torch.optim.AdamW(model.parameters(), lr)
     model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(data, batch_size=50, shuffle=True))
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, lr, total_steps=epochs * len(loader))
