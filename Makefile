@@ -140,7 +140,7 @@ lint: $(READY)
 	$(BIN)/lint-imports
 	$(BIN)/python -m docs.make --check
 
-## make bench: run all benchmarks, or ONLY="tls small", and refresh their tables in the manual
+## make bench: run all benchmarks, or ONLY="fsdp start", and refresh their tables
 bench: $(READY)
 	$(INSTALL) -e '.[bench,huggingface]' trl bitsandbytes
 	$(BIN)/python -m benchmarks $(or $(ONLY),all) --write || test $$? = 1

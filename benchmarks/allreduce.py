@@ -30,6 +30,7 @@ PORT, STORE_PORT = 7000, 7001
 
 @dataclass(frozen=True)
 class Member:
+    rank: int
     address: str
     host: str
 
@@ -78,7 +79,7 @@ def member(
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0" if is_far else "lo"
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=len(addresses))
     door = PeerEndpoint(addresses[rank], TOKEN)
-    members = [Member(address, address if is_far else transport.host()) for address in addresses]
+    members = [Member(i, address, address if is_far else transport.host()) for i, address in enumerate(addresses)]
     ways: dict[str, Callable[[torch.Tensor], object]] = {"gloo": dist.all_reduce}
     groups = []
     for generation, (way, where) in enumerate({"paceline": "", "racks": racks}.items()):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import statistics
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from multiprocessing.connection import Connection
@@ -136,51 +135,3 @@ def devices(long: bool = False) -> Iterator[dict[str, Any]]:
                 yield row(
                     name, (seconds[other], seconds[way]), target, cases=(other, way), how=how, higher_is_better=True
                 )
-
-
-def count(worker: Any) -> None:
-    """Train GPT-2's 124 million parameters on the test device, with steps of 80 ms on its clock."""
-    from tests.devices import fake_device
-
-    model = GPT(context=1024, width=768, layers=12, heads=12)
-    model.byte, model.head = nn.Embedding(50_257, 768), nn.Linear(768, 50_257, bias=False)
-    model.head.weight = model.byte.weight
-    tokens = torch.randint(0, VOCABULARY, (1, 3), generator=torch.Generator().manual_seed(worker.rank))
-    model, tokens = model.to(worker.device), tokens.to(worker.device)
-    model, optimizer = worker.prepare(model, torch.optim.AdamW(model.parameters()))
-
-    def step() -> tuple[int, int, int]:
-        with fake_device.counting() as counts:
-            fake_device.queue_work(0.08)
-            nn.functional.cross_entropy(model(tokens[:, :-1])[0], tokens[0, 1:]).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-            optimizer.zero_grad()
-        return counts.host_bytes.pop(torch.float32, 0), counts.host_bytes.total(), counts.waits.total()
-
-    answer(worker, step=step)
-
-
-def device_counts(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Bytes through host memory, and waits for the device, in a step of 124 million parameters on two test devices."""
-    from unittest import mock
-
-    from tests.devices.fake_device import environment
-
-    how = "two workers on the test device, AdamW, clipping, 80 ms per step; the larger count of the two, "
-    how += "in steps 11 to 13"
-    for way, via, targets in ((DEFAULT, "auto", (0, None, 2)), (SERVERS, "servers", (None,) * 3)):
-        with mock.patch.dict(os.environ, environment(devices=2)), Ours(count, workers=2, via=via, lease_s=120) as run:
-            steps = [list(map(max, *run.ask("step"))) for _ in range(13)][10:]
-        names = "bytes of weights and gradients through host memory", "other bytes", "waits for the device"
-        for name, counts, target in zip(names, zip(*steps, strict=True), targets, strict=True):
-            found = row(
-                f"device_counts: {way}: {name}",
-                (counts, [1] * 3),
-                target,
-                "",
-                cases=("", ""),
-                how=how,
-                higher_is_better=False,
-            )
-            yield found | {"ratio": statistics.median(counts), "medians": {}}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
-import resource
 import signal
 import socket
 import statistics
@@ -65,20 +64,9 @@ def row(
     }
 
 
-def flags(settings: dict[str, Any]) -> str:
-    """Return a job's settings as command-line flags in Markdown."""
-    return "`" + " ".join(f"--{key.replace('_', '-')} {value}" for key, value in settings.items()) + "`"
-
-
 def _short(value: float) -> float:
     """Four significant digits."""
     return float(f"{value:.4g}")
-
-
-def cpu_s() -> float:
-    """CPU seconds, user and system, that this process's threads have used."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
 
 
 def free_port() -> int:
@@ -90,7 +78,6 @@ def free_port() -> int:
 
 def answer(pipe: Connection, **handlers: Callable[..., Any]) -> None:
     """Run a helper's loop: report readiness, and then answer requests until the pipe closes."""
-    handlers.setdefault("cpu_s", cpu_s)
     pipe.send((True, None))
     while True:
         try:
@@ -177,10 +164,6 @@ class Pair:
         for index in range(len(self._pipes)):
             self.post(index, name, *arguments)
         return self.receive_all()
-
-    def cpu_s(self) -> float:
-        """CPU seconds that all helpers have used so far."""
-        return sum(self.ask_all("cpu_s"))
 
     def stop(self, stopped: bool) -> None:
         """Suspend or resume the helpers, because some poll while they are idle."""

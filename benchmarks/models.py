@@ -1,9 +1,7 @@
-"""Step time of a real model, and the overlap of communication with compute."""
+"""Step time of a real model on one host, against DDP."""
 
 from __future__ import annotations
 
-import statistics
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -45,7 +43,7 @@ def build(rank: int, world: int) -> tuple[nn.Module, torch.optim.Optimizer, Call
     return model, torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True), drawn(rank)
 
 
-def prepare_step(worker: Any) -> Callable[[], None]:
+def train_gpt(worker: Any) -> None:
     model, optimizer, loss = build(worker.rank, worker.world)
     model, optimizer = worker.prepare(model, optimizer)
 
@@ -54,11 +52,6 @@ def prepare_step(worker: Any) -> Callable[[], None]:
         optimizer.step()
         optimizer.zero_grad()
 
-    return step
-
-
-def train_gpt(worker: Any) -> None:
-    step = prepare_step(worker)
     answer(worker, steps=lambda count: timed(lambda: [step() for _ in range(count)]))
 
 
@@ -96,93 +89,3 @@ def real_model(long: bool = False) -> Iterator[dict[str, Any]]:
     ):
         times, sides = (seen[baseline], seen[setting]), (baseline, "paceline")
         yield row(f"{baseline} / paceline with {setting}", times, target, cases=sides, how=how, higher_is_better=True)
-
-
-class Tower(nn.Module):
-    """Layers that each sleep instead of computing, forward and backward."""
-
-    def __init__(self, layers: int, numel: int, forward_s: float, backward_s: float) -> None:
-        super().__init__()
-        self.layers = nn.ModuleList(
-            Sleeper(numel // layers, forward_s / layers, backward_s / layers) for _ in range(layers)
-        )
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        for layer in self.layers:
-            x = layer(x)
-        return x
-
-
-class Sleeper(nn.Module):
-    def __init__(self, numel: int, forward_s: float, backward_s: float) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.zeros(numel))
-        self.forward_s, self.backward_s = forward_s, backward_s
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return Sleep.apply(x, self.weight, self.forward_s, self.backward_s)
-
-
-class Sleep(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, weight: torch.Tensor, forward_s: float, backward_s: float) -> torch.Tensor:
-        ctx.save_for_backward(weight)
-        ctx.backward_s = backward_s
-        time.sleep(forward_s)
-        return x + weight[:1]
-
-    @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> Any:
-        (weight,) = ctx.saved_tensors
-        time.sleep(ctx.backward_s)
-        return gradient, torch.full_like(weight, 1e-3), None, None
-
-
-def train_tower(worker: Any) -> None:
-    a = worker.args
-    model = Tower(a["layers"], a["numel"], a["forward_s"], a["backward_s"])
-    model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01))
-    x = torch.zeros(1)
-
-    def step() -> None:
-        model(x).sum().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-
-    answer(worker, steps=lambda count: timed(lambda: [step() for _ in range(count)]) / count)
-
-
-def overlap(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Step time with equally long compute (sleeps) and communication (a shaped link), relative to either alone."""
-    numel, layers, compute_s = 4_000_000, 16, 0.6
-    # Both directions are shaped, so that pushing and pulling take half of the time each.
-    rate = 2 * numel * 4 * 8 / compute_s
-    base = {"layers": layers, "numel": numel}
-    compute = {**base, "forward_s": compute_s / 3, "backward_s": compute_s * 2 / 3}
-    still = {**base, "forward_s": 0.0, "backward_s": 0.0}
-    link = {"workers": 1, "link": "tcp", "link_bits_per_s": rate, "piece_bytes": 500_000}
-    with (
-        Ours(train_tower, compute, overlap="full", **link) as full,
-        Ours(train_tower, compute, overlap="push", **link) as push,
-        Ours(train_tower, compute, overlap="none", **link) as none,
-        Ours(train_tower, still, overlap="none", **link) as exchange,
-    ):
-        cases = {
-            "full": lambda: full.seconds("steps", 2),
-            "push": lambda: push.seconds("steps", 2),
-            "none": lambda: none.seconds("steps", 2),
-            "exchange alone": lambda: exchange.seconds("steps", 2),
-        }
-        interleave(cases, 1)
-        seen = interleave(cases, 7 if long else 3)
-    longer = [max(compute_s, s) for s in seen["exchange alone"]]
-    for kind, target in (("full", 1.15), ("push", None), ("none", None)):
-        yield row(
-            f"overlap: step with overlap = {kind} / the longer of computing and exchange",
-            (seen[kind], longer),
-            target,
-            cases=(kind, "the longer"),
-            how=f"times are per step; computing sleeps {compute_s} s; exchange alone "
-            f"{statistics.median(seen['exchange alone']):.3f} s on a link shaped to {rate / 1e6:.0f} Mbit/s each way",
-            higher_is_better=False,
-        )

@@ -10,13 +10,10 @@ import threading
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Client, Connection, Listener
-from pathlib import Path
 from typing import Any, Self
 
 import paceline
-from benchmarks import harness
 from paceline.config import parallel
-from tests.support.raw_events import read
 
 LIMIT_S = 120.0
 
@@ -72,20 +69,6 @@ class Ours:
     def seconds(self, name: str, *arguments: Any) -> float:
         return float(self.ask(name, *arguments)[0])
 
-    def pids(self) -> dict[str, int]:
-        """The process of each worker and server by name."""
-        log = Path(self._folder.name, "runs", "run", "events", "launcher.jsonl")
-        return {event["name"]: event["pid"] for event in read(log) if event["kind"] == "spawn"}
-
-    def cpu_s(self) -> float:
-        """CPU seconds that all processes of the run have used so far."""
-        ticks = os.sysconf("SC_CLK_TCK")
-        total = 0.0
-        for pid in set(self.pids().values()):
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            total += (int(fields[11]) + int(fields[12])) / ticks
-        return total
-
     def close(self) -> None:
         for pipe in self._pipes.values():
             with contextlib.suppress(OSError):
@@ -121,6 +104,3 @@ def timed(body: Callable[[], Any]) -> float:
     began_s = time.perf_counter()
     body()
     return time.perf_counter() - began_s
-
-
-__all__ = ["Ours", "answer", "harness", "timed"]

@@ -9,17 +9,15 @@ from statistics import median
 from typing import Any
 
 from benchmarks.harness import Unavailable, row
-from benchmarks.scaling_jobs import POWERSGD_RANK, Recipe, task_of
+from benchmarks.scaling_jobs import POWERSGD_RANK, Recipe
 from benchmarks.scaling_runs import Result, ddp, plain, post_local_sgd, served
 from paceline.comm.emulation import namespaces
 
 Rows = Iterator[dict[str, Any]]
 
 # One machine's recipe, then the first one that two machines try.
-LORA = Recipe("lora", 320, 4, 5e-3), Recipe("lora", 320, 2, 5e-3)
-GPT = Recipe("gpt", 25_600, 16, 3e-3), Recipe("gpt", 38_400, 8, 2e-3)
-MINILM = Recipe("minilm", 4_800, 16, 4e-4), Recipe("minilm", 4_800, 8, 4e-4)
-GPT_DDP = Recipe("gpt", 40_000, 16, 3e-3)
+GPT = Recipe(25_600, 16, 3e-3), Recipe(38_400, 8, 2e-3)
+GPT_DDP = Recipe(40_000, 16, 3e-3)
 PERIODS = (36, 12)
 """The intervals with which post-local SGD is tried. The faster one counts."""
 
@@ -55,7 +53,6 @@ def _reach(method: Callable[[Recipe], Result], recipe: Recipe, goal: Result) -> 
 def _pairs(recipes: tuple[Recipe, Recipe], seeds: int) -> tuple[list[Result], list[Result]]:
     if lacking := namespaces.why_unavailable():
         raise Unavailable(lacking)
-    task_of(recipes[0])  # downloads the model before anything is timed
     alone, together = [], []
     for seed in range(seeds):
         alone.append(_run(plain, recipes[0]._replace(seed=seed)))
@@ -83,38 +80,8 @@ def _speedup(
     )
 
 
-def scaling_lora(long: bool = False) -> Rows:
-    """LoRA on two machines (100 Mbit/s, 20 ms, preset "auto") against one plain process, with traffic and memory."""
-    alone, together = _pairs(LORA, 3 if long else 1)
-    yield _speedup("scaling_lora: LoRA on distilgpt2", "one process", alone, together, 1.7)
-    yield row(
-        "scaling_lora: traffic at the start / 5 MB",
-        ([result.start_bytes / 1e6 for result in together], [5.0] * len(together)),
-        1.0,
-        unit="MB",
-        cases=("paceline", "allowed"),
-        how="the remote worker's bytes in both directions, including the bandwidth probe and the whole first step",
-        higher_is_better=False,
-    )
-    pair = plain(LORA[1]._replace(examples=8 * LORA[1].batch), copies=2)
-    yield row(
-        "scaling_lora: peak memory, paceline / two plain processes",
-        ([result.peak_bytes / 1e6 for result in together], [pair.peak_bytes / 1e6] * len(together)),
-        1.15,
-        unit="MB",
-        cases=("paceline", "two plain processes"),
-        how="batch 2 in each process; summed peak resident sizes, and only the private memory of the forked server",
-        higher_is_better=False,
-    )
-
-
-def scaling_minilm(long: bool = False) -> Rows:
-    """Full fine-tuning of MiniLM on the same machines, against one plain process."""
-    yield _speedup("scaling_minilm: full fine-tuning of MiniLM", "one process", *_pairs(MINILM, 3 if long else 1), 1.4)
-
-
 def scaling_gpt(long: bool = False) -> Rows:
-    """A small GPT from scratch on the same machines, against one process, DDP with PowerSGD, and post-local SGD."""
+    """A small GPT from scratch on two distant machines, against one process, DDP with PowerSGD, and post-local SGD."""
     alone, together = _pairs(GPT, 3)
     yield _speedup("scaling_gpt: GPT from scratch", "one process", alone, together, 1.6)
     peers = [_reach(ddp, GPT_DDP, goal) for goal in alone[: 3 if long else 1]]

@@ -1,7 +1,7 @@
-"""The training jobs of the `scaling` benchmark. One loop serves a plain process, DDP and paceline.
+"""The training job of `scaling_gpt`. One loop serves a plain process, DDP and paceline.
 
 `python -m benchmarks.scaling_jobs RECIPE WEIGHTS` trains without paceline, on two ranks if RANK is set.
-SYNCHRONIZE then says how: "ddp", "powersgd", or the number of steps between two averages of post-local SGD.
+SYNCHRONIZE then says how: "powersgd", or the number of steps between two averages of post-local SGD.
 """
 
 from __future__ import annotations
@@ -9,9 +9,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-import sysconfig
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -19,14 +17,12 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-MINILM, MODULES = "sentence-transformers/all-MiniLM-L6-v2", 32
 POWERSGD_RANK = 8
 
 
 class Recipe(NamedTuple):
     """One pass over `examples` in all, in batches of `batch` on each machine."""
 
-    task: str
     examples: int
     batch: int
     lr: float
@@ -40,45 +36,16 @@ class Task(NamedTuple):
     loss_of: Callable[..., Tensor]
 
 
-def lora(examples: int) -> Task:
-    """The job of `examples.finetune`."""
-    from examples import finetune
-
-    train, held_out = finetune.source_tokens(128, examples, 32)
-    return Task(finetune.build(), (train,), (held_out,), finetune.loss_of)
-
-
-def gpt(examples: int) -> Task:
-    """The byte-level GPT of `examples.bytes_lm`, from scratch."""
+def task_of(recipe: Recipe) -> Task:
+    """Return the byte-level GPT of `examples.bytes_lm` with random weights, and its data."""
     from examples import bytes_lm
 
-    train, held_out = bytes_lm.data(6.0, 64)
-    model = bytes_lm.GPT(64, 128, 2, 4)
-    return Task(model, train[torch.randperm(len(train))[:examples]], held_out[::4], bytes_lm.loss_of)
-
-
-def minilm(examples: int) -> Task:
-    """Fine-tune all of MiniLM to tell which large module of the standard library a passage is from."""
-    from transformers import AutoModelForSequenceClassification, AutoTokenizer
-
-    paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"), key=lambda path: (path.stat().st_size, path))
-    texts = [" ".join(path.read_text("utf-8").split()) for path in paths[-MODULES:]]
-    rows = [(text[at : at + 100], label) for label, text in enumerate(texts) for at in range(0, len(text), 100)]
-    order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[: 1024 + examples]
-    passages, labels = zip(*(rows[index] for index in order.tolist()), strict=True)
-    tokenizer = AutoTokenizer.from_pretrained(MINILM)
-    tokens = tokenizer(list(passages), truncation=True, padding=True, max_length=32, return_tensors="pt")
-    data = TensorDataset(tokens.input_ids, tokens.attention_mask, torch.tensor(labels))
-    model = AutoModelForSequenceClassification.from_pretrained(MINILM, num_labels=MODULES).train()
-    return Task(model, data[1024:], data[:1024], lambda model, ids, mask, labels: model(ids, mask, labels=labels).loss)
-
-
-def task_of(recipe: Recipe) -> Task:
     torch.manual_seed(recipe.seed)
-    task = {"lora": lora, "gpt": gpt, "minilm": minilm}[recipe.task](recipe.examples)
-    if len(task.train[0]) < recipe.examples:
-        raise ValueError(f"{recipe.task} has {len(task.train[0])} examples, and {recipe.examples} are needed")
-    return task
+    train, held_out = bytes_lm.data(6.0, 64)
+    if len(train) < recipe.examples:
+        raise ValueError(f"The data has {len(train)} examples, and {recipe.examples} are needed.")
+    model = bytes_lm.GPT(64, 128, 2, 4)
+    return Task(model, train[torch.randperm(len(train))[: recipe.examples]], held_out[::4], bytes_lm.loss_of)
 
 
 def fit(recipe: Recipe, worker: Any = None, rank: int | None = None) -> nn.Module:
@@ -89,8 +56,8 @@ def fit(recipe: Recipe, worker: Any = None, rank: int | None = None) -> nn.Modul
     if rank is not None:
         torch.distributed.init_process_group("gloo", init_method=os.environ["DDP_STORE"], rank=rank, world_size=2)
         tensors = tuple(tensor[rank::2] for tensor in tensors)
-    if method in ("ddp", "powersgd"):
-        model = _with_ddp(model, compresses=method == "powersgd")
+    if method == "powersgd":
+        model = _with_powersgd(model)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=recipe.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
     if method.isdigit():
@@ -126,11 +93,9 @@ def _average(parameters: list[nn.Parameter]) -> None:
     average_parameters(iter(parameters), torch.distributed.group.WORLD)
 
 
-def _with_ddp(model: nn.Module, compresses: bool) -> nn.Module:
+def _with_powersgd(model: nn.Module) -> nn.Module:
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
 
-    if not compresses:
-        return nn.parallel.DistributedDataParallel(model, broadcast_buffers=False, init_sync=False)
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1000)  # Gloo may reorder several buckets
     state = power.PowerSGDState(None, matrix_approximation_rank=POWERSGD_RANK, start_powerSGD_iter=10)
     wrapped.register_comm_hook(state, power.powerSGD_hook)

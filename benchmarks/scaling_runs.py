@@ -1,4 +1,4 @@
-"""Run a job of the `scaling` benchmark as whole commands, and measure their time, memory and held-out loss."""
+"""Run the job of `scaling_gpt` as whole commands, and measure their time and held-out loss."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
 from safetensors.torch import load_file
 
 import paceline
@@ -23,7 +22,7 @@ from paceline.model import allocator
 from tests.support.raw_events import stream
 
 BITS_PER_S, LATENCY_S = 100e6, 0.02
-LIMIT_S, MEMORY_EVERY_S = 3600.0, 2.0
+LIMIT_S = 3600.0
 JOBS = "benchmarks.scaling_jobs"
 
 
@@ -31,8 +30,6 @@ class Result(NamedTuple):
     recipe: Recipe
     seconds: float
     loss: float
-    peak_bytes: int
-    start_bytes: int = 0
     choice: str = ""
 
 
@@ -42,13 +39,11 @@ class Commands:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.processes: list[subprocess.Popen[bytes]] = []
-        self.peak_bytes = 0
-        self._began_s = self._sampled_s = time.monotonic()
+        self._began_s = time.monotonic()
 
     def start(self, *words: str, host: str = "", **variables: str) -> None:
-        env = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"} | variables
+        env = os.environ | {"OMP_NUM_THREADS": "1"} | variables
         env |= dict.fromkeys(allocator.SETTINGS[:2], str(allocator.LARGEST))  # the same allocator on all sides
-        env["HF_HUB_OFFLINE"] = "1"  # the emulated hosts reach only each other
         with namespaces.inside(host) if host else contextlib.nullcontext(), (self.folder / "log").open("ab") as log:
             self.processes.append(subprocess.Popen([sys.executable, "-m", *words], env=env, stdout=log, stderr=log))
 
@@ -60,19 +55,7 @@ class Commands:
                 raise RuntimeError(f"a command failed or timed out:\n{(self.folder / 'log').read_text()[-3000:]}")
             if None not in codes or until():
                 return now_s - self._began_s
-            if now_s - self._sampled_s > MEMORY_EVERY_S:
-                self._sampled_s, self.peak_bytes = now_s, max(self.peak_bytes, self._peak_bytes())
             time.sleep(0.1)
-
-    def _peak_bytes(self) -> int:
-        """Add up the peak resident sizes of all processes. A forked server counts with its private memory only."""
-        total = 0
-        for process in self.processes:
-            with contextlib.suppress(psutil.Error, OSError, IndexError):  # it has just ended
-                for each in [root := psutil.Process(process.pid), *root.children()]:
-                    total += 1024 * int(Path(f"/proc/{each.pid}/status").read_text().split("VmHWM:")[1].split()[0])
-                total += sum(forked.memory_full_info().uss for each in root.children() for forked in each.children())
-        return total
 
 
 @contextlib.contextmanager
@@ -91,18 +74,17 @@ def two_hosts() -> contextlib.AbstractContextManager[list[str]]:
     return namespaces.star(2, BITS_PER_S, [LATENCY_S] * 2)
 
 
-def plain(recipe: Recipe, copies: int = 1) -> Result:
-    """One PyTorch process, or several that do the same work side by side."""
+def plain(recipe: Recipe) -> Result:
+    """One PyTorch process."""
     with new_commands() as commands:
-        for copy in range(copies):
-            weights = commands.folder / f"weights-{copy}"
-            commands.start(JOBS, json.dumps(recipe), str(weights))
-        return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
+        weights = commands.folder / "weights"
+        commands.start(JOBS, json.dumps(recipe), str(weights))
+        return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)))
 
 
-def ddp(recipe: Recipe, compresses: bool = True) -> Result:
-    """DDP on two hosts: with PowerSGD, or else exact and without sending the initial weights."""
-    return _on_gloo(recipe, "powersgd" if compresses else "ddp")
+def ddp(recipe: Recipe) -> Result:
+    """DDP with PowerSGD on two hosts."""
+    return _on_gloo(recipe, "powersgd")
 
 
 def post_local_sgd(recipe: Recipe, period: int) -> Result:
@@ -117,23 +99,7 @@ def _on_gloo(recipe: Recipe, method: str) -> Result:
         gloo["SYNCHRONIZE"] = method
         for rank, host in enumerate(hosts):
             commands.start(JOBS, json.dumps(recipe), str(weights), host=host, RANK=str(rank), **gloo)
-        return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)), commands.peak_bytes)
-
-
-def on_machines(recipe: Recipe) -> Result:
-    """`paceline serve --machines 2` on the first of two hosts, and `paceline join` on each."""
-    with two_hosts() as hosts, new_commands() as commands:
-        run = _serve(recipe, commands, hosts[0], machines=2)
-        for host in hosts:
-            commands.start("paceline", "join", host=host, PACELINE_INVITATION=str(run.folder / "invitation"))
-        seconds, choices = commands.wait(), stream(run.folder / "events" / "worker-0.jsonl", "arrangement")
-        choice = ", then ".join(event["flags"] for event in choices if "choosing_s" in event)
-        return Result(recipe, seconds, held_out_loss(recipe, run.weights()), commands.peak_bytes, choice=choice)
-
-
-def _serve(recipe: Recipe, commands: Commands, host: str, **settings: object) -> paceline.Run:
-    settings |= {f"args.{key}": value for key, value in recipe._asdict().items()}
-    return serve(f"{JOBS}:train", commands, host, settings)
+        return Result(recipe, commands.wait(), held_out_loss(recipe, load_file(weights)))
 
 
 def serve(script: str, commands: Commands, host: str, settings: dict[str, object]) -> paceline.Run:
@@ -148,15 +114,15 @@ def serve(script: str, commands: Commands, host: str, settings: dict[str, object
 def served(recipe: Recipe) -> Result:
     """`paceline serve --preset auto` on the first of two hosts, and `paceline join` on each."""
     with two_hosts() as hosts, new_commands() as commands:
-        run = _serve(recipe, commands, hosts[0], preset="auto")
+        args = {f"args.{key}": value for key, value in recipe._asdict().items()}
+        run = serve(f"{JOBS}:train", commands, hosts[0], {"preset": "auto", **args})
         invitation = run.folder / "invitation"
         for rank, host in enumerate(hosts):
             commands.start("paceline", "join", f"--rank={rank}", host=host, PACELINE_INVITATION=str(invitation))
         seconds = commands.wait()
-        first = next(stream(run.folder / "events" / "worker-1.jsonl", "step"))
         notices = [event["text"] for event in stream(run.folder / "events" / "server-0.jsonl", "notice")]
         choice = [text for text in notices if text.startswith("auto: ") and "exchanging" in text][-1].removeprefix(
             "auto: "
         )
         loss = held_out_loss(recipe, run.weights())
-        return Result(recipe, seconds, loss, commands.peak_bytes, first["bytes_in"] + first["bytes_out"], choice)
+        return Result(recipe, seconds, loss, choice)

@@ -70,10 +70,10 @@ def replaced() -> float:
     """Seconds from the death of a worker to its replacement's first gradient."""
     with tempfile.TemporaryDirectory() as runs:
         args = {"marker": os.path.join(runs, "died")}
-        run = paceline.launch(train, workers=2, when="asp", on_loss="restart", runs=runs, args=args, progress=False)
+        run = paceline.launch(train, workers=2, when="asp", on_failure="restart", runs=runs, args=args, progress=False)
         events = read(run.folder / "events" / "server-0.jsonl")
         died_s = Path(args["marker"]).stat().st_mtime
-        back = next(i for i, event in enumerate(events) if event["kind"] == "join" and event["incarnation"])
+        back = next(i for i, event in enumerate(events) if event["kind"] == "join" and event.get("incarnation"))
         return next(event["t"] for event in events[back:] if _is_of_worker_1(event)) - died_s
 
 

@@ -146,13 +146,13 @@ def test_a_benchmark_that_fails_stores_nothing_and_the_next_one_runs(
         raise RuntimeError("out of memory")
 
     stored: list[str] = []
-    benchmarks = {"tls": broken, "small": lambda long: [claim([1.0], [1.0], None)]}
+    benchmarks = {"fsdp": broken, "start": lambda long: [claim([1.0], [1.0], None)]}
     monkeypatch.setattr("benchmarks.__main__.find", benchmarks.get)
     monkeypatch.setattr(report, "store", lambda name, *_: stored.append(name))
     monkeypatch.setattr(pages, "refresh", lambda: None)
-    assert main(["tls", "small", "--write"]) == 1
-    assert stored == ["small"]
-    assert "keep their stored results: tls" in capsys.readouterr().err
+    assert main(["fsdp", "start", "--write"]) == 1
+    assert stored == ["start"]
+    assert "keep their stored results: fsdp" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -164,10 +164,10 @@ def test_post_local_sgd_competes_with_its_fastest_run_that_reaches_the_loss(
 ) -> None:
     def post_local_sgd(recipe: scaling.Recipe, period: int) -> scaling.Result:
         loss = 1.0 if recipe.examples >= needed[period] else 2.0
-        return scaling.Result(recipe, recipe.examples * (1 + 1 / period), loss, 0, choice=str(period))
+        return scaling.Result(recipe, recipe.examples * (1 + 1 / period), loss, choice=str(period))
 
     monkeypatch.setattr(scaling, "post_local_sgd", post_local_sgd)
-    goal = scaling.Result(scaling.GPT[0], 1.0, 1.0, 0)
+    goal = scaling.Result(scaling.GPT[0], 1.0, 1.0)
     best = scaling._best_post_local_sgd(goal)
     assert (best.choice, best.recipe.examples) == (str(period), examples)
     assert "lower bound" in scaling._best_post_local_sgd(goal._replace(loss=0.5)).choice
@@ -194,19 +194,14 @@ def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:
         report.read(tmp_path / "r.jsonl")
 
 
-@pytest.mark.parametrize("kind", ["tcp", "unix"])
-def test_a_bare_socket_moves_a_megabyte_each_way(kind: str) -> None:
-    with BareSocket(kind, limit_s=60) as bare:
+def test_a_bare_socket_moves_a_megabyte_each_way() -> None:
+    with BareSocket(limit_s=60) as bare:
         assert bare.exchange(1 << 20, 1 << 20) > 0
         assert bare.exchange(10, 0) > 0
-        assert len(bare.pingpong(5)) == 5
-        assert bare.cpu_s() > 0
 
 
 def test_a_copy_and_an_update_are_done() -> None:
-    copy = BareCopy(1 << 20)
-    assert copy.seconds() > 0
-    assert copy.copies_and_update(1000) > 0
+    assert BareCopy().copies_and_update(1000) > 0
 
 
 def helper(pipe: Connection, index: int) -> None:

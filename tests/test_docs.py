@@ -16,7 +16,7 @@ from paceline import cli
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "benchmarks" / "README.md"])
 SOURCE_FOLDERS = ("paceline", "tests", "benchmarks", "examples", "docs")
 CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/exchange/KIND.py"}
 

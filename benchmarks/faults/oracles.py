@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.faults.workload import BATCH, EPOCHS, EXAMPLES, magnitudes
-from benchmarks.kills import examples
 from paceline.artifacts.run import Run
+from tests.support.kills import examples
 from tests.support.raw_events import stream
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.pooled.recipes import FULL, LORA, Job, compare_steps
-from benchmarks.pooled.speed import Rows
+from benchmarks.pooled.recipes import FULL, LORA, Job, Rows, compare_steps
 
 MACHINES = 8
 JOBS = {

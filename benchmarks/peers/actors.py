@@ -22,10 +22,7 @@ STORE = 2 << 30
 
 
 class RayActors(Peer):
-    """The driver is a helper, so that ray's threads are not in this process. Local only, nothing reported home.
-
-    `cpu_s()` counts the driver alone; the actor and ray's own processes are not its helpers.
-    """
+    """The driver is a helper, so that ray's threads are not in this process. Local only, nothing reported home."""
 
     def __init__(self, limit_s: float = 120.0) -> None:
         if importlib.util.find_spec("ray") is None:

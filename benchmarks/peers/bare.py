@@ -6,7 +6,6 @@ import contextlib
 import math
 import socket
 import struct
-import tempfile
 import time
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
@@ -23,22 +22,16 @@ BUFFER = 4 << 20
 
 
 class BareSocket(Peer):
-    """This process and one helper, over one stream socket: whole preallocated buffers, no framing, nothing else."""
+    """This process and one helper, over one TCP socket: whole preallocated buffers, no framing, nothing else."""
 
-    def __init__(self, kind: str = "tcp", limit_s: float = 120.0) -> None:
-        if kind not in ("tcp", "unix"):
-            raise ValueError(f"kind is 'tcp' or 'unix', not {kind!r}")
-        family = socket.AF_INET if kind == "tcp" else socket.AF_UNIX
+    def __init__(self, limit_s: float = 120.0) -> None:
         self._memory = _Memory()
-        with (
-            tempfile.TemporaryDirectory(prefix="peer-") as folder,
-            socket.socket(family, socket.SOCK_STREAM) as listener,
-        ):
+        with socket.socket() as listener:
             _enlarge(listener)
-            listener.bind(("127.0.0.1", 0) if kind == "tcp" else str(Path(folder) / "socket"))
+            listener.bind(("127.0.0.1", 0))
             listener.listen(1)
             listener.settimeout(limit_s)
-            self._pair = Pair(_socket_helper, family, listener.getsockname(), limit_s, limit_s=limit_s).start()
+            self._pair = Pair(_socket_helper, listener.getsockname(), limit_s, limit_s=limit_s).start()
             try:
                 self._socket, _ = listener.accept()
                 _prepare(self._socket, limit_s)
@@ -57,24 +50,6 @@ class BareSocket(Peer):
         took = time.perf_counter() - began_s
         self._pair.receive(0)
         return took
-
-    def pingpong(self, rounds: int, nbytes: int = 1) -> list[float]:
-        """Seconds of each round trip of `nbytes`."""
-        out, back = self._memory.of(nbytes, nbytes)
-        self._pair.post(0, "pingpong", rounds, nbytes)
-        self._armed()
-        took = []
-        for _ in range(rounds):
-            began_s = time.perf_counter()
-            self._socket.sendall(out)
-            _fill(self._socket, back)
-            took.append(time.perf_counter() - began_s)
-        self._pair.receive(0)
-        return took
-
-    def cpu_s(self) -> float:
-        """CPU seconds that both processes have used so far."""
-        return harness.cpu_s() + self._pair.cpu_s()
 
     def close(self) -> None:
         self._socket.close()
@@ -99,8 +74,8 @@ class _Memory:
         return memoryview(out)[:nbytes_out], memoryview(into)[:nbytes_in]
 
 
-def _socket_helper(pipe: Connection, _index: int, family: int, address: Any, limit_s: float) -> None:
-    with socket.socket(family, socket.SOCK_STREAM) as link:
+def _socket_helper(pipe: Connection, _index: int, address: Any, limit_s: float) -> None:
+    with socket.socket() as link:
         _enlarge(link)
         link.connect(address)
         _prepare(link, limit_s)
@@ -112,30 +87,20 @@ def _socket_helper(pipe: Connection, _index: int, family: int, address: Any, lim
             _fill(link, into)
             link.sendall(out)
 
-        def pingpong(rounds: int, nbytes: int) -> None:
-            out, into = memory.of(nbytes, nbytes)
-            link.sendall(b"!")
-            for _ in range(rounds):
-                _fill(link, into)
-                link.sendall(out)
-
-        harness.answer(pipe, exchange=exchange, pingpong=pingpong)
+        harness.answer(pipe, exchange=exchange)
 
 
 def _enlarge(link: socket.socket) -> None:
     """Big buffers, where the kernel grants them; asking TCP for more would only stop it from tuning its own."""
     for option, limit in ((socket.SO_SNDBUF, "wmem_max"), (socket.SO_RCVBUF, "rmem_max")):
         granted = int(Path("/proc/sys/net/core", limit).read_text()) >= BUFFER
-        if granted or link.family == socket.AF_UNIX:
+        if granted:
             link.setsockopt(socket.SOL_SOCKET, option, BUFFER)
 
 
 def _prepare(link: socket.socket, limit_s: float) -> None:
     """Blocking calls without Python's own polling: the kernel bounds each by `limit_s`."""
-    if link.family == socket.AF_INET:
-        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    else:
-        _enlarge(link)  # an accepted socket of this family does not take over its listener's
+    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     link.settimeout(None)
     fraction, whole = math.modf(limit_s)
     for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
@@ -152,17 +117,10 @@ def _fill(link: socket.socket, view: memoryview) -> None:
 
 
 class BareCopy:
-    """One thread of this process copying `nbytes` of float32 memory, all allocated and touched before."""
+    """One thread of this process copying float32 memory, all allocated and touched before."""
 
-    def __init__(self, nbytes: int) -> None:
-        self._from, self._to = torch.ones(nbytes // 4), torch.zeros(nbytes // 4)
+    def __init__(self) -> None:
         self._update: tuple[torch.Tensor, ...] = ()
-
-    def seconds(self) -> float:
-        with _one_thread():
-            began_s = time.perf_counter()
-            self._to.copy_(self._from)
-            return time.perf_counter() - began_s
 
     def copies_and_update(self, numel: int) -> float:
         """Seconds to copy a gradient out, take an SGD step in place, and copy the parameters back: the least that an

@@ -34,9 +34,5 @@ class Peer:
 
         return run
 
-    def cpu_s(self) -> float:
-        """CPU seconds that the peer's helper processes have used so far."""
-        return self._pair.cpu_s()
-
     def close(self) -> None:
         self._pair.close()

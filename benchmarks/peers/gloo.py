@@ -8,14 +8,13 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from multiprocessing.connection import Connection
-from typing import Any
 
 import torch
 from torch import nn
 
 from benchmarks import harness
 from benchmarks.harness import Pair
-from benchmarks.peers.base import LR, Peer
+from benchmarks.peers.base import Peer
 
 MODES = ("ddp", "alone")
 WARM_UP = 3  # DDP lays out its buckets anew after the first step
@@ -31,24 +30,17 @@ class GlooDDP(Peer):
     def __init__(
         self,
         world: int,
-        build: str | None = None,
+        build: str,
         threads: int = 1,
         limit_s: float = 120.0,
     ) -> None:
-        self._built = build is not None
         call = (world, harness.free_port(), build, limit_s)
         self._pair = Pair(_rank, *call, count=world, threads=threads, limit_s=limit_s).start()
 
     def steps(self, n: int, mode: str = "ddp") -> float:
         """Seconds of `n` steps (forward, backward, optimizer, zero_grad) between barriers, as rank 0 sees them. With
         `mode="alone"` every rank trains its own plain model at the same time, and sends nothing."""
-        if not self._built:
-            raise ValueError("steps() needs a build='module:function'")
         return float(self._pair.ask_all("steps", n, _checked(mode))[0])
-
-    def grad_only(self, numel: int, n: int = 1, mode: str = "ddp") -> float:
-        """Seconds of `n` steps of one flat parameter with a trivial loss: an allreduce and SGD with momentum."""
-        return float(self._pair.ask_all("grad_only", numel, n, _checked(mode))[0])
 
 
 def _checked(mode: str) -> str:
@@ -57,22 +49,10 @@ def _checked(mode: str) -> str:
     return mode
 
 
-class Flat(nn.Module):
-    """One flat parameter, whose gradient is a constant."""
-
-    def __init__(self, numel: int) -> None:
-        super().__init__()
-        self.flat = nn.Parameter(torch.zeros(numel))
-        self.constant = torch.full((numel,), 1e-3)  # no buffer: DDP would broadcast it in every step
-
-    def forward(self) -> torch.Tensor:
-        return (self.flat * self.constant).sum()
-
-
 Built = tuple[nn.Module, torch.optim.Optimizer, Callable[[nn.Module], torch.Tensor]]
 
 
-def _rank(pipe: Connection, index: int, world: int, port: int, build: str | None, limit_s: float) -> None:
+def _rank(pipe: Connection, index: int, world: int, port: int, build: str, limit_s: float) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     import torch.distributed as dist
     from torch.nn.parallel import DistributedDataParallel
@@ -84,15 +64,16 @@ def _rank(pipe: Connection, index: int, world: int, port: int, build: str | None
         world_size=world,
         timeout=timedelta(seconds=limit_s),
     )
-    made: dict[Any, Built] = {}
+    made: dict[str, Built] = {}
 
-    def timed(key: Any, mode: str, make: Callable[[], Built], n: int) -> float:
-        if fresh := key not in made:
-            model, optimizer, batch = make()
+    def steps(n: int, mode: str) -> float:
+        if fresh := mode not in made:
+            module, _, function = build.partition(":")
+            model, optimizer, batch = getattr(importlib.import_module(module), function)(index, world)
             if mode == "ddp":
                 model = DistributedDataParallel(model, gradient_as_bucket_view=True)
-            made[key] = model, optimizer, batch
-        model, optimizer, batch = made[key]
+            made[mode] = model, optimizer, batch
+        model, optimizer, batch = made[mode]
 
         def train(steps: int) -> None:
             for _ in range(steps):
@@ -108,21 +89,7 @@ def _rank(pipe: Connection, index: int, world: int, port: int, build: str | None
         dist.barrier()
         return time.perf_counter() - began_s
 
-    def built() -> Built:
-        module, _, function = (build or "").partition(":")
-        return getattr(importlib.import_module(module), function)(index, world)
-
-    def flat(numel: int) -> Built:
-        model = Flat(numel)
-        return model, torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9, fused=True), lambda model: model()
-
-    def steps(n: int, mode: str) -> float:
-        return timed(mode, mode, built, n)
-
-    def grad_only(numel: int, n: int, mode: str) -> float:
-        return timed((numel, mode), mode, lambda: flat(numel), n)
-
     try:
-        harness.answer(pipe, steps=steps, grad_only=grad_only)
+        harness.answer(pipe, steps=steps)
     finally:
         dist.destroy_process_group()

@@ -8,7 +8,6 @@ import time
 import warnings
 from multiprocessing.connection import Connection
 
-import numpy as np
 import torch
 
 from benchmarks import harness
@@ -16,7 +15,6 @@ from benchmarks.harness import Pair
 from benchmarks.peers.base import LR, Peer
 
 WORKER, SERVER = 0, 1
-ROWS = 1_000_000
 
 _held: dict[tuple[int, ...], torch.Tensor] = {}
 
@@ -31,10 +29,6 @@ class Rpc(Peer):
     def push_pull(self, numel: int) -> float:
         """Seconds of one call: a gradient of `numel` goes to the server, which steps and returns its parameters."""
         return float(self._pair.ask(WORKER, "push_pull", numel))
-
-    def sparse(self, ids: torch.Tensor, dim: int = 64) -> float:
-        """Seconds of two calls: pull the rows `ids` of a table of a million rows, push a gradient for each."""
-        return float(self._pair.ask(WORKER, "sparse", ids.numpy(), dim))  # an array: a tensor would go by descriptor
 
     def close(self) -> None:
         self._pair.stop(False)
@@ -58,32 +52,22 @@ def _process(pipe: Connection, index: int, port: int, tcp: bool, limit_s: float)
     rpc.init_rpc(("worker", "server")[index], rank=index, world_size=2, rpc_backend_options=options)
     gradients: dict[tuple[int, ...], torch.Tensor] = {}
 
-    def ready(held: tuple[int, ...], shape: tuple[int, ...]) -> torch.Tensor:
+    def ready(shape: tuple[int, ...]) -> torch.Tensor:
         """Allocate the server's tensor and the gradient before timing starts."""
-        rpc.rpc_sync("server", hold, args=(held,))
+        rpc.rpc_sync("server", hold, args=(shape,))
         if shape not in gradients:
             gradients[shape] = torch.full(shape, 1e-3)
         return gradients[shape]
 
     def push_pull(numel: int) -> float:
-        sent = ready((numel,), (numel,))
+        sent = ready((numel,))
         began_s = time.perf_counter()
         back = rpc.rpc_sync("server", step, args=(sent,))
         took = time.perf_counter() - began_s
         assert back.numel() == numel
         return took
 
-    def sparse(array: np.ndarray, dim: int) -> float:
-        ids = torch.from_numpy(array)
-        sent = ready((ROWS, dim), (len(ids), dim))
-        began_s = time.perf_counter()
-        rows = rpc.rpc_sync("server", pull, args=(ids, dim))
-        rpc.rpc_sync("server", push, args=(ids, sent))
-        took = time.perf_counter() - began_s
-        assert rows.shape == sent.shape
-        return took
-
-    harness.answer(pipe, push_pull=push_pull, sparse=sparse, leave=lambda: rpc.shutdown(graceful=True))
+    harness.answer(pipe, push_pull=push_pull, leave=lambda: rpc.shutdown(graceful=True))
 
 
 def hold(shape: tuple[int, ...]) -> None:
@@ -95,13 +79,3 @@ def hold(shape: tuple[int, ...]) -> None:
 def step(gradient: torch.Tensor) -> torch.Tensor:
     """On the server: one SGD step in place, without a temporary; the parameters go back."""
     return _held[tuple(gradient.shape)].sub_(gradient, alpha=LR)
-
-
-def pull(ids: torch.Tensor, dim: int) -> torch.Tensor:
-    """On the server: the rows `ids` of the table."""
-    return _held[ROWS, dim].index_select(0, ids)
-
-
-def push(ids: torch.Tensor, gradient: torch.Tensor) -> None:
-    """On the server: one SGD step of the rows `ids`."""
-    _held[ROWS, gradient.shape[1]].index_add_(0, ids, gradient, alpha=-LR)

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import statistics
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from benchmarks.harness import interleave, row
 from benchmarks.pooled.runs import Run, slowed
-from benchmarks.pooled.speed import Rows, loss_agreement
 from benchmarks.pooled.tasks import MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 
+Rows = Iterator[dict[str, Any]]
+
+LOSS_TOLERANCE_PERCENT = 0.1
 PLAIN, LIMIT, POOLED, DDP = "one process", "the host's limit", "paceline", "DDP"
 
 
@@ -47,7 +50,7 @@ class Job(NamedTuple):
     def start(self, run: Run) -> None:
         """Start the server and the machines."""
         link = {"bits_per_s": self.bits_per_s, "latency_s": self.latency_s}
-        run.start_served(*self.flags, machines=self.machines, split={}, **link)
+        run.start_served(*self.flags, machines=self.machines, **link)
 
     def advance(self, run: Run, steps: int = 1) -> float:
         """Take steps as `Run.advance` does. A slow machine is slow only during them, which includes the choice."""
@@ -74,34 +77,14 @@ JOBS = {
 }
 
 
-def recipes_sft(long: bool = False) -> Rows:
-    """A step of SFTTrainer with LoRA on two equal machines, and with one of them at half speed."""
-    return compare_steps([JOBS["sft"], JOBS["half_speed"]], _turns(long))
+def recipes_half_speed(long: bool = False) -> Rows:
+    """A step of SFTTrainer with LoRA on two machines, one of which has half the speed."""
+    return compare_steps([JOBS["half_speed"]], _turns(long))
 
 
 def recipes_qlora(long: bool = False) -> Rows:
     """A step of SFTTrainer with QLoRA, an 8-bit optimizer and gradient checkpointing on two machines."""
     return compare_steps([JOBS["qlora"]], _turns(long))
-
-
-def recipes_loop(long: bool = False) -> Rows:
-    """A step of a plain LoRA loop that reads each loss on two machines."""
-    return compare_steps([JOBS["loop"]], _turns(long))
-
-
-def recipes_full(long: bool = False) -> Rows:
-    """A step of full fine-tuning with Trainer on two machines at 100 Mbit/s."""
-    return compare_steps([JOBS["full"]], _turns(long))
-
-
-def recipes_full_gigabit(long: bool = False) -> Rows:
-    """A step of full fine-tuning with Trainer on two machines at 1 Gbit/s."""
-    return compare_steps([JOBS["full_gigabit"]], _turns(long))  # Beside the job above, it could exceed 24 GB.
-
-
-def recipes_four_machines(long: bool = False) -> Rows:
-    """A step of Trainer with LoRA on four machines, whose layers sleep in place of computing."""
-    return compare_steps([JOBS["four_machines"]], _turns(long))
 
 
 def recipes_resnet(long: bool = False) -> Rows:
@@ -153,6 +136,21 @@ def compare_steps(jobs: Sequence[Job], turns: int) -> Rows:
                 higher_is_better=False,
             )
             yield loss_agreement(job.name, plain[PLAIN], run)
+
+
+def loss_agreement(benchmark: str, plain: Run, *pooled: Run, steps: int | None = None) -> dict[str, Any]:
+    """Return a row with the largest relative difference between a pooled run's loss and the plain process's."""
+    pairs = [pair for run in pooled for pair in zip(run.losses()[:steps], plain.losses()[:steps], strict=True)]
+    percent = max(100 * abs(ours / theirs - 1) if math.isfinite(ours) else math.inf for ours, theirs in pairs)
+    return row(
+        f"{benchmark}: largest difference from one process's training loss / {LOSS_TOLERANCE_PERCENT:g}%",
+        ([percent], [LOSS_TOLERANCE_PERCENT]),
+        1.0,
+        "%",
+        cases=("difference", "tolerance"),
+        how=f"the losses of {len(plain.losses()[:steps])} steps are compared",
+        higher_is_better=False,
+    )
 
 
 def _turns(long: bool) -> int:

@@ -6,7 +6,6 @@ import contextlib
 import json
 import math
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -41,7 +40,6 @@ ENVIRONMENT = {
     "HF_HUB_OFFLINE": "1",  # The emulated hosts reach only each other.
 }
 KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(allocator.LARGEST)}
-RELEASE_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(allocator.LARGE_TENSOR_BYTES)}
 
 
 class CommandFailed(RuntimeError):
@@ -66,11 +64,9 @@ class Run(contextlib.ExitStack):
     Args:
         label: The start of the folder's name.
         recipe: The script's arguments.
-        cap_bytes: RLIMIT_DATA of each training process, or 0 for none. A capped process returns freed tensors to the
-            system, and any other keeps them.
     """
 
-    def __init__(self, label: str, recipe: Recipe, cap_bytes: int = 0) -> None:
+    def __init__(self, label: str, recipe: Recipe) -> None:
         super().__init__()
         download(recipe.model)
         prefix = f"{Path(recipe.model).name}-{label}-"
@@ -81,11 +77,9 @@ class Run(contextlib.ExitStack):
         else:
             self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix=prefix)))
         self._recipe = recipe._replace(folder=str(self.folder))
-        self._cap_bytes = cap_bytes
         self._processes: list[subprocess.Popen[bytes]] = []
         self._hosts: list[str] = []
         self._machines = 1
-        self._split: dict[str, Any] = {}
         self._may_idle = False
         self._began_s = math.inf
         self._allow(0)
@@ -93,7 +87,7 @@ class Run(contextlib.ExitStack):
     def start_plain(self, parts: int = 1) -> None:
         """Start one PyTorch process without paceline, or several that divide each step's passes and never talk."""
         for part, recipe in enumerate(self._divide(parts)):
-            self._start(f"plain-{part}", WORKLOAD, recipe, capped=True)
+            self._start(f"plain-{part}", WORKLOAD, recipe)
 
     def start_ddp(self, machines: int = 2, bits_per_s: float = BITS_PER_S, latency_s: float = LATENCY_S) -> None:
         """Start torchrun on each emulated host. The hosts divide each step's passes."""
@@ -107,36 +101,23 @@ class Run(contextlib.ExitStack):
             self._start(f"torchrun-{rank}", *words, host=host, GLOO_SOCKET_IFNAME="eth0")
             self.callback(_terminate, self._processes[-1])  # A killed torchrun would leave its worker running.
 
-    def start_local(self, *flags: str, machines: int = 2) -> None:
-        """Start `paceline train` on this host's loopback interface."""
-        self._machines, self._split = machines, {"pipeline": machines}
-        self._start("train", "paceline", "train", *self._job(), *flags, capped=True)
-
     def start_served(
         self,
         *flags: str,
         machines: int = 2,
         bits_per_s: float = BITS_PER_S,
         latency_s: float = LATENCY_S,
-        split: dict[str, Any] | None = None,
     ) -> None:
-        """Start `paceline serve` on the first emulated host, and `paceline join` on each. The default is a pipeline."""
-        self._machines, self._split = machines, {"pipeline": machines} if split is None else split
-        self._may_idle = not self._split
+        """Start `paceline serve` on the first emulated host, and `paceline join` on each."""
+        self._machines, self._may_idle = machines, True
         self._connect(bits_per_s, latency_s)
-        with namespaces.inside(self._hosts[1]):
-            self._counter = namespaces.TrafficCounter()
         self._start("serve", "paceline", "serve", *self._job(), "--listen=0.0.0.0:7000", *flags, host=self._hosts[0])
         self._wait((self.folder / "run" / "invitation").exists)
         with namespaces.inside(self._hosts[0]):
             invite = [sys.executable, "-m", "paceline", "invite", str(self.folder / "run")]
             invitation = subprocess.check_output(invite, cwd=ROOT, text=True, timeout=60).strip()
         for index, host in enumerate(self._hosts):
-            self._start(f"join-{index}", "paceline", "join", host=host, capped=True, PACELINE_INVITATION=invitation)
-
-    def wait_until_joined(self) -> None:
-        """Wait until the server has compared the machines' speeds, and has chosen the leader."""
-        self._wait(lambda: f"all {self._machines} machines have joined" in (self.folder / "serve.log").read_text())
+            self._start(f"join-{index}", "paceline", "join", host=host, PACELINE_INVITATION=invitation)
 
     def wait_until_ready(self) -> None:
         """Wait until every machine is about to take its first step."""
@@ -197,19 +178,6 @@ class Run(contextlib.ExitStack):
         time.sleep(UPLOAD_S)
         return list(stream(self.folder / "run" / "events" / "worker-0.jsonl", kind))
 
-    def pid_on(self, host: int) -> int:
-        """Return the id of the process that has joined from this host."""
-        return self._processes[1 + host].pid
-
-    def set_rate(self, bits_per_s: float) -> None:
-        for host in self._hosts:
-            namespaces.set_rate(host, bits_per_s)
-
-    def remote_bytes(self) -> int:
-        """Return the bytes that the second host's interface has received and sent since before `serve` started."""
-        with namespaces.inside(self._hosts[1]):
-            return sum(self._counter.traffic())
-
     def _divide(self, parts: int) -> list[str]:
         """Return the argument of each of `parts` plain processes. They divide the passes, or the rows of only one."""
         self._machines, recipe = parts, self._recipe
@@ -228,16 +196,15 @@ class Run(contextlib.ExitStack):
         self._hosts = self.enter_context(namespaces.star(self._machines, bits_per_s, delays_s, burst_s))
 
     def _job(self) -> list[str]:
-        settings = {"machines": self._machines, "threads": 1, "start-s": 600} | self._split
-        settings |= {"runs": self.folder, "name": "run"}
+        settings = {"machines": self._machines, "threads": 1, "start-s": 600, "runs": self.folder, "name": "run"}
         for key, value in self._recipe._asdict().items():
             if value != Recipe._field_defaults.get(key):
                 settings[f"args.{key}"] = json.dumps(value) if isinstance(value, bool) else value
         return [f"{WORKLOAD}:train", *(f"--{key}={value}" for key, value in settings.items())]
 
-    def _start(self, name: str, *words: str, host: str = "", capped: bool = False, **variables: str) -> None:
+    def _start(self, name: str, *words: str, host: str = "", **variables: str) -> None:
         self._began_s = min(self._began_s, time.monotonic())
-        env = os.environ | ENVIRONMENT | (RELEASE_FREED_MEMORY if self._cap_bytes else KEEP_FREED_MEMORY) | variables
+        env = os.environ | ENVIRONMENT | KEEP_FREED_MEMORY | variables
         with (
             namespaces.inside(host) if host else contextlib.nullcontext(),
             (self.folder / f"{name}.log").open("wb") as log,
@@ -247,8 +214,6 @@ class Run(contextlib.ExitStack):
         self._processes.append(process)
         self.callback(process.wait, 10)
         self.callback(process.kill)
-        if capped and self._cap_bytes:
-            resource.prlimit(process.pid, resource.RLIMIT_DATA, (self._cap_bytes, self._cap_bytes))
 
     def _allow(self, steps: float) -> None:
         draft = self.folder / "allowed-steps.new"

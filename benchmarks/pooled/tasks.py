@@ -1,4 +1,4 @@
-"""The arguments of the `pooled` benchmarks' script, and the models and data that they name."""
+"""The arguments of the script in `workload`, and the models and data that they name."""
 
 from __future__ import annotations
 
@@ -14,22 +14,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, StackDataset, default_collate
 
-MODELS = {
-    "distilbert": "distilbert/distilbert-base-uncased",
-    "smollm": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "lora": "distilbert/distilgpt2",
-    "minilm": "sentence-transformers/all-MiniLM-L6-v2",
-}
+MODELS = {"smollm": "HuggingFaceTB/SmolLM2-135M-Instruct"}
 TOKENS = 64
-WIDTH = 768
-"""The width of DistilBERT's activations, which the sleeping blocks copy."""
-SLEEPING_BLOCKS, SLEEP_S = 4, 0.05
-"""A sleeping block's forward pass takes SLEEP_S for each example, and its backward pass takes twice as long."""
-HELD_OUT = 512
 IMAGE_CLASSES = 1000
 TINY_LLAMAS = ("tiny-llama", "sleeping-llama")
 LLAMA_LAYERS = 8
-BUILT_HERE = ("sleeping", "mlp", "resnet", *TINY_LLAMAS)
+BUILT_HERE = ("mlp", "resnet", *TINY_LLAMAS)
 PADDING = {"input_ids": 0, "attention_mask": 0, "labels": -100}
 
 
@@ -49,9 +39,8 @@ class Recipe(NamedTuple):
         reads_each_loss: The loop reads the loss after each pass, and not only after the step.
         worker_backward: The loop calls `worker.backward` in place of `loss.backward()`.
         recompute: Turn on the model's own activation checkpointing.
-        stop_after_s: The loop ends early after this many seconds of training, unless it is 0.
         lora_targets: Train only an adapter on these modules: "all-linear", or names as in "q_proj+v_proj".
-        rank: The rank of that adapter, or of the one that the model "lora" always has.
+        rank: The rank of that adapter.
         quantized: Load the language model's weights in bitsandbytes' NF4.
         optim: A trainer's optimizer. The loop uses SGD with momentum for the ResNet, and otherwise fused AdamW.
         sleep_s: How long the sleeping Llama sleeps for each token, in forward and again in backward.
@@ -72,7 +61,6 @@ class Recipe(NamedTuple):
     reads_each_loss: bool = False
     worker_backward: bool = False
     recompute: bool = False
-    stop_after_s: float = 0.0
     lora_targets: str = ""
     rank: int = 8
     quantized: bool = False
@@ -92,7 +80,6 @@ class Passages(Dataset[dict[str, Tensor]]):
         self.tokenizer = AutoTokenizer.from_pretrained(source)
         ids = self.tokenizer(inspect.getsource(argparse), verbose=False).input_ids
         self._ids = torch.tensor(ids[: len(ids) // recipe.tokens * recipe.tokens]).view(-1, recipe.tokens)
-        self._is_classified = recipe.model == "distilbert"
         lengths, shortest = random.Random(recipe.seed), recipe.min_tokens or recipe.tokens
         count = recipe.steps * recipe.passes * recipe.batch
         self._lengths = [lengths.randint(shortest, recipe.tokens) for _ in range(count)]
@@ -102,7 +89,7 @@ class Passages(Dataset[dict[str, Tensor]]):
 
     def __getitem__(self, index: int) -> dict[str, Tensor]:
         ids = self._ids[index % len(self._ids), : self._lengths[index]]
-        return {"input_ids": ids, "labels": ids.sum() % 4 if self._is_classified else ids}
+        return {"input_ids": ids, "labels": ids}
 
 
 def collate(rows: list[dict[str, Tensor]]) -> dict[str, Tensor]:
@@ -126,11 +113,6 @@ class Sleep(torch.autograd.Function):
         return gradient, None, None
 
 
-class SleepingBlock(nn.LayerNorm):
-    def forward(self, x: Tensor) -> Tensor:
-        return Sleep.apply(super().forward(x), SLEEP_S * len(x), 2 * SLEEP_S * len(x))
-
-
 class SleepingActivation(nn.SiLU):
     def __init__(self, token_s: float) -> None:
         super().__init__()
@@ -145,20 +127,6 @@ class Output(NamedTuple):
     loss: Tensor
 
 
-class SleepingModel(nn.Module):
-    """A classifier that spends nearly all its time asleep, so that four stages can overlap on two cores."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.embedding = nn.Embedding(256, WIDTH)
-        self.blocks = nn.Sequential(*(SleepingBlock(WIDTH) for _ in range(SLEEPING_BLOCKS)))
-        self.head = nn.Linear(WIDTH, 4)
-
-    def forward(self, input_ids: Tensor, labels: Tensor) -> Output:
-        logits = self.head(self.blocks(self.embedding(input_ids)).mean(1))
-        return Output(nn.functional.cross_entropy(logits, labels))
-
-
 class Perceptron(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -168,39 +136,21 @@ class Perceptron(nn.Module):
         return Output(nn.functional.cross_entropy(self.layers(inputs), labels))
 
 
-def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any], Dataset[Any] | None]:
-    """Return the model, its training data, and the held-out data if the task has any."""
+def build(recipe: Recipe) -> tuple[nn.Module, Dataset[Any]]:
+    """Return the model and its training data."""
     torch.manual_seed(recipe.seed)
     count = recipe.steps * recipe.passes * recipe.batch
-    if recipe.model == "sleeping":
-        ids = torch.randint(256, (count, TOKENS))
-        return SleepingModel(), StackDataset(input_ids=ids, labels=ids.sum(1) % 4), None
     if recipe.model == "mlp":
         inputs = torch.randn(count, 64)
-        return Perceptron(), StackDataset(inputs=inputs, labels=inputs[:, :10].argmax(1)), None
+        return Perceptron(), StackDataset(inputs=inputs, labels=inputs[:, :10].argmax(1))
     if recipe.model == "resnet":
         images = torch.randn(count, 3, recipe.pixels, recipe.pixels)
-        return _resnet50(), StackDataset(pixel_values=images, labels=torch.randint(IMAGE_CLASSES, (count,))), None
-    if recipe.model == "minilm":
-        from benchmarks.scaling_jobs import minilm
-
-        task = minilm(count)
-        examples, held_out = (
-            StackDataset(input_ids=ids, attention_mask=mask, labels=labels)
-            for ids, mask, labels in (task.train, [tensor[:HELD_OUT] for tensor in task.held_out])
-        )
-        return task.model, examples, held_out
+        return _resnet50(), StackDataset(pixel_values=images, labels=torch.randint(IMAGE_CLASSES, (count,)))
 
     source = MODELS.get(recipe.model, recipe.model)
     if recipe.model in TINY_LLAMAS:
         source = save_tiny_llama(Path(tempfile.mkdtemp(prefix="model-", dir=recipe.folder)))
-    if recipe.model == "distilbert":
-        from transformers import AutoModelForSequenceClassification
-
-        model = AutoModelForSequenceClassification.from_pretrained(source, num_labels=4)
-    else:
-        model = _language_model(recipe, source)
-    return model, Passages(recipe, source), None
+    return _language_model(recipe, source), Passages(recipe, source)
 
 
 def save_tiny_llama(folder: Path) -> str:
@@ -240,12 +190,12 @@ def _language_model(recipe: Recipe, source: str) -> nn.Module:
     if recipe.model == "sleeping-llama":
         for layer in model.model.layers:
             layer.mlp.act_fn = SleepingActivation(recipe.sleep_s / LLAMA_LAYERS)
-    if not recipe.lora_targets and recipe.model != "lora":
+    if not recipe.lora_targets:
         return model
 
     from peft import LoraConfig, get_peft_model
 
-    targets = recipe.lora_targets.split("+") if recipe.lora_targets else None
+    targets = recipe.lora_targets.split("+")
     adapter = LoraConfig(
         task_type="CAUSAL_LM",
         r=recipe.rank,

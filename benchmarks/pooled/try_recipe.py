@@ -1,4 +1,4 @@
-"""Run one side of a job of `python -m benchmarks recipes`, and print the time of each step. Nothing is stored.
+"""Run one side of a job in `benchmarks/pooled/recipes.py`, and print the time of each step. Nothing is stored.
 
     python -m benchmarks.pooled.try_recipe full paceline steps=3 tokens=128 --cuts=17
 

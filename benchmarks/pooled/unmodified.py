@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import Unavailable, interleave, row
+from benchmarks.pooled.recipes import Rows
 from benchmarks.pooled.runs import ENVIRONMENT, KEEP_FREED_MEMORY, LIMIT_S, LONG_BURST_S, download
-from benchmarks.pooled.speed import Rows
 from benchmarks.pooled.tasks import MODELS
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 from paceline.comm.emulation import namespaces

@@ -9,9 +9,8 @@ import sys
 from collections import defaultdict
 
 from benchmarks.harness import interleave, row
-from benchmarks.pooled.recipes import DDP, FULL, JOBS, LIMIT, PLAIN, POOLED, Job, describe
+from benchmarks.pooled.recipes import DDP, FULL, JOBS, LIMIT, PLAIN, POOLED, Job, Rows, describe, loss_agreement
 from benchmarks.pooled.runs import Run
-from benchmarks.pooled.speed import Rows, loss_agreement
 
 STEPS = 8
 TINY = Job("a tiny Llama with Trainer", FULL._replace(model="tiny-llama", batch=4, passes=2, tokens=64), 0.95)

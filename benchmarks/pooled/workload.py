@@ -1,4 +1,4 @@
-"""The training script of the `pooled` benchmarks. One loop serves paceline and a plain process.
+"""The training script of this package's benchmarks. One loop serves paceline and a plain process.
 
 `python -m benchmarks.pooled.workload RECIPE` trains without paceline. RECIPE is a JSON object of `Recipe`'s fields.
 Under torchrun, a recipe with a trainer uses DDP.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import json
-import math
 import os
 import sys
 import time
@@ -54,7 +53,7 @@ class Reporter:
 
 def fit(recipe: Recipe, worker: Any = None) -> nn.Module:
     """Train with clipping. Dropout is off, so that two runs' losses can be compared."""
-    model, examples, held_out = build(recipe)
+    model, examples = build(recipe)
     tokenizer = getattr(examples, "tokenizer", None)
     if recipe.parts > 1 and not _uses_ddp():
         own = [row for row in range(len(examples)) if row // recipe.batch % recipe.parts == recipe.part]
@@ -62,11 +61,11 @@ def fit(recipe: Recipe, worker: Any = None) -> nn.Module:
     if recipe.trainer:
         fit_with_trainer(recipe, model, examples, tokenizer, worker)
     else:
-        fit_with_loop(recipe, model, examples, held_out, worker)
+        fit_with_loop(recipe, model, examples, worker)
     return model
 
 
-def fit_with_loop(recipe: Recipe, model: nn.Module, examples: Any, held_out: Any, worker: Any) -> None:
+def fit_with_loop(recipe: Recipe, model: nn.Module, examples: Any, worker: Any) -> None:
     model.train(recipe.model == "resnet")  # It has batch norm, and no dropout.
     if recipe.recompute:
         model.train().gradient_checkpointing_enable()  # Transformers recomputes only in training mode.
@@ -80,16 +79,12 @@ def fit_with_loop(recipe: Recipe, model: nn.Module, examples: Any, held_out: Any
         model, optimizer, loader = worker.prepare(model, optimizer, loader)
 
     reporter, passes, losses = _reporter(recipe, worker), recipe.passes // recipe.parts, []
-    deadline_s = time.monotonic() + (recipe.stop_after_s or math.inf)
 
     def loss_of(batch: dict[str, torch.Tensor]) -> torch.Tensor:
         loss = model(**batch).loss
         return loss / passes if passes > 1 else loss
 
-    for index, batch in enumerate(loader):
-        if held_out is not None:  # A schedule that decays to zero makes the held-out loss less noisy.
-            step = index // passes
-            optimizer.param_groups[0]["lr"] = 2e-4 * min((step + 1) / 0.1, (recipe.steps - step) / 0.9) / recipe.steps
+    for batch in loader:
         if recipe.worker_backward:
             loss = worker.backward(loss_of, batch)
         else:
@@ -103,13 +98,6 @@ def fit_with_loop(recipe: Recipe, model: nn.Module, examples: Any, held_out: Any
         optimizer.zero_grad()
         reporter.end_step(sum(map(float, losses)))
         losses.clear()
-        if time.monotonic() > deadline_s:
-            break
-
-    if held_out is not None:
-        with torch.no_grad():
-            losses = [model(**batch).loss.item() for batch in DataLoader(held_out, batch_size=32)]
-        reporter.write("held_out", loss=sum(losses) / len(losses))
 
 
 def fit_with_trainer(recipe: Recipe, model: nn.Module, examples: Any, tokenizer: Any, worker: Any) -> None:

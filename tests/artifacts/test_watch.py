@@ -11,7 +11,6 @@ import time
 import pytest
 from rich.console import Console
 
-from benchmarks.watch import write_long_run
 from paceline import cli
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Notice
@@ -20,6 +19,7 @@ from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.watch import terminal
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.artifacts.watch.sampled_log import SampledLog
+from tests.support.watch import write_long_run
 
 
 def write(folder, process, kind, t, **fields):

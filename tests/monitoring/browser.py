@@ -6,7 +6,7 @@ import json
 import os
 import subprocess
 
-from benchmarks.watch import FLAGS
+from tests.support.watch import FLAGS
 
 
 @contextlib.contextmanager

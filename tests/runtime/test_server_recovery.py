@@ -13,11 +13,11 @@ import pytest
 import torch
 
 import paceline
-from benchmarks import killed, kills
-from benchmarks.kills import SETTINGS, Trial
 from paceline.errors import ServerLost
 from paceline.protocol.lifecycle.supervision import MAX_RESTARTS
 from tests.runtime.test_joining import end, python
+from tests.support import killed, kills
+from tests.support.kills import SETTINGS, Trial
 from tests.support.models import mse, regression, small_model
 from tests.support.raw_events import read, stream
 
@@ -36,7 +36,7 @@ TRIALS = [Trial("server", "bsp", 9, 0.02, 0), Trial("server, replicas = 1", "bsp
 def test_recovery_reaches_the_same_weights(
     trial: Trial, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    killer = threading.Thread(target=trial.kill, args=(tmp_path, 0, lambda: True))
+    killer = threading.Thread(target=trial.kill, args=(tmp_path,))
     killer.start()
     args = {"killed": str(tmp_path / "killed")}
     run = paceline.launch(killed.train, **trial.settings(tmp_path), args=args, progress=False)
@@ -50,15 +50,15 @@ def test_recovery_reaches_the_same_weights(
         assert kinds == ["update", "cut"] * (updates - 1) + ["update"], "no update waits for more than one checkpoint"
 
 
-@pytest.mark.parametrize("command", ["paceline join benchmarks.killed:train", "joins_itself"])
+@pytest.mark.parametrize("command", ["paceline join tests.support.killed:train", "joins_itself"])
 def test_a_joined_worker_restarts_itself(command: str, tmp_path: Path) -> None:
-    script = "import paceline, benchmarks.killed\nbenchmarks.killed.train(paceline.join())"
+    script = "import paceline, tests.support.killed\ntests.support.killed.train(paceline.join())"
     (tmp_path / "joins_itself.py").write_text(script)
     trial = Trial("server", "bsp", 9, 0.0, 1)
     settings = trial.settings(tmp_path) | {"workers": 1, "args": {"killed": str(tmp_path / "killed")}}
     with paceline.serve(**settings, progress=False) as served:
         joined = python(*command.split(), PACELINE_INVITATION=served.invitation, PYTHONPATH=str(tmp_path))
-        trial.kill(tmp_path, 0, lambda: True)
+        trial.kill(tmp_path)
         run = served.wait()
     code, said = end(joined)
     assert code == 0

@@ -109,11 +109,6 @@ def _shape(name: str, device: str, bits_per_s: float, burst_s: float = BURST_S) 
     _run(f"tc -n {name} qdisc replace dev {device} root {shape}")
 
 
-def set_rate(host: str, bits_per_s: float) -> None:
-    """Change the bandwidth at which a host sends."""
-    _shape(host, "eth0", bits_per_s)
-
-
 def address(host: int) -> str:
     return f"{NETWORK}.{host + 1}"
 

@@ -1,4 +1,4 @@
-"""The workload of `benchmarks.kills`, whose RNG, schedule and momentum must survive a resume."""
+"""The workload of `tests.support.kills`, whose RNG, schedule and momentum must survive a resume."""
 
 from __future__ import annotations
 
