@@ -10,6 +10,7 @@ import shutil
 import tempfile
 import time
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -66,7 +67,9 @@ def _driver(pipe: Connection, _index: int, folder: str, limit_s: float) -> None:
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",  # else it warns about graphics cards
         "RAY_AUTH_MODE": "token",  # ray listens on every interface, whatever address it is given
         "RAY_AUTH_TOKEN": secrets.token_hex(32),  # of this run; else ray leaves one in the home folder
+        "HOME": folder,
     }
+    Path(folder, "ray_bootstrap_config.yaml").write_text("{}")  # With this file, Ray queries no cloud metadata address.
     import ray
 
     ray.init(
