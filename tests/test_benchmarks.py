@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import default_saving, gpu_report, pages, report, scaling
+from benchmarks import default_saving, gpu_report, pages, report, scaling, summaries
 from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.peers import BareCopy, BareSocket, RayActors
@@ -115,27 +115,26 @@ def test_the_page_says_what_was_met_missed_and_only_compared(tmp_path: Path) -> 
 
 
 def test_every_benchmark_loads_and_has_its_table_on_one_page() -> None:
-    assert sorted(pages.names_on(pages.SPEED) + pages.names_on(pages.REFERENCE)) == sorted(BENCHMARKS)
+    assert sorted(pages.names_on(pages.REFERENCE)) == sorted(BENCHMARKS)
+    assert pages.names_on(pages.SPEED) == list(summaries.TABLES)
     assert {path.stem for path in report.RESULTS.iterdir()} <= BENCHMARKS.keys()
     assert all(find(name).__doc__ for name in BENCHMARKS)
 
 
-def test_the_pages_and_the_readme_show_the_stored_results() -> None:
+def test_the_pages_and_the_chart_show_the_stored_results() -> None:
     for page, text in pages.rendered().items():
         assert page.read_text("utf-8") == text, "run `make docs`"
 
 
-def test_a_new_result_reaches_its_table_and_the_readme(tmp_path: Path) -> None:
+def test_a_new_result_reaches_both_tables_and_the_chart(tmp_path: Path) -> None:
     results = Path(shutil.copytree(report.RESULTS, tmp_path / "results"))
-    before = pages.rendered(results)
-
-    name, sides = "scaling_gpt: a GPT, one process / paceline", ("one process", "paceline")
-    new = row(name, ([777.0], [100.0]), 9.0, cases=sides, how="", higher_is_better=True)
-    report.store("scaling_gpt", [new], results=results)
+    old, *others = report.load("whole_lora")["rows"]
+    new = row(old["name"], ([777.0], [100.0]), 9.0, cases=("one process", "paceline"), how="", higher_is_better=True)
+    report.store("whole_lora", [new, *others], results=results)
     after = pages.rendered(results)
-    assert "| a GPT, one process / paceline | 7.77 | ≥ 9, **missed** |" in after[pages.SPEED]
-    assert "| **7.77×** (one run) | 100 s; one process: 777 s |" in after[pages.README]
-    assert after[pages.REFERENCE] == before[pages.REFERENCE]
+    assert "one process / paceline | 7.77 | ≥ 9, **missed** |" in after[pages.REFERENCE]
+    assert "| 12.9 min | **7.8×** (one run) |" in after[pages.SPEED]
+    assert ">7.8×<" in after[pages.CHART]
 
 
 def test_a_benchmark_that_fails_stores_nothing_and_the_next_one_runs(

@@ -1,0 +1,168 @@
+"""The short, rounded tables of `docs/speed.md`. Each function yields a header and then the rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from benchmarks import report
+
+Lines = Iterator[Sequence[str]]
+
+PLAIN = "one process"
+SIDES = ("paceline", "DDP", "the host's limit")
+WHOLE_JOBS = {
+    "whole_lora": "LoRA on SmolLM2-135M",
+    "whole_full": "Full fine-tuning of SmolLM2-135M",
+    "whole_tiny": "A tiny model with short steps",
+}
+
+
+class Results:
+    """Finds stored rows, and remembers on which dates they were measured."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.dates: set[str] = set()
+
+    def row(self, benchmark: str, words: str) -> report.Row:
+        """Return the only row of the benchmark whose name contains `words`."""
+        result = report.load(benchmark, self._folder)
+        rows = [row for row in result.get("rows", []) if words in row["name"]]
+        if len(rows) != 1:
+            raise LookupError(f"{benchmark} has {len(rows)} stored rows with {words!r}, and a table needs exactly one")
+        self.dates.add(result["date"])
+        return rows[0]
+
+
+def table(name: str, folder: Path) -> str:
+    """Return one of `TABLES` as Markdown, with the dates of its measurements."""
+    results = Results(folder)
+    header, *rows = TABLES[name](results)
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows)]
+    return "\n".join([*lines, "", f"Measured on {' and '.join(sorted(results.dates))}."])
+
+
+def duration(seconds: float) -> str:
+    """Round a time to about two digits."""
+    if seconds < 0.1:
+        return f"{seconds * 1000:.0f} ms"
+    return f"{seconds:.2g} s" if seconds < 90 else f"{seconds / 60:.1f} min"
+
+
+def _ratio(row: report.Row, digits: int = 1) -> str:
+    low, high = (f"{bound:.{digits}f}" for bound in row["spread"])
+    spread = " (one run)" if row["repetitions"] == 1 else f" ({low} to {high})" * (low != high)
+    return f"**{row['ratio']:.{digits}f}×**{spread}"
+
+
+def whole_jobs(results: Results) -> Lines:
+    yield "Job", "One process takes", "paceline", "DDP", "The host's limit"
+    for benchmark, label in WHOLE_JOBS.items():
+        rows = [results.row(benchmark, f"the whole job: {PLAIN} / {side}") for side in SIDES]
+        yield label, duration(rows[0]["medians"][PLAIN]), *map(_ratio, rows)
+
+
+def step_times(results: Results) -> Lines:
+    yield "One step of", "One process", "paceline", "DDP", "The host's limit"
+    for benchmark, label in WHOLE_JOBS.items():
+        times = {side: results.row(benchmark, f"a step: {PLAIN} / {side}")["medians"] for side in SIDES}
+        yield label, duration(times["paceline"][PLAIN]), *(duration(times[side][side]) for side in SIDES)
+
+
+def other_recipes(results: Results) -> Lines:
+    yield "One step of", "One process takes", "paceline"
+    for label, benchmark in (
+        ("LoRA as above, if the second machine has half the speed", "recipes_half_speed"),
+        ("QLoRA with an 8-bit optimizer and gradient checkpointing", "recipes_qlora"),
+        ("ResNet-50 on 32 images, at 1 Gbit/s and 0.5 ms", "recipes_resnet"),
+    ):
+        row = results.row(benchmark, f"{PLAIN} / `")
+        yield label, duration(row["medians"][PLAIN]), _ratio(row)
+
+
+def slow_links(results: Results) -> Lines:
+    yield "Alternative", "It takes", "paceline's speed against it"
+    for side in PLAIN, "DDP with PowerSGD of rank 8", "post-local SGD":
+        row = results.row("scaling_gpt", f"{side} / paceline")
+        yield side, duration(row["medians"][side]), _ratio(row)
+
+
+def stragglers(results: Results) -> Lines:
+    yield "Policy", "Compared with", "Throughput"
+    for label, other, words in (
+        ("`asp`, with a worker that is 5 times slower", "`bsp` with that worker, in examples", "`asp` /"),
+        ("`quorum:3`, with that worker", "`bsp` with no slow worker, in updates", "`quorum:3`"),
+        ("`bsp`, with a worker that stalls for 2.5 steps in 25", "itself without stalls", "`bsp` with stalls"),
+        ("`ssp:3`, with those stalls", "itself without stalls", "`ssp:3` with stalls"),
+    ):
+        yield label, other, _ratio(results.row("straggler", words), 2)
+
+
+def machine_memory(results: Results) -> Lines:
+    yield "Job", "Each machine's limit", "Highest peak of a machine"
+    for label, benchmark in (
+        ("LoRA on 3 B parameters in bfloat16, on four machines", "large_lora"),
+        ("QLoRA on that model, on two machines", "large_qlora"),
+        ("Full fine-tuning of 0.5 B parameters in float32, on three machines", "large_full"),
+    ):
+        sizes_mb = results.row(benchmark, "highest peak")["medians"]
+        yield label, *(f"{sizes_mb[key] / 1000:.1f} GB" for key in ("allowed", "measured"))
+
+
+def split_memory(results: Results) -> Lines:
+    yield "Split", "One plain process", "The larger of the two processes"
+    for split in "fsdp", "pipeline":
+        sizes_mb = results.row("split_memory", f"including the imports, the larger of 2 {split}")["medians"]
+        yield f"`--{split} 2`", *(f"{sizes_mb[key] / 1000:.1f} GB" for key in (PLAIN, "rank"))
+
+
+def one_host(results: Results) -> Lines:
+    yield "paceline with", "Speed against DDP"
+    for setting in "its defaults", "`--servers colocated --overlap full`", "`--via allreduce:links`":
+        yield setting, _ratio(results.row("real_model", f"DDP on Gloo / paceline with {setting}"), 2)
+
+
+def checkpoints(results: Results) -> Lines:
+    yield "Run", "Change in training time"
+    for run in "`--workers 2 --preset auto`", "`--workers 2`, with a mirror", "`--machines 2 --pipeline 2`":
+        yield run, f"{results.row('default_saving', run)['ratio'] - 1:+.1%}"
+
+
+def recovery(results: Results) -> Lines:
+    yield "Runs with two faults each", "Runs that recovered"
+    counts = results.row("faults", "survive")["medians"]
+    yield f"{counts['all']:g}", f"{counts['survived']:g}"
+
+
+def hospitals(results: Results) -> Lines:
+    yield "Training", "Accuracy on all hospitals' test rows"
+    row = results.row("federated_hospitals", "accuracy at all hospitals")
+    yield "one process with all the data", f"{row['medians']['pooled training']:.1%}"
+    yield "a federation that scales its features with `worker.statistics`", f"{row['ratio']:.1%}"
+    yield "a federation whose sites each scale their own", f"{row['medians']['per-site scaling']:.1%}"
+
+
+def simulation(results: Results) -> Lines:
+    yield "paceline's processes", "Speed against Flower with two Ray actors"
+    for count in "1", "2":
+        yield count, _ratio(results.row("federated_flower", f"processes={count}"))
+
+
+TABLES = {
+    lines.__name__: lines
+    for lines in (
+        whole_jobs,
+        step_times,
+        other_recipes,
+        slow_links,
+        stragglers,
+        machine_memory,
+        split_memory,
+        one_host,
+        checkpoints,
+        recovery,
+        hospitals,
+        simulation,
+    )
+}
