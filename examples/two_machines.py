@@ -1,4 +1,4 @@
-"""Run `examples/trainer.py` in one process and on two emulated machines, and compare them. Each machine has one core.
+"""Run `examples/trainer.py` in one process and on two emulated machines, and compare them. Each has one thread.
 
 python -m examples.two_machines [--steps N]
 """

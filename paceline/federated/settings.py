@@ -102,7 +102,8 @@ class Settings:
     evaluate_every: int = 1
     """Clients evaluate the global model after every so many rounds, and after the last. 0 turns evaluation off."""
     evaluate_clients: int = 0
-    """The cohort size of an evaluation. 0 means `clients_per_round`, and all clients after the last round."""
+    """The cohort size of an evaluation. 0 means `clients_per_round`, but all clients after the last round, or with
+    `maximize` or `minimize`."""
     maximize: str = ""
     """Keep the model with the highest value of this evaluation metric, in `best.safetensors`."""
     minimize: str = ""

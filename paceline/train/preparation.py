@@ -119,9 +119,9 @@ class Preparation:
         source.on_sampler_ignored = functools.partial(reject_undivided, loader, job.max_workers * self._slice.ranks)
         if self._shard and isinstance(source, StridedSource | EndlessSource) and job.max_workers > job.workers:
             raise DataError(
-                f"a {type(self._loader).__name__} without a length cannot be sharded among a varying number of workers",
-                "set a fixed number of workers, use a dataset with a length, or pass shard=False if each worker has "
-                "its own data",
+                f"this {type(self._loader).__name__} cannot be sharded among a varying number of workers",
+                "set a fixed number of workers, use a DataLoader over a dataset with __getitem__ and __len__, or pass "
+                "shard=False if each worker has its own data",
             )
         return source
 

@@ -49,7 +49,7 @@ MAX_WARNINGS = 100
 def run_site(file: str | os.PathLike[str], *, stop: threading.Event | None = None) -> None:
     """Run a lasting site, which takes part in one study after another until it is stopped. It opens no port.
 
-    The server can only select one of the listed scripts, and choose the settings that the file allows.
+    The server can only select one of the listed scripts, and cannot relax the file's limits or rules.
 
     Args:
         file: The site's TOML file. A change to it takes effect when a study starts or resumes.

@@ -75,7 +75,8 @@ class TorchEstimator(_Stage, Estimator):
     """Trains a PyTorch classifier or regressor. `fit` returns a `TorchModel`, or raises an error of `launch`.
 
     Args:
-        **params: The parameters that `explainParams()` and docs/guides/clusters.md#spark list. `model` is required.
+        **params: The parameters that `explainParams()` and docs/reference/launchers.md#spark-ml-pipelines list.
+            `model` is required.
 
     Example:
         `TorchEstimator(model=nn.Linear, modelArgs={"in_features": 30, "out_features": 2}).fit(dataframe)`

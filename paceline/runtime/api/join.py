@@ -39,7 +39,8 @@ def join(
 ) -> Joined:
     """Make this process a worker of a served run, or of a run under `paceline run`, torchrun, srun or mpirun.
 
-    Call it before using any random numbers. The worker leaves the run when the script ends, fails or is interrupted.
+    Call it before using any random numbers, or set a fixed seed first.
+    The worker leaves the run when the script ends, fails or is interrupted.
     If its link to a served run drops, it reconnects for up to `reconnect_s` seconds. If the run has resumed from a
     checkpoint meanwhile, the training loop raises `ServerLost`, and a script that dies of that error is run again.
 
