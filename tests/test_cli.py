@@ -98,9 +98,9 @@ def test_a_run_that_fails_in_a_comparison_is_a_row(tmp_path: Path) -> None:
     assert rows[1]["status"] == "ok"
 
 
-def test_the_readme_names_every_policy() -> None:
-    readme = (ROOT / "README.md").read_text()
-    assert [kind for kind in REGISTRY if f'`"{kind}' not in readme] == []
+def test_the_manuals_index_names_every_policy() -> None:
+    index = (ROOT / "docs/README.md").read_text()
+    assert [kind for kind in REGISTRY if f'`"{kind}' not in index] == []
 
 
 def test_help_lists_every_setting_of_a_job(capsys: pytest.CaptureFixture[str]) -> None:

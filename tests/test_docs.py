@@ -1,22 +1,17 @@
-"""Check the manual's links, anchors and paths, and run the tutorial."""
+"""Check the manual's links, anchors and paths."""
 
 from __future__ import annotations
 
 import re
-import runpy
-import shlex
 from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
 import paceline
-from paceline import cli
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), ROOT / "benchmarks" / "README.md"])
+PAGES = sorted([*ROOT.glob("*.md"), ROOT / "benchmarks/README.md", ROOT / "examples/README.md", *DOCS.rglob("*.md")])
 SOURCE_FOLDERS = ("paceline", "tests", "benchmarks", "examples", "docs")
 CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/exchange/KIND.py"}
 
@@ -74,9 +69,9 @@ def test_the_index_lists_every_page() -> None:
     assert set(DOCS.rglob("*.md")) - {DOCS / target for target in links(index)} == {index}
 
 
-def test_the_changelog_and_the_readme_name_this_version() -> None:
+def test_the_changelog_and_the_manual_name_this_version() -> None:
     assert re.findall(r"^## (\d\S*)", prose(ROOT / "CHANGELOG.md"), re.MULTILINE)[0] == paceline.__version__
-    assert f"paceline-{paceline.__version__}-py3-none-any.whl" in (ROOT / "README.md").read_text("utf-8")
+    assert f"paceline-{paceline.__version__}-py3-none-any.whl" in (DOCS / "reference/versions.md").read_text("utf-8")
 
 
 def test_the_documented_synonyms_are_accepted() -> None:
@@ -85,23 +80,3 @@ def test_the_documented_synonyms_are_accepted() -> None:
     for key, value, synonyms in rows:
         for synonym in re.findall("`(.+?)`", synonyms):
             assert paceline.Job(**{key: synonym}) == paceline.Job(**{key: value})
-
-
-def test_the_tutorial_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
-    text = (DOCS / "tutorial.md").read_text("utf-8")
-    (script,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    (tmp_path / "train.py").write_text(script)
-    monkeypatch.chdir(tmp_path)
-    first, *commands = map(shlex.split, "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL)).splitlines())
-
-    torch.seed()  # A launch keeps a manual seed, which an earlier test may have left in this process.
-    runpy.run_path(first[1], run_name="__main__")  # in this process, to reuse its fork server
-    output = "".join(capfd.readouterr())
-    assert "96 updates" in output
-    assert int(re.findall(r"accuracy (\d+)%", output)[-1]) > 90
-
-    for command in commands:
-        assert cli.run(command[1:]) == 0, command
-    resumed = paceline.Run("runs/first")
-    assert resumed.metrics["examples"] == 5 * 2048
-    assert load_file("classifier.safetensors").keys() == resumed.weights().keys()

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.support.guides import GUIDES, ROOT, blocks, follow, runnable_guides
+from tests.support.guides import GUIDES, README, ROOT, TUTORIAL, blocks, follow, runnable_guides
 
 
-@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [README, TUTORIAL, *GUIDES], ids=lambda page: page.stem)
 def test_each_block_is_run_or_says_why_not(page):
     found = blocks(page)
     assert page.read_text("utf-8").count("```") == 2 * len(found), "an indented block would not run"
@@ -14,6 +14,7 @@ def test_each_block_is_run_or_says_why_not(page):
             assert (ROOT / block.argument).exists()
         else:
             assert block.is_run or block.language == "text" or (block.mark == "not run" and block.argument), block.text
+        assert not (page == README and block.is_run), "no test follows the README, so its blocks need a mark"
 
 
 @pytest.mark.parametrize("page", runnable_guides(with_extras=False), ids=lambda page: page.stem)

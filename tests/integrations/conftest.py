@@ -1,4 +1,4 @@
-"""Tests of Hugging Face and Lightning, run by `make integrations`. Only test_finetune.py downloads."""
+"""Tests of Hugging Face and Lightning, run by `make integrations`. A test that downloads must opt in."""
 
 import os
 from collections.abc import Iterator

@@ -14,6 +14,7 @@ from tests.support.terminals import Terminal
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = sorted(ROOT.glob("docs/guides/*.md"))
+README, TUTORIAL = ROOT / "README.md", ROOT / "docs/tutorial.md"
 
 BLOCK = re.compile(r'^(?:<!-- ([\w ]+?)(?:: ([^\n]*))? -->\n)?```(\w*)(?: title="([^\n]+)")?\n(.*?)^```', re.M | re.S)
 

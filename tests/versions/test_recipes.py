@@ -1,4 +1,4 @@
-"""The README's recipes and a resume, with the installed package."""
+"""Plain loops, split models, a federation and a resume, with the installed package."""
 
 import re
 import shutil
@@ -42,17 +42,11 @@ def test_the_environment_is_the_declared_one():
     libraries.TORCH.require(libraries.TORCH.optional)
 
 
-def test_the_readme_s_loop(shell):
-    script = re.sub(r"(?m)^(-.*\n|[+ ])", "", blocks("README.md", "diff")[0])
-    shutil.copy(loop.__file__, shell.folder)
-    header = "import torch\nfrom loop import DataLoader, build, cross_entropy, dataset\n"
-    (shell.folder / "train.py").write_text(header + script)
-    shell.run("python train.py")
+def test_the_loop_of_the_guide(shell):
+    (shell.folder / "train.py").write_text(blocks("docs/guides/training-loop.md", "python")[0])
+    output = shell.run("paceline train train.py:train --workers 2 --preset auto")
+    assert int(re.findall(r"accuracy (\d+)%", output)[-1]) > 50  # Guessing gives 12%.
     (folder,) = (shell.folder / "runs").iterdir()
-    model, (x, y) = loop.build(), loop.dataset().tensors
-    before = loop.cross_entropy(model(x), y)
-    model.load_state_dict(paceline.Run(folder).weights())
-    assert loop.cross_entropy(model(x), y) < before
     assert folder.name in shell.run(f"paceline watch {folder}")
 
 
