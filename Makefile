@@ -11,6 +11,7 @@ PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
 .PHONY: cluster ray spark integrations deploy matrix corpus gpu monitoring keras versions llamafactory fuzz lint bench docs clean
+.PHONY: site site-serve
 
 ## make demo: install, compare four policies with one slow worker, and fine-tune on two emulated machines
 demo: $(READY)
@@ -115,7 +116,7 @@ keras: $(READY)
 	KERAS_BACKEND=jax $(PYTEST) tests/keras/test_callback.py tests/keras/test_own_device.py
 	KERAS_BACKEND=torch $(PYTEST) tests/keras/test_callback.py
 
-## make versions: the README's recipes, a resume and a fine-tuning under conda-forge's Python with the oldest PyTorch
+## make versions: plain loops, a resume and a fine-tuning under conda-forge's Python with the oldest PyTorch
 versions:
 	tests/versions/run.sh
 
@@ -148,6 +149,14 @@ bench: $(READY)
 ## make docs: regenerate docs/reference from the code
 docs: $(READY)
 	$(BIN)/python -m docs.make
+
+## make site: build the manual in build/site/html, and fail on a broken link
+site: $(READY)
+	$(BIN)/python -m docs.build_site
+
+## make site-serve: read and search the manual at http://127.0.0.1:8000
+site-serve: site
+	$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site/html $(PORT)
 
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv
