@@ -97,7 +97,8 @@ def of_run(folder: str = "") -> str:
         return ((found or Path("runs")) / FILE).read_text().strip()
     except OSError:
         what = f"{folder} is not accepting workers" if folder else "no run in ./runs is accepting workers"
-        raise JobError(what, "give the folder of a running `paceline serve`, such as runs/NAME") from None
+        fix = "give the folder of a running `paceline serve` or `paceline run`, or first resume a stopped run"
+        raise JobError(what, fix) from None
 
 
 def newest(runs: Path) -> Path | None:

@@ -28,7 +28,7 @@ COLLECT_S = 1.0
 
 NAMED_PAIRS = 8
 
-COST = "Every byte then crosses its link twice, which limits the speed and adds latency."
+COST = "Unless one of them runs there, every byte then crosses its link twice, which is slower."
 PEER_FIX = (
     "For direct links, let these hosts accept TCP connections from each other on the ephemeral ports "
     "(32768-60999 on Linux), or join over a VPN."
