@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from paceline.errors import DataError, ModelError, OptimizerError
 from paceline.exchange.interfaces import JoinResult
 from paceline.exchange.weight_sync import ExchangeWeightSync
+from paceline.log import notice
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.replica.device_queue import DeviceQueue
 from paceline.model.serialization.huggingface import describe_pretrained
@@ -53,6 +54,7 @@ from paceline.train.patches import backward_passes, clipping, guards, loss_scali
 from paceline.train.patches.file_writes import FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
+from paceline.train.resume.worker_state import REPLAYED_EPOCH
 from paceline.train.step import Stepper
 
 
@@ -256,6 +258,8 @@ class Preparation:
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
         context.loader.on_progress = context.progress.on_batch
+        if job.command:
+            context.loader.on_replayed_epoch = lambda: notice(REPLAYED_EPOCH)
         checks = stepper.loader_check, stepper.padding_check, stepper.fetch_check, stepper.counter_check
         context.loader.observers += [check.on_batch for check in checks]
         stepper.fetch_check.is_active = state.is_tracked
