@@ -54,8 +54,12 @@ from paceline.train.patches import backward_passes, clipping, guards, loss_scali
 from paceline.train.patches.file_writes import FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
-from paceline.train.resume.worker_state import REPLAYED_EPOCH
 from paceline.train.step import Stepper
+
+REPLAYED_EPOCH = (
+    "resuming: the code after each completed epoch runs again with the checkpoint's weights, so ignore its metrics. "
+    "To skip that code, loop over worker.epochs(n)"
+)
 
 
 def apply_batch_size(context: WorkerContext, loader: Any) -> Any:

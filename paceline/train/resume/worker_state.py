@@ -39,11 +39,6 @@ REPLAY_FIX = (
     "skip them with `for epoch in worker.epochs(10)` in place of range(10), or with `for step in worker.steps(1000)`"
 )
 
-REPLAYED_EPOCH = (
-    "resuming: the code after each completed epoch runs again with the checkpoint's weights, so ignore its metrics. "
-    "To skip that code, loop over worker.epochs(n)"
-)
-
 SAVED_ALONE = (
     "the servers saved this checkpoint without the workers, so random states and script variables other than numbers "
     "start afresh"
