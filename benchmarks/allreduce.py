@@ -77,13 +77,13 @@ def member(
 ) -> None:
     """One rank, which is a member of paceline's groups and of a Gloo group."""
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0" if is_far else "lo"
+    endpoint = PeerEndpoint(addresses[rank], TOKEN)  # All ranks listen before the next call lets any of them dial.
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=len(addresses))
-    door = PeerEndpoint(addresses[rank], TOKEN)
     members = [Member(i, address, address if is_far else transport.host()) for i, address in enumerate(addresses)]
     ways: dict[str, Callable[[torch.Tensor], object]] = {"gloo": dist.all_reduce}
     groups = []
     for generation, (way, where) in enumerate({"paceline": "", "racks": racks}.items()):
-        groups.append(NativeGroup(door, generation, rank, members, where))
+        groups.append(NativeGroup(endpoint, generation, rank, members, where))
         ways[way] = partial(add, groups[-1])
         add(groups[-1], torch.zeros(1))  # all are there, before they turn to the next one
     memory: dict[int, torch.Tensor] = {}
