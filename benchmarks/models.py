@@ -1,4 +1,4 @@
-"""Step time of a real model on one host, against DDP."""
+"""Step time of a real model on one host, against DDP and one plain process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.peers import GlooDDP
 from examples.bytes_lm import GPT, VOCABULARY
 
 SEQUENCE, BATCH = 64, 4
-DDP, ALONE = "DDP on Gloo", "no communication"
+DDP, ALONE, PLAIN = "DDP on Gloo", "no communication", "one process with two threads"
 DEFAULT, COLOCATED = "its defaults", "`--servers colocated --overlap full`"
 OVER_TORCH, OVER_LINKS = "`--via allreduce:torch`", "`--via allreduce:links`"
 
@@ -25,12 +25,12 @@ def gpt() -> nn.Module:
     return GPT(context=SEQUENCE, width=384, layers=6, heads=6)
 
 
-def drawn(rank: int) -> Callable[[nn.Module], torch.Tensor]:
+def drawn(rank: int, rows: int) -> Callable[[nn.Module], torch.Tensor]:
     """The loss of a model on a random batch of bytes."""
     generator = torch.Generator().manual_seed(rank)
 
     def loss(model: nn.Module) -> torch.Tensor:
-        tokens = torch.randint(0, VOCABULARY, (BATCH, SEQUENCE + 1), generator=generator)
+        tokens = torch.randint(0, VOCABULARY, (rows, SEQUENCE + 1), generator=generator)
         logits = model(tokens[:, :-1])
         return nn.functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
 
@@ -40,7 +40,7 @@ def drawn(rank: int) -> Callable[[nn.Module], torch.Tensor]:
 def build(rank: int, world: int) -> tuple[nn.Module, torch.optim.Optimizer, Callable[[nn.Module], torch.Tensor]]:
     """Return the model, optimizer and loss function that both paceline and the baselines use."""
     model = gpt()
-    return model, torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True), drawn(rank)
+    return model, torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True), drawn(rank, 2 * BATCH // world)
 
 
 def train_gpt(worker: Any) -> None:
@@ -56,7 +56,7 @@ def train_gpt(worker: Any) -> None:
 
 
 def real_model(long: bool = False) -> Iterator[dict[str, Any]]:
-    """Steps of a GPT of 10 M parameters on two workers, against DDP and two processes that do not communicate."""
+    """Steps of a GPT of 10 M parameters on two workers, against DDP, one process, and two that do not communicate."""
     steps = 6 if long else 3
     with (
         Ours(train_gpt, workers=2, servers="colocated", overlap="full") as full,
@@ -64,6 +64,7 @@ def real_model(long: bool = False) -> Iterator[dict[str, Any]]:
         Ours(train_gpt, workers=2, via="allreduce:torch") as over_torch,
         Ours(train_gpt, workers=2, via="allreduce:links") as over_links,
         GlooDDP(2, "benchmarks.models:build") as gloo,
+        GlooDDP(1, "benchmarks.models:build", threads=2) as single,
     ):
         cases = {
             DEFAULT: lambda: plain.seconds("steps", steps),
@@ -72,18 +73,22 @@ def real_model(long: bool = False) -> Iterator[dict[str, Any]]:
             OVER_LINKS: lambda: over_links.seconds("steps", steps),
             DDP: lambda: gloo.steps(steps),
             ALONE: lambda: gloo.steps(steps, "alone"),
+            PLAIN: lambda: single.steps(steps, "alone"),
         }
         interleave(cases, 1)
         seen = interleave(cases, 15 if long else 5)
     how = (
         f"the time of {steps} steps of a GPT of 10 M parameters, with {BATCH} x {SEQUENCE} tokens on each of two "
-        "workers; the sides take turns; all have fused AdamW and the same allocator settings"
+        "workers, or all on one process; the sides take turns; all have fused AdamW and the same allocator settings"
     )
     for baseline, setting, target in (
         (DDP, DEFAULT, None),
         (DDP, COLOCATED, 1.15),
         (DDP, OVER_TORCH, 0.98),
         (DDP, OVER_LINKS, None),
+        (PLAIN, DEFAULT, None),
+        (PLAIN, COLOCATED, None),
+        (PLAIN, OVER_LINKS, None),
         (ALONE, DEFAULT, None),
         (ALONE, COLOCATED, 0.95),
     ):

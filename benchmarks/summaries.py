@@ -118,15 +118,16 @@ def split_memory(results: Results) -> Lines:
 
 
 def one_host(results: Results) -> Lines:
-    yield "paceline with", "Speed against DDP"
+    yield "paceline with", "Speed against DDP", "Against one process with two threads"
     for setting in "its defaults", "`--servers colocated --overlap full`", "`--via allreduce:links`":
-        yield setting, _ratio(results.row("real_model", f"DDP on Gloo / paceline with {setting}"), 2)
+        rows = [results.row("real_model", f"{side} / paceline with {setting}") for side in ("Gloo", "two threads")]
+        yield setting, *map(_ratio, rows)
 
 
 def checkpoints(results: Results) -> Lines:
     yield "Run", "Change in training time"
     for run in "`--workers 2 --preset auto`", "`--workers 2`, with a mirror", "`--machines 2 --pipeline 2`":
-        yield run, f"{results.row('default_saving', run)['ratio'] - 1:+.1%}"
+        yield run, f"{results.row('default_saving', run)['ratio'] - 1:+z.1%}"
 
 
 def recovery(results: Results) -> Lines:
