@@ -82,7 +82,8 @@ def compare(
         grid: The values of each setting to vary, as in `{"when": ["bsp", "ssp:3"], "every": [1, 16]}`.
         baseline: Also train on one worker alone, at the global batch size of the first method.
         seeds: The number of runs of each method.
-        target: The loss to time. By default it is the lowest loss that all runs reach.
+        target: The loss to time. By default it is the lowest loss that all runs reach, ignoring runs that learn far
+            less than the rest.
         progress: Show the progress of each run.
         **settings: Fields of `Job` that override `job`.
 
