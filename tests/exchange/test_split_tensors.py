@@ -60,7 +60,7 @@ def test_errors_reach_all_ranks_and_leave_them_in_step():
             commands.lead(commands.register("fail", fail))
 
         view, parameter = StateView(split, commands), split.shards[0].handle
-        commands.lead(lambda: view.open(0, {0: {}}))
+        commands.lead(lambda: view.open(0, {0: {}}, on_all=True))
         optimizer.state[parameter]["exp_avg"] = torch.zeros_like(parameter)[:1]
         with pytest.raises(OptimizerError, match="is not a whole tensor"):
             commands.lead(view.close, None)
