@@ -119,6 +119,9 @@ class Peers:
             `path` if every process has the same files there or the writer has none, and otherwise a temporary copy.
         """
         path = Path(path)
+        # Wait for all processes, since one that shares the writer's disk may still be saving into this folder.
+        self.loop.from_all_ranks(None)
+        self.gather("a checkpoint to load")
         own = {} if self._is_alone else _hashes(path, wanted or (lambda _: True))
         files = self.broadcast("the files of a checkpoint", own)
         missing = self.loop.from_all_ranks([name for name, digest in files.items() if own.get(name) != digest])
