@@ -46,6 +46,12 @@ def test_a_divided_batch_whose_halves_take_as_long_as_the_whole_is_left():
     assert step_watch.improvements(step_watch.corrected(found, DIVIDED, observed), DIVIDED, 1.2)[0].way == Way("alone")
 
 
+def test_sending_gradients_is_no_part_of_one_machines_step():
+    half_warm = timed(profile(0.6, [1, 1]), [9, 1.2], [9, 1.2])
+    halves = [StepTimes(0.7, 0.6, 0.0, 1, 0, size=1, sharing_s=0.1)] * 2
+    assert speed.fastest_alone_s(half_warm, halves) == pytest.approx(1.1)
+
+
 def test_one_machines_step_rests_on_undisturbed_passes_or_is_left_out():
     slowed = StepTimes(9.0, 6.0, 0.5, 8, 0, overhead_s=2.0, size=8)
     observed = [slowed._replace(undisturbed_s=4.0, undisturbed_size=4)] * 2

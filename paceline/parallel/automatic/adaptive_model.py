@@ -297,9 +297,10 @@ class AdaptiveModel(WayRunner):
             self._runner.begin_step(sizes)
 
     def finish_gradients(self) -> None:
-        self._shared.finish_gradients()
-        self._memory_watch.after_passes()
-        self._runner.end_passes()
+        with self._shared.gradients.overhead():
+            self._shared.finish_gradients()
+            self._memory_watch.after_passes()
+            self._runner.end_passes()
 
     def _audit_s(self) -> float:
         audited = [each for each in self.arrangement.runners.values() if isinstance(each, DividedBatch)]

@@ -61,7 +61,11 @@ class StepClock:
         """Leave the time so far out of this step, because a choice has taken it."""
         now = self._read_totals()
         self._marks = self._marks._replace(
-            step_s=now.step_s, model_s=now.model_s, waited_s=now.waited_s, overhead_s=now.overhead_s
+            step_s=now.step_s,
+            model_s=now.model_s,
+            waited_s=now.waited_s,
+            overhead_s=now.overhead_s,
+            sharing_s=now.sharing_s,
         )
 
     def take(self) -> StepTimes:
@@ -87,4 +91,5 @@ class StepClock:
             size=self._size,
             undisturbed_s=gradients.undisturbed_s,
             undisturbed_size=gradients.undisturbed_size,
+            sharing_s=gradients.sharing_s,
         )

@@ -42,6 +42,7 @@ class StepTimes(NamedTuple):
         size: That of all the step's batches, as `size_of` gives it.
         undisturbed_s: The time of the passes that this machine has computed as one process would.
         undisturbed_size: The size of those passes.
+        sharing_s: The part of `model_s` that one process would not need.
     """
 
     step_s: float
@@ -56,6 +57,7 @@ class StepTimes(NamedTuple):
     size: float = 0.0
     undisturbed_s: float = 0.0
     undisturbed_size: float = 0.0
+    sharing_s: float = 0.0
 
     @property
     def script_s(self) -> float:
@@ -182,7 +184,7 @@ def whole_pass_s(profile: Profile, rank: int, observed: Sequence[StepTimes]) -> 
     if not passes or not profile.size or not 1 / SAME_SIZE <= observed[0].size / passes / profile.size <= SAME_SIZE:
         return 0.0
     # Sharing a pass saves no work. If it seems to, something has disturbed the earlier pass, or it was still cold.
-    shared_s = (sum(each.model_s for each in observed) + observed[0].loss_s) / passes
+    shared_s = (sum(each.model_s - each.sharing_s for each in observed) + observed[0].loss_s) / passes
     excess = min(each.whole_s or math.inf for each in profile.machines) / (shared_s or 1)
     return profile.machines[rank].whole_s / max(1.0, excess) if excess <= CHANGE else 0.0
 

@@ -62,7 +62,17 @@ class Site:
 
     @functools.cached_property
     def kind(self) -> Hashable:
-        modes = bytes([self.has_gradients, self.has_micro_batches, *map(attrgetter("training"), self.modules)])
+        flags = self.is_inner, self.has_gradients, self.has_micro_batches
+        return self._caller, flags, micro_batches.signature(self.work.batch), self._module_settings
+
+    def reuse_walk(self, other: Site) -> None:
+        """Take what `other` has found in the same modules. None of the script's code may have run since."""
+        self.modules = other.modules
+        self._module_settings = other._module_settings
+
+    @functools.cached_property
+    def _module_settings(self) -> Hashable:
+        modes = bytes(map(attrgetter("training"), self.modules))
         tables = list(chain.from_iterable(map(_hook_tables, self.modules[1:])))
         # Some libraries add another copy of one hook in every step.
         hooks = frozenset(
@@ -70,9 +80,7 @@ class Site:
             for index in compress(range(len(tables)), tables)
             for hook in tables[index].values()
         )
-        batch = micro_batches.signature(self.work.batch)
-        outputs = huggingface.configured_outputs(self.modules)
-        return self._caller, self.is_inner, batch, modes, hooks, outputs
+        return modes, hooks, huggingface.configured_outputs(self.modules)
 
     def training_norms(self) -> list[nn.Module]:
         """Return the batch norm layers that use the batch's statistics. Most large models have none to search for."""

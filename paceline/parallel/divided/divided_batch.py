@@ -65,6 +65,8 @@ class DividedBatch(WayRunner):
         """Each body's state before its latest pass."""
         self._checked: dict[Hashable, int] = {}
         """By kind of call, the number of failed audits before its cost was found."""
+        self._checked_site: Site | None = None
+        """That of the latest `check`, until its pass starts."""
         self._is_in_body = self._is_survey = False
         self._evaluation: tuple[Body, float, float, float] | None = None
         """The latest call if it was divided without gradients, its time, and the bytes and seconds of earlier reads."""
@@ -86,13 +88,19 @@ class DividedBatch(WayRunner):
 
     def deactivate(self) -> None:
         self.shares = ()  # This also frees the saved states.
+        self._checked_site = None
 
     # For the machines' choice -----------------------------------------------------------------------------------------
 
     def check(self, work: Workload, caller: object) -> DivisionCost | None:
         """Return the cost if a failed audit has changed it."""
-        site, failures = self._site(work, caller), self.bodies.failures
-        if not self._can_divide(site) or (known := self._checked.get(site.kind)) == failures:
+        self._checked_site = None
+        site = self._site(work, caller)
+        if not self._can_divide(site):
+            return None
+        known = self._checked.get(site.kind)
+        if known == self.bodies.failures:
+            self._checked_site = site
             return None
         cost = self.find_division(work, caller)
         return None if known is None else cost
@@ -170,7 +178,11 @@ class DividedBatch(WayRunner):
     def _site(self, work: Workload, caller: object) -> Site:
         module = self._shared.model if work.is_loss else caller
         assert isinstance(module, nn.Module)
-        return Site(module, caller, work, has_micro_batches=work.is_loss and self.micro_batches > 1)
+        site = Site(module, caller, work, has_micro_batches=work.is_loss and self.micro_batches > 1)
+        if self._checked_site is not None and self._checked_site.work.function is work.function:
+            site.reuse_walk(self._checked_site)
+        self._checked_site = None
+        return site
 
     def _can_divide(self, site: Site) -> bool:
         return micro_batches.count_rows(site.work.batch) >= max(2, self._mesh.size)
@@ -290,9 +302,10 @@ class DividedBatch(WayRunner):
 
     def _save_state(self, module: nn.Module) -> ModelState:
         """Return the state to which a failed pass returns. It copies the small buffers, and waits for no device."""
-        earlier = self._states.get(module)
-        state = self._states[module] = ModelState(module) if earlier is None else earlier.renewed()
-        return state.copy_values()
+        with self._shared.gradients.overhead():
+            earlier = self._states.get(module)
+            state = self._states[module] = ModelState(module) if earlier is None else earlier.renewed()
+            return state.copy_values()
 
     @contextlib.contextmanager
     def _backward_pass(self, module: nn.Module, sends_early: bool, inputs: list[Tensor]) -> Iterator[None]:

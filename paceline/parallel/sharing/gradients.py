@@ -59,7 +59,7 @@ class SharedGradients(Backlog):
         sums: The number of sums so far.
         has_common_gradients: Whether every rank has computed some gradients by itself since the last `finish`.
         model_s: The time spent in `timed`, without waits.
-        overhead_s: The time spent in `overhead`, which one process would not need.
+        overhead_s: The time spent in `overhead` outside the model, which one process would not need.
         undisturbed_s: The time spent in `undisturbed`, and `undisturbed_size` the size of those passes.
     """
 
@@ -72,6 +72,7 @@ class SharedGradients(Backlog):
         self.sums = 0
         self.model_s = self.overhead_s = self.undisturbed_s = 0.0
         self.undisturbed_size = 0
+        self._timed_overhead_s = 0.0
         self._placement = placement
         self._channel = channel
         self._sum = total
@@ -341,11 +342,19 @@ class SharedGradients(Backlog):
 
     @contextlib.contextmanager
     def overhead(self) -> Iterator[None]:
-        """Count a block as paceline's own work, unless it is counted as time in the model."""
+        """Count a block as paceline's own work."""
         began_s = self.read_script_clock()
         yield
-        if not self.is_timed:
-            self.overhead_s += self.read_script_clock() - began_s
+        spent_s = self.read_script_clock() - began_s
+        if self.is_timed:
+            self._timed_overhead_s += spent_s
+        else:
+            self.overhead_s += spent_s
+
+    @property
+    def sharing_s(self) -> float:
+        """The part of `model_s` that one process would not need, such as sending gradients in a backward pass."""
+        return self._timed_overhead_s + self._sum.busy_s
 
     @contextlib.contextmanager
     def undisturbed(self, size: int) -> Iterator[None]:

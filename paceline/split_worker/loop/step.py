@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import socket
 import time
@@ -96,10 +97,12 @@ class SplitStepper(Stepper):
         assert isinstance(exchange, SplitExchange)
         inspection = None
         if self._job.machines > 1 and not self.is_accumulating:  # The gradients are final, and this saves a wait.
-            self.split.finish_gradients()
-            inspection = exchange.inspect(optimizer_index)
+            with self._overhead():
+                self.split.finish_gradients()
+                inspection = exchange.inspect(optimizer_index)
         reports = self._share_reports(optimizer_index, skipped, inspection)
-        self._check_reports(reports)
+        with self._overhead():
+            self._check_reports(reports)
         exchange.inspections = [each.inspection for each in reports if each.inspection is not None]
         skips = [each.is_skipped for each in reports]
         times = [each.times for each in reports]
@@ -113,6 +116,10 @@ class SplitStepper(Stepper):
             whole.forget_gradients()
         if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
             adaptive.after_step(times)
+
+    def _overhead(self) -> contextlib.AbstractContextManager[None]:
+        """Keep a block out of the estimate of one machine's step."""
+        return contextlib.nullcontext() if self.split.shared is None else self.split.shared.gradients.overhead()
 
     def _share_reports(self, optimizer_index: int, skipped: bool, inspection: Inspection | None) -> list[StepReport]:
         """Send this rank's report to the others, and return those of all ranks."""
