@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from itertools import chain, filterfalse
+from operator import attrgetter, methodcaller
+from typing import Any
 
 from torch import nn
 
@@ -81,3 +84,15 @@ def _is_repeated(blocks: dict[str, nn.Module]) -> bool:
 
 def _size(blocks: dict[str, nn.Module]) -> int:
     return sum(parameter.numel() for parameter in {p for block in blocks.values() for p in block.parameters()})
+
+
+def all_modules(model: nn.Module) -> list[nn.Module]:
+    """Return `model.modules()` in breadth-first order. Every pass asks, so the loops over the modules run in C."""
+    found: dict[Any, None] = {None: None}  # A table may hold None in place of a module.
+    level = {model: None}
+    while level:
+        found.update(level)
+        tables = filter(None, map(attrgetter("_modules"), level))
+        children = chain.from_iterable(map(methodcaller("values"), tables))
+        level = dict.fromkeys(filterfalse(found.__contains__, children))
+    return list(found)[1:]

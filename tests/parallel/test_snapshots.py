@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.parallel.divided.submodules import all_modules
+from paceline.parallel.blocks import all_modules
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing.snapshots import Effects, Snapshot
 

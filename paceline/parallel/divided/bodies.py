@@ -17,6 +17,7 @@ from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import batch_norm, trees
 from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.blocks import all_modules
 from paceline.parallel.divided import audits, rows, submodules
 from paceline.parallel.divided.audits import Audits, Budget
 from paceline.parallel.divided.division import Division, find_division, trial_parts
@@ -58,7 +59,7 @@ class Site:
     @functools.cached_property
     def modules(self) -> list[nn.Module]:
         """The called module, and then all modules inside it."""
-        return submodules.all_modules(self.module)
+        return all_modules(self.module)
 
     @functools.cached_property
     def kind(self) -> Hashable:

@@ -23,7 +23,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.model import trees
-from paceline.parallel.divided.submodules import all_modules
+from paceline.parallel.blocks import all_modules
 from paceline.parallel.model_state import is_plain, is_script_class
 from paceline.parallel.trials import written_tensors
 

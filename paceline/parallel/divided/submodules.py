@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, filterfalse
-from operator import attrgetter, methodcaller
 from typing import Any
 
 import torch
 from torch import nn
 
-from paceline.parallel.blocks import has_forward
+from paceline.parallel.blocks import all_modules, has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper
 
 MIN_WEIGHT_SHARE = 0.02
@@ -19,18 +17,6 @@ MIN_WEIGHT_SHARE = 0.02
 
 Handler = Callable[[nn.Module, Callable[..., Any], Any], Any]
 """Takes a module, its `forward`, and the positional and named arguments. Returns the output."""
-
-
-def all_modules(model: nn.Module) -> list[nn.Module]:
-    """Return `model.modules()` in breadth-first order. Every pass asks, so the loops over the modules run in C."""
-    found: dict[Any, None] = {None: None}  # A table may hold None in place of a module.
-    level = {model: None}
-    while level:
-        found.update(level)
-        tables = filter(None, map(attrgetter("_modules"), level))
-        children = chain.from_iterable(map(methodcaller("values"), tables))
-        level = dict.fromkeys(filterfalse(found.__contains__, children))
-    return list(found)[1:]
 
 
 def count_weights(module: nn.Module) -> int:

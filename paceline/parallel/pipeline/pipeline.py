@@ -7,6 +7,7 @@ import functools
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -104,6 +105,8 @@ class Pipeline(WayRunner):
         self._relayed: set[Hashable] = set()
         """The kinds of calls without gradients that cannot run in micro-batches."""
         self._plans: dict[Hashable, dict[bool, Plan]] = {}
+        self._checked_kinds = WeakKeyDictionary[Workload, Hashable]()
+        """What `check` has found for the pass that comes next. It saves a second walk over the modules."""
         self.micro_batches = parallel.micro_batches or MICRO_BATCHES_PER_RANK * parallel.pipeline
         if is_only_way:
             shared.route_to(self)
@@ -185,7 +188,10 @@ class Pipeline(WayRunner):
         self.shared.finish_gradients()
 
     def check(self, work: Workload, caller: object) -> None:
-        if self.shared.kind(work, caller) not in self._plans:
+        kind = self.shared.kind(work, caller)
+        if kind in self._plans:
+            self._checked_kinds[work] = kind
+        else:
             self.find_plan(work, caller)
 
     def find_plan(self, work: Workload, caller: object) -> None:
@@ -347,7 +353,7 @@ class Pipeline(WayRunner):
         """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
         if isinstance(caller, nn.Module):
             huggingface.check_requested_outputs(caller, work.batch[1])
-        key = self.shared.kind(work, caller)
+        key = self._checked_kinds.pop(work, None) or self.shared.kind(work, caller)
         batched = set(micro_batches.batched_leaves(work.batch))
         usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
         own = micro_batches.count_rows(work.batch), randomness.fingerprint(self._mesh.device), usable

@@ -6,6 +6,7 @@ import functools
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import Parallel
 from paceline.model import trees
+from paceline.parallel.blocks import all_modules
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import huggingface, link_sum, micro_batches, randomness
@@ -181,8 +183,8 @@ class SharedModel:
     def kind(self, work: Workload, caller: object) -> Hashable:
         """Identify the calls that take the same path through the model."""
         model = caller if isinstance(caller, nn.Module) and caller not in self.interceptor.modules else self.model
-        modules = list(model.modules())
-        modes = bytes([torch.is_grad_enabled(), *(module.training for module in modules)])
+        modules = all_modules(model)
+        modes = bytes([torch.is_grad_enabled(), *map(attrgetter("training"), modules)])
         return caller, micro_batches.signature(work.batch), modes, huggingface.configured_outputs(modules)
 
     def whole(self, call: Call) -> Resumable:
