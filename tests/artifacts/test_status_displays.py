@@ -136,6 +136,7 @@ def test_a_pipe_gets_each_status_once_and_lines_by_machine(tmp_path):
     ("figures", "expected"),
     [
         ({"alone_s": 3.0}, "2.00 s, about 1.5 times as fast as the fastest single machine (3.00 s, estimated"),
+        ({"alone_s": 3.0, "shares_device": True}, "timed passes).\nThe real gain may be smaller"),
         ({"alone_s": 1.0}, "about 2.0 times slower than"),
         ({"alone_s": 2.02}, "about as fast as"),
         ({"alone_s": 3.0, "measured_s": 1.0}, "2.00 s. Around step 5 it took 1.00 s, about 3.0 times"),

@@ -56,7 +56,12 @@ def speed_line(events: Iterable[ev.TypedEvent]) -> str:
             steps_s.clear()
     if not (step_s := median(steps_s or [0.0])):
         return ""
-    return "\n".join(filter(None, [_comparison(step_s, last), last.bottleneck]))
+    lines = [_comparison(step_s, last)]
+    if last.alone_s and last.shares_device:
+        lines.append("The real gain may be smaller, because machines on one CPU or GPU slow each other's passes.")
+    if last.bottleneck:
+        lines.append(last.bottleneck)
+    return "\n".join(lines)
 
 
 def _comparison(step_s: float, last: ev.Arrangement) -> str:

@@ -74,6 +74,8 @@ class AdaptiveModel(WayRunner):
         arrangement.on_adopted = self._clock.restart
         watch = self._memory_watch = MemoryWatch(mesh, memory)
         self.chooser = None if parallel.shares or parallel.turns else Chooser(self, arrangement, mesh, watch)
+        if self.chooser is not None:
+            self.chooser.announcer.places = memory.places
         self.is_representative: Callable[[], bool] = lambda: True
         self._steps = 0
         self._is_between_steps = True

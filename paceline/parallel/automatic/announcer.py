@@ -26,11 +26,13 @@ class Announcer:
     Attributes:
         on_event: Receives the fields of an event.
         steps: The number of steps so far.
+        places: Identifies each machine's host and device.
     """
 
     def __init__(self, mesh: LinkMesh) -> None:
         self.on_event: Callable[..., object] = lambda **_: None
         self.steps = 0
+        self.places: Sequence[object] = range(mesh.size)
         self._mesh = mesh
         self._machine_count = mesh.size
         self._announced: Way | None = None
@@ -121,6 +123,8 @@ class Announcer:
         if len(way.ranks) > 1:
             figures["alone_s"] = speed.fastest_alone_s(profile, observed)
             figures["bottleneck"] = speed.largest_loss(profile, way, observed, self._mesh.machines)
+            places = {self.places[self._mesh.machines[rank]] for rank in way.ranks}
+            figures["shares_device"] = len(places) < len(way.ranks)
         return figures
 
     def _candidate_lines(self, profile: Profile, chosen: Prediction) -> list[str]:

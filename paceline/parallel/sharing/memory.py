@@ -67,6 +67,7 @@ class MemoryPlan:
         activations: The bytes that each unit keeps for one micro-batch. It is empty until they are measured.
         in_flight: The number of micro-batches whose activations each rank must hold at once.
         loss_bytes: What the code after the last unit needs on each rank.
+        places: Identifies each machine's host and device.
         state_bytes: Returns the memory of the optimizer state that this rank has now.
     """
 
@@ -98,7 +99,7 @@ class MemoryPlan:
         own = transport.host() + str(mesh.device), mesh.memory_bytes, free_bytes(mesh.device), own_bytes
         rows = mesh.all_gather("free memory", own)
         self.has_grants = any(given for _, given, *_ in rows)
-        places = [place for place, *_ in rows]
+        self.places = places = [place for place, *_ in rows]
         self.limits: list[float] = [given or free / places.count(place) + held for place, given, free, held in rows]
 
     def set_ample(self) -> None:
