@@ -18,7 +18,7 @@ RESULT_TOLERANCE = {"float32": 0.001, "bfloat16": 0.02}
 
 
 def paced(long: bool = False) -> Iterator[Row]:
-    """Trainer jobs at a GPU's pace on two machines, against one process and DDP. It takes about 40 minutes."""
+    """Trainer jobs at a GPU's pace on two machines, against one process and DDP. It takes about 50 minutes."""
     for name, scenario in SCENARIOS.items():
         cases = {side: functools.partial(measure, name, scenario, side) for side in SIDES}
         yield from compare(name, scenario, interleave(cases, 5 if long else 3))
