@@ -18,6 +18,8 @@ SLOW_S = 0.4
 """A test function belongs to the slow tier from this duration."""
 OPTIONAL = ("cluster", "corpus", "deploy", "integrations", "keras", "matrix", "monitoring", "ray", "spark")
 """These folders mostly have whole runs on real servers and libraries."""
+ALWAYS_FAST = "tests/generated/test_sample.py::test_a_program_"
+"""The sample of generated programs belongs to `make test`, although each of them is a whole run."""
 REMINDER_S = 10.0
 """The summary names tests of the fast tier that took longer than this, since their duration may not be recorded."""
 
@@ -57,7 +59,7 @@ def select(node_ids, durations, tier=None, share=(1, 1)):
     If there are fewer of them than shares, the other shares repeat the last, because pytest fails without any test.
     """
     duration_s = {each: durations.get(function_of(each), _assumed_s(each)) for each in node_ids}
-    fast = {each for each in node_ids if duration_s[each] < SLOW_S}
+    fast = {each for each in node_ids if duration_s[each] < SLOW_S or each.startswith(ALWAYS_FAST)}
     slow = sorted(set(node_ids) - fast, key=lambda each: (-duration_s[each], each))
     index, count = share
     chosen = set(slow[index - 1 :: count] or slow[-1:])

@@ -1,0 +1,9 @@
+import pytest
+
+from tests.generated.machines import Machines
+
+
+@pytest.fixture(scope="module")
+def machines():
+    with Machines(timeout_s=120) as started:
+        yield started

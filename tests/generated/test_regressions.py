@@ -1,0 +1,14 @@
+"""Programs that once failed on two machines."""
+
+import pytest
+
+from tests.generated.programs import Program
+from tests.generated.verdicts import EQUAL, judge
+
+FIXED = [("turns", 37, "TwoViews BackwardIntoSomeWeights")]
+
+
+@pytest.mark.parametrize(("way", "seed", "names"), FIXED)
+def test_the_program_equals_one_process(machines, way, seed, names):
+    verdict = judge(machines, Program(seed, tuple(names.split())), way)
+    assert verdict.kind == EQUAL, machines.output
