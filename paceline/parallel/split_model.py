@@ -235,6 +235,8 @@ class SplitModel:
             pipeline = Pipeline(self.model, blocks, mesh, parallel, self.memory, uses_int8, may_defer=is_unscaled)
             pipeline.enable_balancing(self._update_regions)
             self.shared = pipeline.shared
+        if self.memory is not None:
+            self.shared.has_room = self.memory.has_room
         self.shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.backend.acts_as_one_process and is_unscaled
 
     def _is_held(self, name: str, rank: int) -> bool:

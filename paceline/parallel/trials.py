@@ -25,6 +25,9 @@ from paceline.parallel.model_state import ModelState, is_plain, overwrite
 _COMMON_ATTRIBUTES = frozenset({OrderedDict, dict, set, bool, int, type(None)})
 """Every module has many of these, and `isinstance` is slow to rule out a tensor."""
 
+_audits: list[None] = []
+"""It has an entry during an audit. Autograd may continue that in another thread."""
+
 
 @contextlib.contextmanager
 def undone(model: nn.Module, function: Callable[..., Any]) -> Iterator[Callable[[], None]]:
@@ -50,6 +53,39 @@ def undone(model: nn.Module, function: Callable[..., Any]) -> Iterator[Callable[
     finally:
         tensors.restore()
         state.restore()
+
+
+@contextlib.contextmanager
+def without_zero_weights(model: nn.Module) -> Iterator[None]:
+    """Fill trained weights that are all zero with noise, because such a gate or adapter hides what lies behind it."""
+    trained = [each for each in model.parameters() if each.requires_grad and each.is_floating_point()]
+    zeros = {each: each.data for each in trained if not each.any()}
+    # Drawing is slow, so each weight gets another window of the same numbers.
+    length = max(map(Tensor.numel, zeros.values()), default=0) + len(zeros)
+    noise = 0.1 * torch.randn(length, generator=torch.Generator().manual_seed(0), device="cpu")
+    for offset, (parameter, data) in enumerate(zeros.items()):
+        parameter.data = torch.empty_like(data).copy_(noise[offset : offset + data.numel()].view(data.shape))
+    try:
+        yield
+    finally:
+        for parameter, data in zeros.items():
+            parameter.data = data
+
+
+@contextlib.contextmanager
+def auditing() -> Iterator[None]:
+    """Turn gradients on inside `trial_pass`, for backward passes that are not the script's."""
+    _audits.append(None)
+    try:
+        with torch.enable_grad():
+            yield
+    finally:
+        _audits.pop()
+
+
+def is_auditing() -> bool:
+    """Return whether a backward pass is an audit's, which loss scaling and the checks of the loop must not see."""
+    return bool(_audits)
 
 
 @dataclass

@@ -10,6 +10,7 @@ from torch.nn import functional as F
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from torch.utils.checkpoint import checkpoint
 
+from paceline.parallel.audit import schedule
 from paceline.parallel.divided import audits, bodies
 from paceline.parallel.sharing import outputs
 from tests.support.ways import run_way
@@ -95,7 +96,7 @@ def divide(make, step_of=None, **constants):
         (handler := logging.Handler(logging.WARNING)).emit = lambda record: warnings.put(record.getMessage())
         logging.getLogger("paceline").addHandler(handler)
         for name, value in constants.items():
-            setattr(next(each for each in (audits, bodies, outputs) if hasattr(each, name)), name, value)
+            setattr(next(each for each in (audits, bodies, outputs, schedule) if hasattr(each, name)), name, value)
         drained(computed)
         return fit(make, split, step_of), set(drained(computed)), drained(warnings)
 
@@ -259,31 +260,12 @@ class Hidden(Model):
 
 def test_a_scheduled_audit_ends_a_division_and_names_the_earlier_updates():
     make = lambda: Hidden(lambda model, h, _: h + max(0, model.calls - 3) * h.mean(0))  # noqa: E731
-    _, _, (warnings, _) = divide(make, TIME_SHARE=1e9)
+    _, _, (warnings, _) = divide(make, TIME_SHARE=1e9, _SETTINGS=())  # Its counter causes no audits then.
     assert warnings == [
         "an audit found that Hidden cannot be divided as before: the model's output for an example depends on the "
         "other examples of the batch. Later passes are right, but update 3 may differ from one process"
     ]
     assert_exact(make, TIME_SHARE=1e9)  # That audit comes before the first update with the coupling.
-
-
-def test_audits_come_at_growing_intervals_within_their_share_of_the_time(monkeypatch):
-    now_s, audited = [0.0], []
-    monkeypatch.setattr(audits.time, "monotonic", lambda: now_s[0])
-    schedule, observer = audits.Audits(audits.Budget(), audits.FIRST_PASSES), audits.PassObserver()
-    for step in range(3000):
-        if is_due := schedule.is_due:
-            audited.append(step)
-            now_s[0] += 1.5
-            schedule.on_audit(1.5, True)
-        now_s[0] += 1
-        schedule.is_new([schedule.describe(observer)], ROWS)
-        schedule.on_pass(step + 1, is_due)
-    gaps = torch.tensor(audited).diff()
-    assert audited[:2] == [0, 1]
-    assert 8 < len(audited) < 20
-    assert gaps[-1] > 4 * gaps[1]
-    assert all(1.5 * count <= 0.01 * (step + 1.5 * (count + 2)) for count, step in enumerate(audited[2:], 1))
 
 
 @pytest.mark.parametrize("cheap_bytes", [0, bodies.CHEAP_BYTES])
@@ -317,10 +299,10 @@ def test_consecutive_bodies_send_nothing_between_them():
                 model(x.repeat(1, 2000, 1), batch).backward()
             return mesh.links.sent_bytes - before
 
-        audits.FIRST_PASSES = 0
         return run_way("shares", rank)[0]
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(schedule, "TIME_SHARE", 0)
         patch.setattr(audits, "FIRST_PASSES", 0)
         assert 6 * 8000 * WIDTH * 8 < sent(1) < sent(4) < 1.05 * sent(1)
 
@@ -402,7 +384,7 @@ def test_a_later_hook_sees_the_whole_batch_and_its_copies_cause_no_trials():
         (model(x, batch).sin().mean() + sum(each.std() for each in kept)).backward()
         kept.clear()
         if parted:
-            trials.put(parted.adaptive.arrangement.runner.bodies.trial_s)
+            trials.put(parted.shared.audit_budget.total_s)
             assert model.calls < STEPS or len(set(drained(trials)[-3:])) == 1
 
     assert assert_exact(lambda: Model(lambda _, hidden, batch: hidden), step_of, TIME_SHARE=0) == (OWN_ROWS, [])

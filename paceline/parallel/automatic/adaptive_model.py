@@ -28,7 +28,7 @@ from paceline.parallel.automatic.step_clock import StepClock
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
-from paceline.parallel.divided.divided_batch import DividedBatch, Draws
+from paceline.parallel.divided.divided_batch import Draws
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.interception import then
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
@@ -70,7 +70,7 @@ class AdaptiveModel(WayRunner):
         self.arrangement = arrangement = Arrangement(
             Setting(shared, job, memory, self._before_shared_pass), self.frozen
         )
-        self._clock = StepClock(shared, mesh, self._audit_s)
+        self._clock = StepClock(shared, mesh)
         arrangement.on_adopted = self._clock.restart
         watch = self._memory_watch = MemoryWatch(mesh, memory)
         self.chooser = None if parallel.shares or parallel.turns else Chooser(self, arrangement, mesh, watch)
@@ -303,10 +303,6 @@ class AdaptiveModel(WayRunner):
             self._shared.finish_gradients()
             self._memory_watch.after_passes()
             self._runner.end_passes()
-
-    def _audit_s(self) -> float:
-        audited = [each for each in self.arrangement.runners.values() if isinstance(each, DividedBatch)]
-        return sum(each.bodies.trial_s for each in audited) + self.frozen.trial_s
 
     def take_times(self) -> StepTimes | None:
         """Return this machine's times since the previous call, if they are wanted."""

@@ -49,11 +49,6 @@ class FrozenModels:
     def __bool__(self) -> bool:
         return bool(self._names)
 
-    @property
-    def trial_s(self) -> float:
-        """The time of the trials and audits."""
-        return self._divided.bodies.trial_s
-
     def add(self, model: nn.Module) -> None:
         """Intercept the script's calls into a model. Raises ModelError if it has weights of the prepared one."""
         trained = set(self._shared.model.parameters())  # the script's objects

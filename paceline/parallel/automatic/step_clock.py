@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 from paceline.parallel.automatic.real_steps import PassTime
 from paceline.parallel.automatic.step_watch import StepTimes
@@ -15,19 +14,16 @@ from paceline.parallel.trials import read_clock
 class StepClock:
     """Keeps running totals, and hands out their growth at each step. It never communicates.
 
-    Args:
-        audit_s: Returns the time that a divided batch's trials and audits have taken. It is no part of any step.
-
     Attributes:
         whole_passes: The passes that this machine has computed whole, while the machines had not chosen yet.
     """
 
-    def __init__(self, shared: SharedModel, mesh: LinkMesh, audit_s: Callable[[], float]) -> None:
+    def __init__(self, shared: SharedModel, mesh: LinkMesh) -> None:
         self.whole_passes: list[PassTime] = []
         self._gradients = shared.gradients
         self._deliveries = shared.deliveries
         self._mesh = mesh
-        self._audit_s = audit_s
+        self._audit_budget = shared.audit_budget
         self._passes = self._size = 0
         self._loss_s = 0.0
         self._forward_s: float | None = None
@@ -77,7 +73,7 @@ class StepClock:
 
     def _read_totals(self) -> StepTimes:
         gradients = self._gradients
-        audit_s = self._audit_s()
+        audit_s = self._audit_budget.total_s
         return StepTimes(
             step_s=time.perf_counter() - audit_s,
             model_s=gradients.model_s,

@@ -7,23 +7,21 @@ import dataclasses
 import functools
 import time
 from collections.abc import Hashable, Iterator, Sequence
-from itertools import chain, compress
-from operator import attrgetter
 
-import torch
 from torch import nn
 
 from paceline.errors import ModelError
-from paceline.log import notice
-from paceline.model import batch_norm, trees
+from paceline.model import trees
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.blocks import all_modules
+from paceline.parallel.audit.gradients import find_mismatch
 from paceline.parallel.divided import audits, rows, submodules
-from paceline.parallel.divided.audits import Audits, Budget
+from paceline.parallel.divided.audits import Audits
 from paceline.parallel.divided.division import Division, find_division, trial_parts
+from paceline.parallel.divided.rehearsal import BodyRehearsal
+from paceline.parallel.divided.site import Site
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import is_plain
-from paceline.parallel.sharing import huggingface, micro_batches
+from paceline.parallel.sharing import micro_batches
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import SharedModel
 
@@ -31,62 +29,6 @@ CHEAP_BYTES = 1 << 20
 """A module's own loss is computed once on the whole batch, unless that would join a larger tensor."""
 
 OWN_LOSS = "the model computes its own loss"
-
-_hook_tables = attrgetter("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
-
-
-class Site:
-    """A call that may be a body.
-
-    Args:
-        caller: The module, or what identifies the loss function of `worker.backward`.
-        is_inner: Whether the model makes the call, and not the script.
-
-    Attributes:
-        kind: Identifies the calls that take the same path through the module.
-    """
-
-    def __init__(
-        self, module: nn.Module, caller: object, work: Workload, is_inner: bool = False, has_micro_batches: bool = False
-    ) -> None:
-        self.module = module
-        self.work = work
-        self.is_inner = is_inner
-        self.has_micro_batches = has_micro_batches
-        self.has_gradients = torch.is_grad_enabled()
-        self._caller = caller
-
-    @functools.cached_property
-    def modules(self) -> list[nn.Module]:
-        """The called module, and then all modules inside it."""
-        return all_modules(self.module)
-
-    @functools.cached_property
-    def kind(self) -> Hashable:
-        flags = self.is_inner, self.has_gradients, self.has_micro_batches
-        return self._caller, flags, micro_batches.signature(self.work.batch), self._module_settings
-
-    def reuse_walk(self, other: Site) -> None:
-        """Take what `other` has found in the same modules. None of the script's code may have run since."""
-        self.modules = other.modules
-        self._module_settings = other._module_settings
-
-    @functools.cached_property
-    def _module_settings(self) -> Hashable:
-        modes = bytes(map(attrgetter("training"), self.modules))
-        tables = list(chain.from_iterable(map(_hook_tables, self.modules[1:])))
-        # Some libraries add another copy of one hook in every step.
-        hooks = frozenset(
-            (index, getattr(hook, "__code__", type(hook)))
-            for index in compress(range(len(tables)), tables)
-            for hook in tables[index].values()
-        )
-        return modes, hooks, huggingface.configured_outputs(self.modules)
-
-    def training_norms(self) -> list[nn.Module]:
-        """Return the batch norm layers that use the batch's statistics. Most large models have none to search for."""
-        has_norms = any(issubclass(each, nn.modules.batchnorm._BatchNorm) for each in set(map(type, self.modules)))
-        return batch_norm.training_layers(self.module) if has_norms else []
 
 
 @dataclasses.dataclass(eq=False)
@@ -127,14 +69,14 @@ class Bodies:
 
     Attributes:
         failures: The number of divisions that an audit has ended.
-        trial_s: The time of the trials and audits. It counts as waiting in the mesh.
     """
 
     def __init__(self, shared: SharedModel) -> None:
         assert isinstance(shared.mesh, LinkMesh)
-        self.failures, self.trial_s = 0, 0.0
+        self.failures = 0
         self.large_modules = functools.cache(submodules.large_modules)
-        self._shared, self._mesh, self._budget = shared, shared.mesh, Budget()
+        self._shared = shared
+        self._mesh = shared.mesh
         self._by_kind: dict[Hashable, Body] = {}
         self._drawn: dict[nn.Module, set[str]] = {}
         """The random tensors that a module has built in a pass which every machine has computed whole."""
@@ -142,7 +84,7 @@ class Bodies:
     def find(self, site: Site) -> Body:
         """Return what is known about this kind of call, after a trial if it is new."""
         if site.kind not in self._by_kind:
-            schedule = Audits(self._budget, audits.FIRST_PASSES if site.has_gradients else 1)
+            schedule = Audits(self._shared.audit_budget, audits.FIRST_PASSES if site.has_gradients else 1)
             body = self._by_kind[site.kind] = Body(None, schedule, self._drawn.setdefault(site.module, set()))
             try:
                 self._adopt(body, self._try(site), site)
@@ -165,20 +107,24 @@ class Bodies:
         # The trial of a small batch has just made this very comparison.
         is_repetition = body.tried_call is not None and body.tried_call == self._identify(site, parts)
         body.tried_call = None
-        if is_scheduled and is_repetition:
-            body.audits.on_audit(0.0, is_scheduled)
-            return True
+        found = division
         try:  # Small parts expose a selection among examples, and the real ones a path that depends on the data.
-            found = division if is_scheduled else self._try(site)
-            found = self._try(site, parts, found) if len(parts) > 1 else found
+            if not is_scheduled:
+                found = self._try(site)
+            if len(parts) > 1 and not (is_scheduled and is_repetition):
+                found = self._try(site, parts, found)
             is_same = (found.batched, found.rules) == (division.batched, division.rules)
             if problem and is_same:
                 raise ModelError(problem)
+            if is_same and len(parts) > 1 and (body.audits.covers_gradients or not is_scheduled):
+                self._audit_gradients(site, division, parts)
         except ModelError as error:
-            body.division, body.reason, self.failures = None, error.what, self.failures + 1
+            body.division = None
+            body.reason = error.what
+            self.failures += 1
             self._report(site, body, is_scheduled or (bool(problem) and error.what != problem))
             return False
-        body.audits.on_audit(time.monotonic() - began_s, is_scheduled)
+        body.audits.on_audit(time.monotonic() - began_s, site.module, is_scheduled)
         if is_same and body.drawn.issuperset(found.drawn):
             division.is_random |= found.is_random
             return True
@@ -186,6 +132,16 @@ class Bodies:
             self._report(site, dataclasses.replace(body, reason="its outputs combine in another way"), True)
         self._adopt(body, found, site)
         return False
+
+    def _audit_gradients(self, site: Site, division: Division, parts: Sequence[slice]) -> None:
+        """Raise ModelError if the machines' terms do not add up to the gradient of the whole batch."""
+        is_trained = any(each.requires_grad for each in site.module.parameters())
+        if not site.has_gradients or not (is_trained or trees.differentiable(site.work.batch)):
+            return
+        with self._outside_the_step():
+            rehearsal = BodyRehearsal(self._shared, site, division, max(each.stop - each.start for each in parts))
+            if mismatch := find_mismatch(rehearsal, self._shared):
+                raise ModelError(mismatch)
 
     def _identify(self, site: Site, parts: Sequence[slice]) -> Hashable:
         """Return what a comparison of the script's training pass depends on, or None if `parts` leave rows out."""
@@ -206,13 +162,8 @@ class Bodies:
 
     def _report(self, site: Site, body: Body, may_be_older: bool) -> None:
         """A new path has not affected the earlier passes, and nor has a problem for which each of them was checked."""
-        if may_be_older and (updates := body.audits.unaudited) is not None:
-            first, last = updates
-            which = f"updates {first} to {last}" if first < last else f"update {first}"
-            notice(
-                f"an audit found that {type(site.module).__name__} cannot be divided as before: {body.reason}. "
-                f"Later passes are right, but {which} may differ from one process"
-            )
+        if may_be_older and body.audits.has_unaudited:
+            body.audits.report(f"{type(site.module).__name__} cannot be divided as before: {body.reason}")
 
     def _try(self, site: Site, parts: Sequence[slice] = (), known: Division | None = None) -> Division:
         work = dataclasses.replace(site.work, batch=None)
@@ -224,10 +175,10 @@ class Bodies:
 
     @contextlib.contextmanager
     def _outside_the_step(self) -> Iterator[None]:
-        mesh, deliveries = self._mesh, self._shared.deliveries
-        began_s, waited_s, joined = time.perf_counter(), mesh.waited_s, deliveries.joined
+        deliveries = self._shared.deliveries
+        joined = deliveries.joined
         try:
-            yield
+            with self._shared.audit_budget.outside_the_step():
+                yield
         finally:
-            self.trial_s += (seconds := time.perf_counter() - began_s)
-            mesh.waited_s, deliveries.joined = waited_s + seconds, joined
+            deliveries.joined = joined

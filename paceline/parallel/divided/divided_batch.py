@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -15,10 +16,12 @@ from paceline.errors import ModelError, PacelineError
 from paceline.log import notice
 from paceline.model import trees
 from paceline.parallel.divided import draws, passes, rows, submodules
-from paceline.parallel.divided.bodies import Bodies, Body, Site
+from paceline.parallel.divided.audits import Audits
+from paceline.parallel.divided.bodies import Bodies, Body
 from paceline.parallel.divided.cost import DivisionCost, Tally
 from paceline.parallel.divided.coupling import keeping_no_activations
 from paceline.parallel.divided.division import UNDIVIDED, Division
+from paceline.parallel.divided.site import Site
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing import micro_batches, randomness
@@ -26,6 +29,8 @@ from paceline.parallel.sharing.deliveries import NOTICE_BYTES
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.trials import trial_pass, undone
+
+logger = logging.getLogger(__name__)
 
 Pass = TypeVar("Pass", bound=passes.DividedPass)
 
@@ -134,6 +139,7 @@ class DividedBatch(WayRunner):
         except PacelineError:
             raise
         except Exception:  # The script's own call will show it.
+            logger.debug("a trial of the submodules' division failed", exc_info=True)
             cost = None
         finally:
             self.shares, self._is_survey = shares, False
@@ -276,6 +282,7 @@ class DividedBatch(WayRunner):
                 division = body.division
                 audits = body.audits
                 was_due = audits.is_due and not self._is_survey
+                is_covered = was_due and (audits.covers_gradients or not site.has_gradients)
                 assert division is not None
                 self._mesh.check_in(f"a pass over {size} rows")
                 if was_due and not self.bodies.audit(site, audited, is_scheduled=True):
@@ -285,20 +292,36 @@ class DividedBatch(WayRunner):
                 before = self._save_state(site.module)
                 started = new_pass(site, division, shared.deliveries, tally)
                 started.start(audits)
-                is_new = not self._is_survey and not started.problem and audits.is_new(started.paths, size)
-                if started.problem or (is_new and not was_due):
-                    with before.replayed():
-                        holds = self.bodies.audit(site, audited, problem=started.problem)
-                    if not holds:
-                        before.restore()
-                        continue
-                if not self._is_survey:
-                    audits.on_pass(shared.steps() + 1, was_due or is_new)
+                if not self._keeps_pass(started, site, audits, audited, before, is_covered):
+                    before.restore()
+                    continue
                 tally.bodies += 1
                 return started
         finally:
             self._is_in_body = False
         return None
+
+    def _keeps_pass(
+        self,
+        started: passes.DividedPass,
+        site: Site,
+        audits: Audits,
+        parts: Sequence[slice],
+        before: ModelState,
+        is_audited: bool,
+    ) -> bool:
+        """Audit a forward pass that has shown something new, and return whether its division still holds."""
+        is_real = not self._is_survey and not started.problem
+        is_new = is_real and audits.is_new(started.paths, micro_batches.count_rows(site.work.batch))
+        is_changed = is_real and audits.has_time and any(each.has_new_attributes for each in started.paths)
+        if started.problem or ((is_new or is_changed) and not is_audited):
+            with before.replayed():
+                is_audited = self.bodies.audit(site, parts, is_changed and not is_new, started.problem)
+            if not is_audited:
+                return False
+        if not self._is_survey:
+            audits.on_pass(self._shared.steps() + 1, is_audited)
+        return True
 
     def _save_state(self, module: nn.Module) -> ModelState:
         """Return the state to which a failed pass returns. It copies the small buffers, and waits for no device."""

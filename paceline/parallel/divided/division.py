@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import logging
 import math
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
@@ -18,7 +19,6 @@ from paceline.errors import ModelError
 from paceline.model import batch_norm, trees
 from paceline.model.float32 import full_precision
 from paceline.parallel.divided import submodules
-from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.divided.mixing import Level, RowTracker
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.out_of_memory import is_out_of_memory
@@ -26,7 +26,9 @@ from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, outputs
 from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
-from paceline.parallel.trials import Baseline, trial_pass, undone
+from paceline.parallel.trials import Baseline, trial_pass, undone, without_zero_weights
+
+logger = logging.getLogger(__name__)
 
 Rule = int | Literal["mean", "sum", "same"]
 """How an output of the whole batch follows from the parts'. A number is the dimension along which they are joined."""
@@ -121,7 +123,7 @@ def find_division(
     attempts = [(each, parts or trial_parts(rows)) for each in choices]
     for batched, ranges in attempts if not parts or mesh.rank == auditor else ():
         try:
-            with _without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected(model):
+            with without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected(model):
                 found = trials.verify(batched, ranges, known)
             break
         except ModelError as error:
@@ -129,6 +131,7 @@ def find_division(
             if error.what == SQUEEZED and not parts and rows >= 4 and ranges[0].stop == 1:
                 attempts.append((batched, [slice(0, 2), slice(2, min(5, rows))]))
         except Exception as error:
+            logger.debug("a trial of a division failed", exc_info=True)
             found = known if is_out_of_memory(error) else None
             problems.append(f"the model failed on a part of the batch with {type(error).__name__}: {error}")
     ranks = mesh.all_gather("dividing a batch", (found, problems), tuple[Division | None, list[str]])
@@ -149,23 +152,6 @@ def state_problem(buffers: Sequence[str], floats: Sequence[str]) -> str:
     return f"the forward pass updates the attribute {floats[0]}" if floats else ""
 
 
-@contextlib.contextmanager
-def _without_zero_weights(model: nn.Module) -> Iterator[None]:
-    """A gate or an adapter that starts at zero would hide what lies behind it."""
-    trained = [each for each in model.parameters() if each.requires_grad and each.is_floating_point()]
-    zeros = {each: each.data for each in trained if not each.any()}
-    # Drawing is slow, so each weight gets another window of the same numbers.
-    length = max(map(Tensor.numel, zeros.values()), default=0) + len(zeros)
-    noise = 0.1 * torch.randn(length, generator=torch.Generator().manual_seed(0), device="cpu")
-    for offset, (parameter, data) in enumerate(zeros.items()):
-        parameter.data = torch.empty_like(data).copy_(noise[offset : offset + data.numel()].view(data.shape))
-    try:
-        yield
-    finally:
-        for parameter, data in zeros.items():
-            parameter.data = data
-
-
 class _Trials:
     """Runs a call on some rows, and then on parts of them. Batch norm uses the first pass's statistics in all."""
 
@@ -176,7 +162,6 @@ class _Trials:
         self._layers = [] if has_micro_batches else batch_norm.training_layers(model)
         layer_names = [name for name, each in model.named_modules() if each in self._layers]
         self._counters = {f"{name}.num_batches_tracked".removeprefix(".") for name in layer_names}
-        self._has_gradients = torch.is_grad_enabled()
         self._statistics: list[batch_norm.Statistics] = []
         self._sizes: list[list[int]] = []
         """By pass, the number of values in each call of batch norm."""
@@ -213,13 +198,6 @@ class _Trials:
             _check_code(part, rules or ["mean"])
         if any(each._backward_hooks or each._backward_pre_hooks for each in list(self._model.modules())[1:]):
             raise ModelError("a module has a backward hook, which must see the whole batch")
-        if (
-            whole.tracker.has_functions
-            and known is None
-            and self._has_gradients
-            and (coupling := find_coupling(self._model, work, batched, self._device, has_functions=True))
-        ):
-            raise ModelError(coupling)
         trackers, least = [each.tracker for each in (whole, *parts)], min(each.stop - each.start for each in ranges)
         return Division(
             batched,

@@ -15,7 +15,7 @@ from paceline.model import batch_norm
 from paceline.model.random_states import torch_preserved
 from paceline.parallel.divided import rows
 from paceline.parallel.sharing import randomness
-from paceline.parallel.sharing.dataflow import CONTINUOUS_DRAWS
+from paceline.parallel.sharing.constant_draws import CONTINUOUS_DRAWS
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
 
 Restoring = Callable[[], AbstractContextManager[None]]

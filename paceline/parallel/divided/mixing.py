@@ -75,7 +75,6 @@ class RowTracker(TorchDispatchMode):
         has_read: Whether they have turned values of the batch into Python numbers.
         has_counted: Whether they have read the size of a selection.
         has_outside_graph: Whether the pass has used a tensor with a graph that is none of its arguments.
-        has_functions: Whether the script's modules have called an autograd function that is not built in.
         mixed_block: Is set, to the end of a sentence, if rows were combined before one of the `blocks` has ended.
         own_bytes: The largest tensor with rows that the called module's own code has used.
         own_s: The part of `total_s` that this code has taken.
@@ -85,7 +84,7 @@ class RowTracker(TorchDispatchMode):
     def __init__(self, rows: int, reference: RowTracker | None = None, blocks: Collection[nn.Module] = ()) -> None:
         super().__init__()
         self.culprit, self.has_read, self.has_counted = "", False, False
-        self.has_outside_graph = self.has_functions = self._is_in_backward = False
+        self.has_outside_graph = False
         self.mixed_block, self._blocks = "", set(blocks)
         self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
         self.children: list[nn.Module] = []
@@ -99,7 +98,6 @@ class RowTracker(TorchDispatchMode):
         """The storages of integers that depend on a row's position in the batch. They are harmless as indices."""
         self._stack: list[nn.Module | None] = []
         self._function: object = None
-        self._is_in_function = False
 
     @contextlib.contextmanager
     def watching(self, model: nn.Module, is_called: bool, inputs: Iterable[Any]) -> Iterator[None]:
@@ -134,19 +132,6 @@ class RowTracker(TorchDispatchMode):
         levels = self._levels.get(tensor.untyped_storage()) if is_plain(tensor) else None
         return Level.NONE if levels is None else Level(max(levels.get(None, 0), levels.get(_view(tensor), 0)))
 
-    def backward_level(self, node: Any, gradients: Sequence[Tensor]) -> Level:
-        """Run the backward pass of one of the script's autograd functions, and return its highest level."""
-        self._counts[key := node._forward_cls] += 1
-        own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(gradients), [])
-        larger = self._reference._shapes.get((key, self._counts[key]), own) if self._reference else None
-        for index, each in enumerate(gradients):  # That of a weight has no rows.
-            self._label(each, Level(larger is None or larger.inputs[index] != own.inputs[index]), is_view=False)
-        had_read, self.has_read, self._is_in_backward = self.has_read, False, True
-        with torch.no_grad():
-            levels = list(map(self.level, trees.tensors(node.apply(*gradients))))
-        has_read, self.has_read, self._is_in_backward = self.has_read, had_read, False
-        return Level.NONE if larger is None else Level.MIXED if has_read else max(levels, default=Level.NONE)
-
     def _label(self, tensor: Any, level: Level, is_view: bool) -> None:
         if level and is_plain(tensor):
             levels, key = self._levels.setdefault(tensor.untyped_storage(), {}), _view(tensor) if is_view else None
@@ -170,10 +155,10 @@ class RowTracker(TorchDispatchMode):
 
     @property
     def _is_script(self) -> bool:
-        return self._is_in_backward or (self._stack[-1] is not None and is_script_class(type(self._stack[-1])))
+        return self._stack[-1] is not None and is_script_class(type(self._stack[-1]))
 
     def _on_function(self, func: Any, args: Sequence[Any]) -> None:
-        self._function, self._is_in_function = func, not torch._C._is_fwd_grad_enabled()
+        self._function = func
         if args and self._is_script and (level := self.level(args[0])):
             name = getattr(getattr(func, "__self__", func), "__name__", "")
             self.has_read |= name in ARRAY_READS
@@ -186,7 +171,6 @@ class RowTracker(TorchDispatchMode):
         self.has_outside_graph |= any(map(_has_graph, inputs))
         if not any(levels) or name in ("isnan", "isinf"):  # A pass that fails such a check takes a new path.
             return result
-        self.has_functions |= self._is_script and self._is_in_function
         key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
         self._counts[key] += 1
         written = written_tensors(func, args, kwargs)
@@ -261,7 +245,7 @@ class RowTracker(TorchDispatchMode):
         if not self._is_script:
             return max(rows) if shape else Level.TOTAL
         if top == Level.TOTAL and name == "expand" and shape == larger:
-            return top  # A sum is repeated along a dimension other than the rows, as for the gradient of a weight.
+            return top  # A sum is repeated along a dimension other than the rows.
         if top > Level.SELECTED:
             return Level.MIXED if rows else _of_statistics(name, levels)
         has_mask = name == "index" and any(each.dtype is torch.bool for each in trees.tensors(given["indices"]))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -22,9 +23,9 @@ from paceline.model.random_states import torch_preserved
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.divided import rows
 from paceline.parallel.divided.audits import Audits, Path
-from paceline.parallel.divided.bodies import Site
 from paceline.parallel.divided.cost import Tally
 from paceline.parallel.divided.division import Division, Rule, describe_terms, mean_shares, weighted_mean
+from paceline.parallel.divided.site import Site
 from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, micro_batches, outputs, randomness, script_graph
@@ -33,13 +34,18 @@ from paceline.parallel.sharing.lazy_tensor import LazyTensor, Values, meta
 from paceline.parallel.sharing.link_sum import LinkSum
 from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.micro_batches import take_rows
+from paceline.parallel.trials import is_auditing
 
 LOSSES = "losses"
 """The topic on which the losses of `worker.backward` travel beside the gradients."""
 
 END = "the end of the pass"
 
+FAILED_PART = "it failed on a part of the batch"
+
 UNLIKE_OUTPUTS = "the outputs for the parts of this batch do not combine as they did in the trial passes"
+
+_audit_numbers = itertools.count()
 
 Roots = list[tuple[Any, Tensor]]
 
@@ -94,6 +100,8 @@ class DividedPass(ABC):
         self._sizes = [each.stop - each.start for each in site.work.parts]
         self._norms = site.training_norms() if len(self._sizes) > 1 else []
         self._normalized: Roots = []
+        self._has_parted = False
+        self._losses_topic = LOSSES
 
     @abstractmethod
     def start(self, audits: Audits) -> None:
@@ -106,11 +114,9 @@ class DividedPass(ABC):
                 with self._exchanging_norms(), PassObserver() as observer, self._tally.in_body():
                     output = self._work.function(batch)
             except Exception as error:  # If the whole batch causes it too, it recurs there.
-                if isinstance(error, PacelineError) or is_out_of_memory(error):
+                if isinstance(error, PacelineError) or (is_out_of_memory(error) and not is_auditing()):
                     raise
-                _gather(
-                    self._channel, f"it failed on a part of the batch with {type(error).__name__}: {error}", None, True
-                )
+                _gather(self._channel, f"{FAILED_PART} with {type(error).__name__}: {error}", None, True)
             if observer.backward_coupling:
                 _gather(self._channel, observer.backward_coupling, None, True)
             own = audits.describe(observer), describe(output, observer)
@@ -120,6 +126,21 @@ class DividedPass(ABC):
             return []
         self.paths = list(paths)
         return list(found)
+
+    @contextlib.contextmanager
+    def sharing_errors(self) -> Iterator[None]:
+        """Surround an audit's backward pass in place of the gradient sum. It raises on all machines, or on none."""
+        self._losses_topic = f"{LOSSES} {next(_audit_numbers)}"  # A failure may leave a message on it.
+        try:
+            try:
+                yield
+            except Exception as error:
+                if self._has_parted or (isinstance(error, PacelineError) and not isinstance(error, ModelError)):
+                    raise
+                _gather(self._channel, f"{type(error).__name__}: {error}", None, True)
+            _gather(self._channel, END, None)
+        except _Parted as parted:
+            raise ModelError(str(parted)) from None
 
     # Batch norm -------------------------------------------------------------------------------------------------------
 
@@ -142,6 +163,7 @@ class DividedPass(ABC):
             with self._exchanging_norms(), torch.autocast(self._channel.device.type, enabled=False):
                 torch.autograd.backward([root for root, _ in roots], [each for _, each in roots], keeps_graph)
         except _Parted as parted:
+            self._has_parted = True
             raise ModelError(f"in the backward pass, {parted}", "use --workers 1 for this model") from None
 
     @contextlib.contextmanager
@@ -362,6 +384,9 @@ class LossPass(DividedPass):
                     own.append(loss.detach() * share)
                     roots = [(scaled := scale(loss * share), torch.ones_like(scaled))]
                 differentiate(roots)
-            channel.broadcast(own, channel.rank, LOSSES)
-        by_rank = [own if rank == channel.rank else channel.receive(rank, LOSSES) for rank in range(channel.mesh.size)]
+            channel.broadcast(own, channel.rank, self._losses_topic)
+        by_rank = [
+            own if rank == channel.rank else channel.receive(rank, self._losses_topic)
+            for rank in range(channel.mesh.size)
+        ]
         return torch.stack([loss for each in by_rank for loss in each]).sum(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
@@ -15,6 +16,8 @@ from torch import Tensor, nn
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
+from paceline.parallel.audit.gradients import find_mismatch
+from paceline.parallel.audit.schedule import Schedule
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import plain_loop
@@ -22,6 +25,7 @@ from paceline.parallel.pipeline.buffers import BufferCopies
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, StageQueue
 from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import Probe
+from paceline.parallel.pipeline.rehearsal import PipelineRehearsal
 from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_first_cuts
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
@@ -104,6 +108,10 @@ class Pipeline(WayRunner):
         self._owned: set[Tensor] = set()
         self._relayed: set[Hashable] = set()
         """The kinds of calls without gradients that cannot run in micro-batches."""
+        self._schedules: dict[Hashable, Schedule] = {}
+        """By kind of call, the audits of its micro-batches."""
+        self._undivided: set[Hashable] = set()
+        """The kinds of calls whose micro-batches have failed an audit."""
         self._plans: dict[Hashable, dict[bool, Plan]] = {}
         self._checked_kinds = WeakKeyDictionary[Workload, Hashable]()
         """What `check` has found for the pass that comes next. It saves a second walk over the modules."""
@@ -196,7 +204,7 @@ class Pipeline(WayRunner):
 
     def find_plan(self, work: Workload, caller: object) -> None:
         """Raise ModelError unless the current stages and micro-batches keep the result."""
-        self._plan(work, caller, caller not in self._placement.units)
+        self._plan(work, self._kind(work, caller), caller not in self._placement.units)
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         """By default, this follows the 1F1B schedule."""
@@ -334,7 +342,10 @@ class Pipeline(WayRunner):
 
     def _prepare(self, work: Workload, caller: object, is_divided: bool = True) -> Plan:
         """Return the plan for a pass that runs now."""
-        plan = self._plan(work, caller, is_divided)
+        key = self._kind(work, caller)
+        plan = self._plan(work, key, is_divided)
+        if torch.is_grad_enabled() and not self._passes_audit(work, key, plan):
+            plan = self._plan(work, key, is_divided)
         if torch.is_grad_enabled():
             if self.assignment.settle(work, plan) and self.queue is not None and isinstance(self._mesh, LinkMesh):
                 self.assignment.spend_spare_memory(self.queue, self._mesh)
@@ -349,25 +360,55 @@ class Pipeline(WayRunner):
             work.seed += self.shared.micro_batches_run
         return plan
 
-    def _plan(self, work: Workload, caller: object, is_divided: bool) -> Plan:
-        """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
+    def _passes_audit(self, work: Workload, key: Hashable, plan: Plan) -> bool:
+        """Audit the micro-batches' gradients if that is due. After a mismatch, this kind of call is not divided."""
+        shared = self.shared
+        schedule = self._schedules[key]
+        is_split_further = self._parallel.ranks > self._parallel.pipeline  # FSDP would reduce an audit's gradients.
+        if len(work.parts) == 1 or not plan.calls or not plan.is_repeatable or is_split_further:
+            return True
+        is_due = schedule.is_due
+        if is_due:
+            began_s = time.monotonic()
+            with shared.audit_budget.outside_the_step():
+                mismatch = find_mismatch(PipelineRehearsal(shared, work, plan), shared)
+            schedule.on_audit(time.monotonic() - began_s, shared.model)
+            if mismatch:
+                self._undivided.add(key)
+                schedule.report(f"the pipeline must run without micro-batches, which is slower: {mismatch}")
+                return False
+        schedule.on_pass(shared.steps() + 1, is_audited=is_due)
+        return True
+
+    def _kind(self, work: Workload, caller: object) -> Hashable:
         if isinstance(caller, nn.Module):
             huggingface.check_requested_outputs(caller, work.batch[1])
-        key = self._checked_kinds.pop(work, None) or self.shared.kind(work, caller)
+        return self._checked_kinds.pop(work, None) or self.shared.kind(work, caller)
+
+    def _plan(self, work: Workload, key: Hashable, is_divided: bool) -> Plan:
+        """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
+        if key not in self._schedules:
+            self._schedules[key] = Schedule(self.shared.audit_budget)
+        schedule = self._schedules[key]
         batched = set(micro_batches.batched_leaves(work.batch))
         usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
-        own = micro_batches.count_rows(work.batch), randomness.fingerprint(self._mesh.device), usable
+        size = micro_batches.count_rows(work.batch)
+        is_changed = schedule.is_affordable and schedule.has_new_attributes
+        own = size, randomness.fingerprint(self._mesh.device), usable, schedule.is_affordable, is_changed
         if self.queue is None:
             calls = self._mesh.all_gather("a pipelined forward pass", own)
         else:  # The first stage starts without waiting, and each of the others checks its own call.
             calls = [self._mesh.broadcast(own, name="a pipelined forward pass"), *[own] * (self._mesh.size - 1)]
-        rows, seeds, known = zip(*calls, strict=True)
+        rows, seeds, known, have_time, have_changed = zip(*calls, strict=True)
+        schedule.has_time = have_time[0]
+        if have_changed[0]:
+            schedule.bring_forward()
         peers = self._mesh.ranks("pipeline")
         if len(sizes := {rows[peer] for peer in peers}) > 1:
             raise ScriptError(f"pipeline stages got batches of {sorted(sizes)} rows", "give all stages the same batch")
         # FSDP ranks gather weights for each micro-batch together, so they need the same number.
-        count = max(1, min(self.micro_batches, *rows)) if is_divided else 1
-        work.parts = micro_batches.divide(own[0], count)
+        count = max(1, min(self.micro_batches, *rows)) if is_divided and key not in self._undivided else 1
+        work.parts = micro_batches.divide(size, count)
         work.seed = seeds[peers[0]]
         if not all((count > 1) in each for each in known):
             with self.shared.gradients.paused():

@@ -86,6 +86,8 @@ class Plan:
     batched: list[int]
     """The leaves of the input that are divided into micro-batches."""
     is_random: bool
+    is_repeatable: bool = True
+    """Whether constants can replace its random draws, so that passes over different rows can be compared."""
     has_self_contained_end: bool = False
     """Whether the code after the last unit only computes the returned value, so that one rank alone can run it."""
     changed_buffers: tuple[str, ...] = ()

@@ -107,7 +107,8 @@ class Probe:
             flags = whole.flow.is_repeatable, is_coarse(whole.flow, self._channel.device)
             repeatable, coarse = zip(*self._channel.mesh.all_gather("pipeline tolerance", flags), strict=True)
             tolerance = HALF_TOLERANCE if any(coarse) else LOSS_TOLERANCE if work.is_loss else OUTPUT_TOLERANCE
-            tolerance = tolerance if all(repeatable) else math.inf
+            plan.is_repeatable = all(repeatable)
+            tolerance = tolerance if plan.is_repeatable else math.inf
             if work.is_loss:
                 weights = [work.weigh(batched, rows) for rows in samples]
                 compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)

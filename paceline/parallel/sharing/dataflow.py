@@ -8,12 +8,11 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.errors import ModelError
 from paceline.model import trees
+from paceline.parallel.sharing.constant_draws import DRAW, ConstantDraws
 from paceline.parallel.sharing.placement import Unit
 from paceline.parallel.trials import written_tensors
 
@@ -21,10 +20,6 @@ END = 2**31
 """Stands for the outer code after the last call, where a call's index is expected."""
 
 WITHOUT_STAGES = "use `fsdp` on one host, or `machines` without `pipeline`"
-
-CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
-
-RECURRENT_LAYERS = frozenset({torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu})
 
 
 class Source(NamedTuple):
@@ -35,10 +30,8 @@ class Source(NamedTuple):
     leaf: int = 0
 
 
-class Dataflow(TorchDispatchMode):
+class Dataflow(ConstantDraws):
     """Labels each storage with its sources, which covers views and in-place operations.
-
-    It also replaces random draws by constants, so that passes over different rows can be compared.
 
     Args:
         owned: The parameters that only one rank holds, by name.
@@ -49,7 +42,6 @@ class Dataflow(TorchDispatchMode):
         collected: `Call.collected` for each of them.
         reads: Pairs of a source and the index of a call that depends on it, or END.
         mutated: The calls whose output was changed in place.
-        is_repeatable: False after a random draw that no constant can replace, such as a permutation.
         last_value_read: The number of calls before outer code last turned a unit's result into a Python number.
         drawn: The names given to `note_built` whose tensors depend on a random draw.
     """
@@ -60,26 +52,14 @@ class Dataflow(TorchDispatchMode):
         self.collected: list[frozenset[str]] = []
         self.reads: set[tuple[Source, int]] = set()
         self.mutated: set[int] = set()
-        self.is_random = self.has_half_precision = False
-        self.is_repeatable = True
+        self.has_half_precision = False
         self.last_value_read = -1
         self.drawn: list[str] = []
-        self._recurrent = _WithoutRecurrentDropout()
         self._owned = {id(parameter): name for name, parameter in owned.items()}
         self._scalar_draw = scalar_draw
         self._sources, self._producers = WeakIdKeyDictionary(), WeakIdKeyDictionary()
         self._call: int | None = None
         self._allowed: set[int] = set()
-
-    def __enter__(self) -> Dataflow:
-        self._recurrent.__enter__()
-        super().__enter__()
-        return self
-
-    def __exit__(self, *error: Any) -> None:
-        super().__exit__(*error)
-        self._recurrent.__exit__(*error)
-        self.is_random |= self._recurrent.has_dropout
 
     @contextlib.contextmanager
     def inside_unit(self) -> Iterator[None]:
@@ -128,11 +108,7 @@ class Dataflow(TorchDispatchMode):
         inputs = [] if reads_only_shape else trees.tensors((args, kwargs))
         self._check_parameters(inputs)
         sources = self.sources(inputs)
-        if torch.Tag.nondeterministic_seeded in func.tags:
-            result, is_random = self._without_randomness(name, func, args, kwargs)
-        else:
-            result, is_random = func(*args, **kwargs), False
-        self.is_random |= is_random
+        result, is_random = self.call(func, args, kwargs, self._scalar_draw if self._call is None else DRAW)
         outputs = trees.tensors(result)
         self.has_half_precision |= any(each.dtype in (torch.float16, torch.bfloat16) for each in outputs)
         if self._call is not None:
@@ -158,39 +134,6 @@ class Dataflow(TorchDispatchMode):
         for tensor in inputs:
             if id(tensor) in self._owned and id(tensor) not in self._allowed:
                 raise outside_use_error(self._owned[id(tensor)])
-
-    def _without_randomness(self, name: str, func: Any, args: list[Any], kwargs: dict[str, Any]) -> tuple[Any, bool]:
-        """Return a repeatable result of an operation that may be random, and whether it was."""
-        if name == "_cudnn_init_dropout_state":  # It rejects a dropout of 0. Only TorchScript's RNNs get here.
-            return func(*args, **kwargs), True
-        for index, argument in enumerate(func._schema.arguments):
-            if argument.name in ("dropout_p", "dropout") or (name, argument.name) == ("native_dropout", "p"):
-                is_random = index < len(args) and args[index] > 0
-                if is_random:
-                    args[index] = 0.0
-                return func(*args, **kwargs), is_random
-        result = func(*args, **kwargs)
-        if name == "bernoulli":
-            result.fill_(1)
-        elif name in CONTINUOUS_DRAWS:
-            result.fill_(self._scalar_draw if result.ndim == 0 and self._call is None else 0.75)
-        else:
-            self.is_repeatable = False
-        return result, True
-
-
-class _WithoutRecurrentDropout(TorchFunctionMode):
-    """Turns off an RNN's dropout before cuDNN seeds its own generator, which is too early for a dispatch mode."""
-
-    has_dropout = False
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func in RECURRENT_LAYERS and not kwargs:
-            index = 5 if isinstance(args[3], bool) else 6  # A packed sequence has one more argument.
-            layers, dropout, is_training = args[index - 1 : index + 2]
-            self.has_dropout |= layers > 1 and dropout > 0 and is_training
-            args = (*args[:index], 0.0, *args[index + 1 :])
-        return func(*args, **(kwargs or {}))
 
 
 def side_channel_error(name: str) -> ModelError:

@@ -116,6 +116,10 @@ class MemoryPlan:
         """Return how much of its limit this rank uses now."""
         return max(0.0, used_bytes(self._mesh.device) - self._foreign_bytes)
 
+    def has_room(self) -> bool:
+        """Return whether this rank is still within the margin that placement aims for."""
+        return self.used_bytes() <= MARGINS[0] * self.limits[self._mesh.rank]
+
     def fits_whole(self, margin: float = MARGINS[0], ranks: Sequence[int] = ()) -> bool:
         """Return whether each of these ranks, by default all, has room for all weights, gradients and state."""
         limits = [self.limits[rank] for rank in ranks] or self.limits

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import Parallel
 from paceline.model import trees
+from paceline.parallel.audit.schedule import Budget
 from paceline.parallel.blocks import all_modules
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
@@ -101,6 +102,8 @@ class SharedModel:
         open_passes: The passes whose backward pass may still need the other ranks.
         steps: Returns the number of the script's steps, which a resumed run continues.
         micro_batches_run: Varies the seeds of passes that were not seen to draw.
+        audit_budget: The time of the trials and audits.
+        has_room: Returns whether this rank has memory to spare for an audit.
     """
 
     deliveries: Deliveries
@@ -133,6 +136,8 @@ class SharedModel:
         self.open_passes: weakref.WeakSet[Any] = weakref.WeakSet()
         self.steps: Callable[[], int] = lambda: 0
         self.micro_batches_run = 0
+        self.audit_budget = Budget(mesh)
+        self.has_room: Callable[[], bool] = lambda: True
         if isinstance(self.channel, LinkChannel):
             self.deliveries = Deliveries(self.channel, lambda: not self.placement.sharers)
 

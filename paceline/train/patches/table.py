@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import pkgutil
 import sys
 import threading
@@ -14,6 +15,7 @@ from typing import Any
 from paceline.exchange.common.gradient_changes import forget_watched
 from paceline.libraries import TORCH
 from paceline.model import dirty_tracking
+from paceline.parallel.trials import is_auditing
 from paceline.train.patches import (
     backward_passes,
     clipping,
@@ -65,6 +67,16 @@ def _on_demand(*_: object) -> AbstractContextManager[None]:
     return nullcontext()
 
 
+def _patched_backward(plain: Callable[..., None]) -> Callable[..., None]:
+    patched = backward_passes.observed(guards.rejecting_shards(loss_scaling.scaled_backward(plain)))
+
+    @functools.wraps(plain)
+    def backward(*args: Any, **kwargs: Any) -> None:
+        return (plain if is_auditing() else patched)(*args, **kwargs)
+
+    return backward
+
+
 PATCHES: dict[str, Patch] = {
     "torch.save": _replace(torch_save.save),
     "torch.nn.utils.clip_grad_norm_": _replace(clipping.clip_grad_norm_),
@@ -83,9 +95,7 @@ PATCHES: dict[str, Patch] = {
     "torch.optim.swa_utils.AveragedModel.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler._unscale_grads_": _wrap(loss_scaling.unscaling_shards),
-    "torch.autograd.backward": _wrap(
-        lambda plain: backward_passes.observed(guards.rejecting_shards(loss_scaling.scaled_backward(plain)))
-    ),
+    "torch.autograd.backward": _wrap(_patched_backward),
     "torch.nn.parallel.DistributedDataParallel.forward": _wrap(guards.rejecting_prepared),
     "torch.optim.optimizer.register_optimizer_step_pre_hook": _hook(guards.check_step),
     "torch.nn.modules.module.register_module_forward_pre_hook": _on_demand,

@@ -23,7 +23,7 @@ from paceline.parallel.pipeline.probe import SAMPLE_ROWS
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR
 from paceline.parallel.sharing.memory import MARGINS, Room
-from paceline.parallel.sharing.micro_batches import Workload, batched_leaves
+from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.placement import Placement, sum_by_rank
 from paceline.parallel.sharing.shared_model import SharedModel
 
@@ -238,7 +238,7 @@ def _check_blocks(shared: SharedModel, work: Workload) -> None:
     mesh.barrier("a trial pass")
     with shared.gradients.paused(), shared.interceptor.computing():
         is_own = mesh.is_leader and any(is_script_class(type(each)) for each in shared.model.modules())
-        found = find_coupling(shared.model, work, batched_leaves(work.batch), mesh.device, blocks) if is_own else ""
+        found = find_coupling(shared.model, work, mesh.device, blocks) if is_own else ""
     if found := mesh.broadcast(found, name="a coupling of rows"):
         raise ModelError(found)
 

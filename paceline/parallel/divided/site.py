@@ -1,0 +1,72 @@
+"""Describe one call of a module, and tell which calls take the same path through it."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Hashable
+from itertools import chain, compress
+from operator import attrgetter
+
+import torch
+from torch import nn
+
+from paceline.model import batch_norm
+from paceline.parallel.blocks import all_modules
+from paceline.parallel.sharing import huggingface, micro_batches
+from paceline.parallel.sharing.micro_batches import Workload
+
+_hook_tables = attrgetter("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
+
+
+class Site:
+    """A call that may be a body.
+
+    Args:
+        caller: The module, or what identifies the loss function of `worker.backward`.
+        is_inner: Whether the model makes the call, and not the script.
+
+    Attributes:
+        kind: Identifies the calls that take the same path through the module.
+    """
+
+    def __init__(
+        self, module: nn.Module, caller: object, work: Workload, is_inner: bool = False, has_micro_batches: bool = False
+    ) -> None:
+        self.module = module
+        self.work = work
+        self.is_inner = is_inner
+        self.has_micro_batches = has_micro_batches
+        self.has_gradients = torch.is_grad_enabled()
+        self._caller = caller
+
+    @functools.cached_property
+    def modules(self) -> list[nn.Module]:
+        """The called module, and then all modules inside it."""
+        return all_modules(self.module)
+
+    @functools.cached_property
+    def kind(self) -> Hashable:
+        flags = self.is_inner, self.has_gradients, self.has_micro_batches
+        return self._caller, flags, micro_batches.signature(self.work.batch), self._module_settings
+
+    def reuse_walk(self, other: Site) -> None:
+        """Take what `other` has found in the same modules. None of the script's code may have run since."""
+        self.modules = other.modules
+        self._module_settings = other._module_settings
+
+    @functools.cached_property
+    def _module_settings(self) -> Hashable:
+        modes = bytes(map(attrgetter("training"), self.modules))
+        tables = list(chain.from_iterable(map(_hook_tables, self.modules[1:])))
+        # Some libraries add another copy of one hook in every step.
+        hooks = frozenset(
+            (index, getattr(hook, "__code__", type(hook)))
+            for index in compress(range(len(tables)), tables)
+            for hook in tables[index].values()
+        )
+        return modes, hooks, huggingface.configured_outputs(self.modules)
+
+    def training_norms(self) -> list[nn.Module]:
+        """Return the batch norm layers that use the batch's statistics. Most large models have none to search for."""
+        has_norms = any(issubclass(each, nn.modules.batchnorm._BatchNorm) for each in set(map(type, self.modules)))
+        return batch_norm.training_layers(self.module) if has_norms else []

@@ -1,0 +1,332 @@
+"""An audit compares the gradients of a divided call with those of the whole batch, and rounding raises no alarm."""
+
+import logging
+import queue
+import time
+
+import pytest
+import torch
+from torch import nn
+
+from paceline.parallel.audit import gradients, schedule
+from paceline.parallel.divided import passes
+from tests.support.ways import run_way
+
+STEPS, ROWS, WIDTH = 6, 8, 6
+WAYS = ["shares", "pipeline", "pipeline on one host"]
+
+
+class Attach(torch.autograd.Function):
+    """Returns the values, and trains the router with `weight` times its penalty."""
+
+    @staticmethod
+    def forward(ctx, values, penalty, weight):
+        ctx.weight = weight
+        return values.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient, gradient.new_full((), ctx.weight), None
+
+
+class Normalize(torch.autograd.Function):
+    forward = staticmethod(lambda ctx, x: x.clone())
+    backward = staticmethod(lambda ctx, gradient: gradient / gradient.norm().clamp(min=0.05))
+
+
+class Count(torch.autograd.Function):
+    """Its backward pass adds the gradient's largest element to a buffer."""
+
+    @staticmethod
+    def forward(ctx, x, router):
+        ctx.router = router
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        ctx.router.seen += gradient.max()
+        return gradient, None
+
+
+class Router(nn.Module):
+    """It counts as a library's module, whose code no trial follows."""
+
+    __module__ = "torch.nn"
+
+    def __init__(self, tail):
+        super().__init__()
+        self.gate = nn.Linear(WIDTH, WIDTH)
+        self.experts = nn.Linear(WIDTH, WIDTH)
+        self.tail = tail
+        self.register_buffer("seen", torch.zeros(()))
+        self.step = 0
+
+    def forward(self, x):
+        shares = self.gate(x).softmax(-1)
+        return self.tail(self, shares * self.experts(x), shares)
+
+
+def balanced(weight, start=0):
+    return lambda router, x, shares: Attach.apply(x, shares.mean(0).square().sum(), weight * (router.step >= start))
+
+
+def straight_through(_, x, shares):
+    """Its output treats each row alone, and it has no custom function."""
+    return x + (shares.mean(0) - shares.mean(0).detach())
+
+
+def routed(tail):
+    return lambda: nn.Sequential(nn.Linear(WIDTH, WIDTH), Router(tail), nn.Linear(WIDTH, WIDTH)).double()
+
+
+def plain_loop(model, x, _):
+    model(x).sin().mean().backward()
+
+
+def with_loss_function(model, x, parted):
+    loss_fn = lambda rows: model(rows).sin().mean()  # noqa: E731
+    parted.shared.backward(loss_fn, x) if parted else loss_fn(x).backward()
+
+
+def fit(make, split=None, step_of=plain_loop, shape=(ROWS, WIDTH), steps=STEPS):
+    torch.manual_seed(0)
+    model = make()
+    data = torch.randn(steps, *shape).to(next(model.parameters()).dtype)
+    parted = split(model) if split else None
+    for step, x in enumerate(data):
+        for module in model.modules():
+            vars(module).update({"step": step} if isinstance(module, Router) else {})
+        if parted:
+            parted.shared.steps = lambda step=step: step
+        step_of(model, x, parted)
+        if parted:
+            parted.finish_gradients()
+        with torch.no_grad():
+            for each in [shard.parameter for shard in parted.shards] if parted else model.parameters():
+                if each.grad is not None:
+                    each -= 0.1 * each.grad
+                each.grad = None
+    return {name: each.clone() for name, each in model.state_dict().items()}
+
+
+def share(way, make, plant=lambda: None, time_share=1e9, **options):
+    """Return the leader's weights and warnings, and the number of its audits' passes."""
+
+    def rank(split):
+        warnings = queue.SimpleQueue()
+        handler = logging.Handler(logging.WARNING)
+        handler.emit = lambda record: warnings.put(record.getMessage())
+        logging.getLogger("paceline").addHandler(handler)
+        schedule.TIME_SHARE = time_share
+        runs = queue.SimpleQueue()
+        run = gradients._run
+        gradients._run = lambda *args, **kwargs: runs.put(None) or run(*args, **kwargs)
+        plant()
+        weights = fit(make, split, **options)
+        return weights, [warnings.get() for _ in range(warnings.qsize())], runs.qsize()
+
+    return run_way(way, rank, timeout_s=120)[0]
+
+
+def hide_attributes():
+    """Leave only the scheduled audits."""
+    schedule._SETTINGS = ()
+
+
+def assert_same(weights, make, **options):
+    torch.testing.assert_close(weights, fit(make, **options), rtol=1e-9, atol=1e-11)
+
+
+COUPLED = {
+    "a balancing loss": balanced(1.0),
+    "a tiny balancing loss": balanced(1e-6),
+    "a normalized gradient": lambda _, x, shares: Normalize.apply(x),
+    "a straight-through mean": straight_through,
+    "a buffer that the backward pass writes": lambda router, x, shares: Count.apply(x, router),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("name", COUPLED)
+def test_a_backward_pass_that_combines_rows_is_found_before_the_first_update(way, name):
+    make = routed(COUPLED[name])
+    weights, warnings, _ = share(way, make, time_share=0)
+    assert_same(weights, make)
+    assert len(warnings) == (way != "shares")
+    assert all("without micro-batches" in each and each.endswith("No update was affected") for each in warnings)
+
+
+@pytest.mark.parametrize("way", ["shares", "pipeline"])
+def test_a_loss_function_is_audited_too(way):
+    make = routed(balanced(1.0))
+    weights, _, _ = share(way, make, step_of=with_loss_function)
+    assert_same(weights, make, step_of=with_loss_function)
+
+
+@pytest.mark.parametrize("way", ["shares", "pipeline"])
+def test_a_changed_attribute_causes_an_audit_at_once(way):
+    make = routed(balanced(1.0, start=4))
+    weights, warnings, _ = share(way, make)
+    assert_same(weights, make)
+    assert not any("may differ" in each for each in warnings)
+
+
+@pytest.mark.parametrize("way", ["shares", "pipeline"])
+def test_a_later_mismatch_names_the_updates_that_may_differ(way):
+    _, (warning,), _ = share(way, routed(balanced(1.0, start=5)), hide_attributes, steps=8)
+    assert "the gradient of " in warning
+    assert warning.endswith("Later passes are right, but updates 3 to 7 may differ from one process")
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("step_of", [plain_loop, with_loss_function])
+def test_audits_leave_no_trace(way, step_of):
+    def make():
+        model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(0.3), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 2))
+        nn.init.zeros_(model[2].weight)
+        return model
+
+    often, _, many = share(way, make, step_of=step_of)
+    once, _, few = share(way, make, step_of=step_of, time_share=0)
+    assert many > few > 0
+    torch.testing.assert_close(often, once, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("way", ["shares", "pipeline"])
+def test_hooks_and_other_tensors_get_no_gradient_from_an_audit(way):
+    def step_of(model, x, parted):
+        scale, seen = torch.ones((), dtype=torch.float64, requires_grad=True), queue.SimpleQueue()
+        scale.register_hook(seen.put)
+        loss_fn = lambda rows: (scale * model(rows)).mean()  # noqa: E731
+        parted.shared.backward(loss_fn, x)
+        parted.finish_gradients()
+        assert all(abs(seen.get()) < 10 for _ in range(seen.qsize()))
+        assert scale.grad is None or abs(scale.grad) < 10
+
+    assert share(way, routed(lambda _, x, shares: x), step_of=step_of)[2] > 0
+
+
+class Unsteady(nn.Linear):
+    """Its last bits differ in every call, as those of a kernel with atomic additions do."""
+
+    __module__ = "torch.nn"
+
+    def forward(self, x):
+        return super().forward(x) * (1 + 1e-7 * (time.perf_counter_ns() % 7 - 3))
+
+
+class Experts(nn.Module):
+    __module__ = "torch.nn"
+
+    def __init__(self, width):
+        super().__init__()
+        self.gate = nn.Linear(width, 4)
+        self.experts = nn.ModuleList(nn.Linear(width, width) for _ in range(4))
+
+    def forward(self, x):
+        shares, chosen = self.gate(x).softmax(-1).max(-1, keepdim=True)
+        return x + shares * sum((chosen == index) * expert(x) for index, expert in enumerate(self.experts))
+
+
+def transformer():
+    return nn.Sequential(*(nn.TransformerEncoderLayer(32, 4, 64, dropout=0.2, batch_first=True) for _ in range(4)))
+
+
+def convolutions():
+    return nn.Sequential(*(nn.Sequential(nn.Conv1d(16, 16, 3, 1, 1), nn.BatchNorm1d(16), nn.ReLU()) for _ in range(12)))
+
+
+class Recurrent(nn.LSTM):
+    def forward(self, x):
+        return super().forward(x)[0]
+
+
+HARMLESS = {
+    "dropout": transformer,
+    "batch norm": convolutions,
+    "experts": lambda: nn.Sequential(*(Experts(32) for _ in range(4))),
+    "unsteady kernels": lambda: nn.Sequential(Unsteady(32, 32), nn.ReLU(), Unsteady(32, 32)),
+    "recurrent dropout": lambda: nn.Sequential(*(Recurrent(32, 32, 2, True, True, 0.3) for _ in range(2))),
+}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["float32", "bfloat16"])
+@pytest.mark.parametrize(
+    ("way", "name"), [(way, name) for way in WAYS[:2] for name in HARMLESS if (way, name) != ("pipeline", "batch norm")]
+)
+def test_rounding_and_dropout_raise_no_alarm(way, name, dtype):
+    def refuse_mismatches():
+        compare = gradients._compare
+        gradients._compare = lambda *args: (found := compare(*args)) and pytest.fail(found)
+
+    _, warnings, runs = share(way, lambda: HARMLESS[name]().to(dtype), refuse_mismatches, shape=(ROWS, 16, 32), steps=2)
+    assert warnings == []
+    assert runs >= 6
+
+
+@pytest.mark.parametrize("way", ["shares", "pipeline"])
+def test_a_small_balancing_loss_is_found_in_bfloat16_with_dropout(way):
+    def make():
+        return nn.Sequential(nn.Dropout(0.2), *routed(balanced(0.01, start=2))()).bfloat16()
+
+    _, (warning,), _ = share(way, make, hide_attributes)
+    assert "the backward pass adds a term of its own" in warning
+
+
+def test_a_fault_in_the_division_itself_is_found():
+    def double_a_term():
+        roots = passes._Output.roots
+        passes._Output.roots = lambda self, gradient: roots(self, gradient) * (1 + self._rank)
+
+    make = routed(lambda _, x, shares: x)
+    weights, (warning,), _ = share("shares", make, double_a_term)
+    assert "differs from that of the whole batch" in warning
+    assert_same(weights, make)
+
+
+class Failing(torch.autograd.Function):
+    """Its backward pass fails for a number of rows that only an audit has."""
+
+    @staticmethod
+    def forward(ctx, x, rows, error):
+        ctx.error = error if len(x) == rows else None
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        if ctx.error is not None:
+            raise ctx.error
+        return gradient, None, None
+
+
+@pytest.mark.parametrize(("way", "rows"), [("shares", 1), ("pipeline", 2)])
+@pytest.mark.parametrize(
+    ("error", "words"),
+    [(torch.OutOfMemoryError("out of memory"), "is too large to audit"), (ValueError("odd"), "(ValueError: odd)")],
+    ids=["memory", "other"],
+)
+def test_an_audit_that_fails_on_one_machine_says_so_and_training_goes_on(way, rows, error, words):
+    make = routed(lambda _, x, shares: Failing.apply(x, rows, error))
+    weights, (warning,), _ = share(way, make)
+    assert words in warning
+    assert warning.endswith("its gradients are not compared with one process's")
+    assert_same(weights, make)
+
+
+def test_audits_come_at_growing_intervals_within_their_share_of_a_long_run(monkeypatch):
+    now_s, audited = [0.0], []
+    monkeypatch.setattr(schedule.time, "monotonic", lambda: now_s[0])
+    audits = schedule.Schedule(schedule.Budget(mesh=None))
+    for step in range(5000):
+        if is_due := audits.is_due:
+            audited.append(step)
+            now_s[0] += 3
+            audits.on_audit(3, nn.Identity())
+        now_s[0] += 1
+        audits.has_time = audits.is_affordable
+        audits.on_pass(step + 1, is_due)
+    gaps = torch.tensor(audited).diff()
+    assert audited[0] == 0
+    assert 8 < len(audited) < 20
+    assert gaps[-1] > 3 * gaps[1]
+    assert all(3 * count <= 0.01 * (step + 3 * count) for count, step in enumerate(audited[1:], 1))
