@@ -10,9 +10,8 @@ from torch.nn import functional as F
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from torch.utils.checkpoint import checkpoint
 
-from paceline.parallel.audit import schedule
 from paceline.parallel.divided import audits, bodies
-from paceline.parallel.sharing import outputs
+from paceline.parallel.sharing import audit_schedule, outputs
 from tests.support.ways import run_way
 
 STEPS, ROWS, LENGTH, WIDTH = 7, 9, 4, 6
@@ -96,7 +95,9 @@ def divide(make, step_of=None, **constants):
         (handler := logging.Handler(logging.WARNING)).emit = lambda record: warnings.put(record.getMessage())
         logging.getLogger("paceline").addHandler(handler)
         for name, value in constants.items():
-            setattr(next(each for each in (audits, bodies, outputs, schedule) if hasattr(each, name)), name, value)
+            setattr(
+                next(each for each in (audits, bodies, outputs, audit_schedule) if hasattr(each, name)), name, value
+            )
         drained(computed)
         return fit(make, split, step_of), set(drained(computed)), drained(warnings)
 
@@ -302,7 +303,7 @@ def test_consecutive_bodies_send_nothing_between_them():
         return run_way("shares", rank)[0]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(schedule, "TIME_SHARE", 0)
+        patch.setattr(audit_schedule, "TIME_SHARE", 0)
         patch.setattr(audits, "FIRST_PASSES", 0)
         assert 6 * 8000 * WIDTH * 8 < sent(1) < sent(4) < 1.05 * sent(1)
 

@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.parallel.audit import gradients, schedule
+from paceline.parallel.audit import gradients
 from paceline.parallel.divided import passes
+from paceline.parallel.sharing import audit_schedule
 from tests.support.ways import run_way
 
 STEPS, ROWS, WIDTH = 6, 8, 6
@@ -117,7 +118,7 @@ def share(way, make, plant=lambda: None, time_share=1e9, **options):
         handler = logging.Handler(logging.WARNING)
         handler.emit = lambda record: warnings.put(record.getMessage())
         logging.getLogger("paceline").addHandler(handler)
-        schedule.TIME_SHARE = time_share
+        audit_schedule.TIME_SHARE = time_share
         runs = queue.SimpleQueue()
         run = gradients._run
         gradients._run = lambda *args, **kwargs: runs.put(None) or run(*args, **kwargs)
@@ -130,7 +131,7 @@ def share(way, make, plant=lambda: None, time_share=1e9, **options):
 
 def hide_attributes():
     """Leave only the scheduled audits."""
-    schedule._SETTINGS = ()
+    audit_schedule._SETTINGS = ()
 
 
 def assert_same(weights, make, **options):
@@ -315,8 +316,8 @@ def test_an_audit_that_fails_on_one_machine_says_so_and_training_goes_on(way, ro
 
 def test_audits_come_at_growing_intervals_within_their_share_of_a_long_run(monkeypatch):
     now_s, audited = [0.0], []
-    monkeypatch.setattr(schedule.time, "monotonic", lambda: now_s[0])
-    audits = schedule.Schedule(schedule.Budget(mesh=None))
+    monkeypatch.setattr(audit_schedule.time, "monotonic", lambda: now_s[0])
+    audits = audit_schedule.Schedule(audit_schedule.Budget(mesh=None))
     for step in range(5000):
         if is_due := audits.is_due:
             audited.append(step)

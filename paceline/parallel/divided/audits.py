@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from paceline.parallel.audit.schedule import Budget, Schedule
 from paceline.parallel.pass_observer import PassObserver
+from paceline.parallel.sharing.audit_schedule import Budget, Schedule
 
 FIRST_PASSES = 2
 """So many training passes of a body are audited at once. The interval then doubles with each audit."""

@@ -17,7 +17,6 @@ from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
 from paceline.parallel.audit.gradients import find_mismatch
-from paceline.parallel.audit.schedule import Schedule
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import plain_loop
@@ -30,6 +29,7 @@ from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.sharing import huggingface, micro_batches, randomness
+from paceline.parallel.sharing.audit_schedule import Schedule
 from paceline.parallel.sharing.interception import Invocation
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.messages import Channel, LinkChannel

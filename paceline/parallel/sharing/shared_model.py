@@ -14,11 +14,11 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import Parallel
 from paceline.model import trees
-from paceline.parallel.audit.schedule import Budget
 from paceline.parallel.blocks import all_modules
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import huggingface, link_sum, micro_batches, randomness
+from paceline.parallel.sharing.audit_schedule import Budget
 from paceline.parallel.sharing.deliveries import Deliveries
 from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.gradients import SharedGradients
