@@ -2,7 +2,7 @@
 
 from cyclopts import App, Group
 
-from paceline.cli import policy_commands, run, run_folders, training
+from paceline.cli import checking, policy_commands, run, run_folders, training
 
 EVERYDAY = Group("Everyday commands", sort_key=0)
 
@@ -30,7 +30,7 @@ app.command(training.train)
 app.command(training.serve)
 app.command(training.invite)
 app.command("paceline.cli.doctor:doctor", name="doctor", help="Test this machine, and its connection to a run.")
-app.command(training.check)
+app.command(checking.check)
 app.command(training.compare)
 app.command(run_folders.show)
 app.command(policy_commands.policies)

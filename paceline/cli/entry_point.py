@@ -24,7 +24,7 @@ OWN_FLAGS = {
     "run": ["--set", "--resume", "--new-invitation", "--detach", "--devices", "--memory", "--json", "--help", "-h"],
     "train": ["--set", "--resume", "--json", "--help", "-h"],
     "serve": ["--set", "--resume", "--new-invitation", "--detach", "--json", "--help", "-h"],
-    "check": ["--set", "--steps", "--json", "--help", "-h"],
+    "check": ["--set", "--steps", "--wait-s", "--json", "--help", "-h"],
     "compare": ["--set", "--json", "--when", "--preset", "--grid", "--baseline", "--seeds", "--target", "--help", "-h"],
 }
 

@@ -1,4 +1,4 @@
-"""The commands that run a job: `train`, `serve`, `join`, `invite`, `stop`, `check` and `compare`."""
+"""The commands that run a job: `train`, `serve`, `join`, `invite`, `stop` and `compare`."""
 
 from __future__ import annotations
 
@@ -153,26 +153,6 @@ def stop(
         outcome = stop_request.stop(run, wait_s)
     print(outcome)
     return 0
-
-
-def check(
-    target: str,
-    /,
-    *,
-    steps: Annotated[int, Parameter(help="The number of updates to compare.")] = 8,
-    set_: Sets = None,
-    json_: Json = False,
-) -> int:
-    """Verify that a script trains on two workers as in one process, and that it resumes correctly.
-
-    TARGET is as for `train`. A difference is shown with its step, parameter and likely cause, and the exit code is 1.
-    """
-    from paceline.runtime.check import runner
-
-    with Console(stderr=True).status("checking"):
-        report = runner.check(job_from_arguments(target, set_), steps)
-    print(report.to_json() if json_ else report)
-    return report.exit_code
 
 
 def compare(

@@ -296,6 +296,7 @@ def conflicts(names: Iterable[str]) -> Iterator[Exclusion]:
         raise KeyError(f"unknown features: {sorted(unknown)}")
     if "machines" in used:
         used.add("split models")
+        used.discard("paceline check")  # Machines have a check of their own, which takes a split model.
     for first, row in EXCLUSIONS.items():
         if first in used:
             yield from (Exclusion(first, second, *cell) for second, cell in row.items() if second in used)

@@ -12,6 +12,7 @@ from typing import Any
 from paceline import job as jobs
 from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Suspended, WayTooLarge
 from paceline.exchange.client.interrupts import Interrupts
+from paceline.runtime.check.command import program_side
 from paceline.runtime.cluster import invitation, launcher_environment
 from paceline.runtime.launch.joined_program import join_program
 from paceline.runtime.launch.joined_worker import begin
@@ -69,7 +70,7 @@ def join(
         given = {"where": where, "rank": rank >= 0, "devices": devices, "memory": memory, "stage_folder": stage_folder}
         if names := [*(name for name, value in (given | {"mirror": mirror}).items() if value), *settings]:
             raise JobError(f"join() got {', '.join(names)} under `paceline run`", "give settings to that command")
-        return join_program()
+        return _join_command()
     if (
         not where
         and invitation.VARIABLE not in os.environ
@@ -122,6 +123,16 @@ def run(
             joining.restart_after(lost)
         raise
     return 130 if interrupts.was_received else 0
+
+
+def _join_command() -> Joined:
+    """Return the worker of a process that `paceline run` or `paceline check` has started."""
+    channel = Channel.of_this_process()
+    if channel is None or channel.assignment.check is None:
+        return join_program()
+    assert program_side.recorder is not None
+    worker: Joined = program_side.recorder.worker()
+    return worker
 
 
 def _reject_child_process() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import os
 import signal
@@ -16,6 +17,7 @@ from paceline.artifacts.live.terminal_output import MergedErrors
 from paceline.errors import JobError, ScriptError
 from paceline.exchange.client.join_handshake import find_leader
 from paceline.job import Job
+from paceline.runtime.check.command.joining import join_check
 from paceline.runtime.cluster import invitation
 from paceline.runtime.launch import detach
 from paceline.runtime.launch.machine_options import MachineOptions
@@ -23,6 +25,7 @@ from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.process.interpreter import FOLLOWER, REJOINING
 from paceline.runtime.program import command
 from paceline.runtime.program.channel import Assignment
+from paceline.runtime.program.check_plan import CheckPlan
 from paceline.runtime.program.copies import Copies
 from paceline.runtime.project.rules import STARTED_IN
 from paceline.runtime.project.versions import report_version_differences
@@ -109,7 +112,12 @@ def join_if_command(
     report_version_differences(invited)
     job = jobs.job(job, command=_checked_command(job, own))
     logger.info("running `%s`", command.shown(job.command))
-    _supervise(Assignment(str(invited), jobs.to_table(job), is_local=False, options=options), machine.devices or 1)
+    assignment = Assignment(str(invited), jobs.to_table(job), is_local=False, options=options)
+    supervise = functools.partial(_supervise, count=machine.devices or 1)
+    if CheckPlan.of_job(table) is None:
+        supervise(assignment)
+    else:
+        join_check(assignment, supervise)
     return True
 
 

@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
-from torch import nn
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from paceline.job import Job
 from paceline.runtime.check.report import NotComparable
@@ -19,11 +20,21 @@ from paceline.train.sync_batch_norm import keep_local, sync_layers
 class Replay(Protocol):
     """The recorded run that a `PlainWorker` follows."""
 
-    version: int
     gathered: list[Any]
     uses_own_generator: bool
 
+    @property
+    def version(self) -> int: ...
+
     def prepare(self, things: Sequence[Any]) -> tuple[Any, ...]: ...
+
+
+class PlainRun(Replay, Protocol):
+    """The recorder of an `OnlyWorker`."""
+
+    def add_loss(self, loss: Tensor) -> None: ...
+
+    def end(self) -> object: ...
 
 
 class PlainWorker(BaseWorker):
@@ -94,3 +105,35 @@ class PlainWorker(BaseWorker):
 
     def save(self, path: Any = None) -> None:
         """The recorded run has written this file."""
+
+
+class OnlyWorker(PlainWorker):
+    """What `paceline.join()` returns in the plain runs of a checked command. It follows no other run."""
+
+    def __init__(self, job: Job, recorder: PlainRun) -> None:
+        super().__init__(job, recorder)
+        self._recorder = recorder
+
+    def prepare(self, *things: Any, shard: bool = True, per_rank: bool = False) -> Any:
+        for model in (each for each in things if isinstance(each, nn.Module)):
+            self.prepare_frozen(model)  # Machines move a prepared model to their device too.
+        things = tuple(self.apply_batch_size(each) if isinstance(each, DataLoader) else each for each in things)
+        prepared = super().prepare(*things)
+        return prepared[0] if len(prepared) == 1 else prepared
+
+    def backward(self, *args: Any, **kwargs: Any) -> Tensor:
+        loss = super().backward(*args, **kwargs)
+        self._recorder.add_loss(loss)
+        return loss
+
+    def stop(self) -> None:
+        self._recorder.end()
+
+    def leave(self) -> None:
+        """There is no run to leave."""
+
+    def __enter__(self) -> OnlyWorker:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.cleanup.close()

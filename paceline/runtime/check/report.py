@@ -34,15 +34,23 @@ class Report(msgspec.Struct):
     def to_json(self) -> str:
         return msgspec.json.format(msgspec.json.encode(self)).decode()
 
-    def __str__(self) -> str:
+    def _rows(self) -> list[tuple[str, str]]:
+        return self._finding_rows() + self._remark_rows()
+
+    def _finding_rows(self) -> list[tuple[str, str]]:
         rows = []
         for name, finding in self.findings.items():
             rows.append((name, f"{finding.status}: {finding.detail}"))
             rows += [("", f"likely cause: {finding.cause}")] if finding.cause else []
-        rows += [("note", text) for text in self.notes] + [("warning", text) for text in self.warnings]
+        return rows
+
+    def _remark_rows(self) -> list[tuple[str, str]]:
+        return [("note", text) for text in self.notes] + [("warning", text) for text in self.warnings]
+
+    def __str__(self) -> str:
         lines = [
             textwrap.fill(text, 110, initial_indent=f"{name:<14}", subsequent_indent=" " * 14, break_long_words=False)
-            for name, text in rows
+            for name, text in self._rows()
         ]
         verdict = ("No fault was found.", "The check found a fault.", "Nothing could be compared.")[self.exit_code]
         return "\n".join([*lines, verdict])

@@ -74,7 +74,8 @@ class Launcher:
     """Supervises a run's servers and `local_workers` workers, by default all of the job's. `on_ready` is called once
     the processes have started and the `invitation`, if any, exists. A resumed run keeps its invitation, unless
     `new_invitation` is set or a cluster launcher, which distributes the `token` itself, started it. The `programs` of
-    `paceline run` join as another machine's would."""
+    `paceline run` join as another machine's would. With the `earlier` credentials of another run, that run's
+    invitation leads to this one."""
 
     def __init__(
         self,
@@ -90,6 +91,7 @@ class Launcher:
         new_invitation: bool = False,
         attempt: requeue.Attempt | None = None,
         programs: LocalPrograms | None = None,
+        earlier: credentials.Credentials | None = None,
     ) -> None:
         if (channel := Channel.of_this_process()) is not None:
             raise channel.refuse("the program starts a paceline run itself", "start it without `paceline run`")
@@ -111,7 +113,9 @@ class Launcher:
         self.events: signals.EventQueue[Event] = signals.EventQueue()
         """Signals and requests to stop. Any thread may add to them."""
         self._keeps_credentials = job.is_open and token is None
-        self._earlier = credentials.load(resume) if resume and self._keeps_credentials and not new_invitation else None
+        if earlier is None and resume and self._keeps_credentials and not new_invitation:
+            earlier = credentials.load(resume)
+        self._earlier = earlier
         self._token = self._earlier.token if self._earlier else token or secrets.token_bytes(32)
         self._stderr = BestEffortStderr()
         self._console = Console(file=cast(IO[str], self._stderr), quiet=not progress)

@@ -16,6 +16,7 @@ from paceline.job import Job
 from paceline.log import PREFIX
 from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.program.channel import Assignment
+from paceline.runtime.program.check_plan import CheckPlan
 from paceline.runtime.program.copies import Copies
 
 EXIT_S = 20.0
@@ -29,11 +30,13 @@ class LocalPrograms:
         options: Keywords of `paceline.join`.
 
     Attributes:
+        check: Set it before `start` if the run is part of `paceline check`.
         output: After `close`, the folder that the program's library has named for its files, if any.
     """
 
     def __init__(self, count: int, options: Mapping[str, Any]) -> None:
         self.copies: Copies | None = None
+        self.check: CheckPlan | None = None
         self.output = ""
         self.count, self._options = count, dict(options)
         self._screens = defaultdict[int, Screen](Screen)
@@ -46,7 +49,7 @@ class LocalPrograms:
             lines = [line[line.find(f"]{PREFIX}") + 1 :] for line in lines]  # A diagnostic may follow tqdm's bar.
             progress.print_lines("", [line for line in lines if not index or line.startswith(PREFIX)])
 
-        assignment = Assignment(invited, jobs.to_table(job), is_local=True, options=self._options)
+        assignment = Assignment(invited, jobs.to_table(job), is_local=True, options=self._options, check=self.check)
         private = Path(self._cleanup.enter_context(socket_folder()))
         self.copies = Copies(assignment, self.count, private, folder / "log", show, host_of)
 

@@ -19,8 +19,12 @@ import msgspec
 
 from paceline.errors import PacelineError, ScriptError, by_name
 from paceline.posix import fcntl
+from paceline.runtime.program.check_plan import CheckPlan
 
 FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
+
+CHECK = "check"
+"""This file marks a copy that runs for `paceline check`."""
 
 ONE_PROCESS_FIX = (
     "let the command train in one process, without --nproc-per-node or --num_processes, and give the number to "
@@ -38,6 +42,7 @@ class Assignment(msgspec.Struct, frozen=True):
         is_local: Whether `paceline run` has started it, and not `paceline join`.
         index: Its number among the copies of that command.
         options: Keywords of `paceline.join`.
+        check: What the copy does for `paceline check`, if it runs for that.
     """
 
     invitation: str
@@ -45,6 +50,7 @@ class Assignment(msgspec.Struct, frozen=True):
     is_local: bool
     index: int = 0
     options: dict[str, Any] = {}
+    check: CheckPlan | None = None
 
     @property
     def is_writer(self) -> bool:
@@ -62,6 +68,8 @@ class Channel:
     def create(cls, folder: Path, assignment: Assignment) -> Channel:
         folder.mkdir()
         (folder / "assignment").write_bytes(msgspec.msgpack.encode(assignment))
+        if assignment.check is not None:
+            (folder / CHECK).touch()
         return cls(folder)
 
     @classmethod

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
+CHECK = "check"
 """As in `channel.py`."""
 
 STANDBY = "standby"
@@ -44,28 +45,28 @@ def _collection_paused() -> Iterator[None]:
 
 
 class ImportWatcher:
-    """An entry of `sys.meta_path` that calls a function once a module has been imported.
+    """An entry of `sys.meta_path` that calls functions, in their order, once a module has been imported.
 
     Garbage collection pauses during such an import, because nearly all of a library's objects stay alive.
     """
 
     def __init__(self) -> None:
-        self._callbacks: dict[str, Callable[[Any], object]] = {}
+        self._callbacks: dict[str, list[Callable[[Any], object]]] = {}
 
     def after_import(self, name: str, callback: Callable[[Any], object]) -> None:
         if name in sys.modules:
             callback(sys.modules[name])
         else:
-            self._callbacks[name] = callback
+            self._callbacks.setdefault(name, []).append(callback)
 
     def find_spec(self, name: str, *_: Any) -> Any:
-        callback = self._callbacks.pop(name, None)
-        if callback is None:
+        callbacks = self._callbacks.pop(name, None)
+        if callbacks is None:
             return None
         try:
             spec: Any = importlib.util.find_spec(name)
         finally:
-            self._callbacks[name] = callback  # A library may only be asking whether the module exists.
+            self._callbacks[name] = callbacks  # A library may only be asking whether the module exists.
         if spec is not None and spec.loader is not None:
             execute = spec.loader.exec_module
 
@@ -73,7 +74,8 @@ class ImportWatcher:
                 with _collection_paused():
                     execute(module)
                 if module.__name__ == name and self._callbacks.pop(name, None):
-                    callback(module)
+                    for callback in callbacks:
+                        callback(module)
 
             spec.loader.exec_module = execute_and_call
         return spec
@@ -97,12 +99,11 @@ def _start(folder: str) -> None:
     os.environ[SEED] = str(seed)
     environment, working_folder = {**os.environ, SEED: f"={seed}"}, os.getcwd()
 
-    def on_torch(torch: Any) -> None:
+    def on_torch(_torch: Any) -> None:
         try:
             from paceline.runtime.program import preparation
         except (ImportError, SyntaxError) as error:
             sys.exit(f"error: {sys.executable} cannot import paceline: {error}\n  fix: install it in that environment")
-        torch.manual_seed(seed)
         preparation.prepare_process(environment, working_folder)
 
     watcher = ImportWatcher()
@@ -111,12 +112,27 @@ def _start(folder: str) -> None:
         watcher.after_import(name, lambda _: None)
     for name in ("random", "numpy.random"):  # All copies must split their data alike. The program's own seeds follow.
         watcher.after_import(name, lambda module: module.seed(seed))
+    watcher.after_import("torch", lambda torch: torch.manual_seed(seed))
+    if os.path.exists(os.path.join(folder, CHECK)) and _start_check(watcher):
+        return
     watcher.after_import("torch", on_torch)
     with contextlib.suppress(ImportError, SyntaxError):  # `on_torch` reports that.
         unmodified = importlib.import_module("paceline.integrations.unmodified")
 
         for name, patch in unmodified.PATCHES.items():
             watcher.after_import(name, patch)
+
+
+def _start_check(watcher: ImportWatcher) -> bool:
+    """Prepare the process for `paceline check`, and return whether it trains without paceline."""
+    try:
+        program_side = importlib.import_module("paceline.runtime.check.command.program_side")
+        checked = importlib.import_module("paceline.integrations.checked")
+    except (ImportError, SyntaxError):  # `on_torch` reports that.
+        return False
+    for name, patch in checked.PATCHES.items():
+        watcher.after_import(name, patch)
+    return bool(program_side.start(watcher.after_import))
 
 
 def _import_hidden_sitecustomize() -> None:

@@ -1,0 +1,9 @@
+"""`paceline check --machines N -- COMMAND`: compare a few steps of a program in one process and on several machines.
+
+The command runs four times: twice plainly, once shared, and once more from the shared run's checkpoint. `runner.py`
+orders these runs, `runs.py` starts them, `comparison.py` judges their `records.py`, and `report.py` writes the result.
+`joining.py` keeps another machine in the check from one run to the next.
+
+Inside the program, `sandbox.py` protects the user's files, and `program_side.py` installs the rest: `dropout.py`,
+and the recorder of `plain_recorder.py` or `shared_recorder.py`. Both extend `recorder.py`.
+"""

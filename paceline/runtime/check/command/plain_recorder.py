@@ -1,0 +1,175 @@
+"""Record a program that trains as it does without paceline."""
+
+from __future__ import annotations
+
+import functools
+import math
+import socket
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import clip_grad
+from torch.optim import Optimizer
+
+from paceline import job as jobs
+from paceline.runtime.check.command import dropout
+from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, seed_loaders, surround
+from paceline.runtime.check.command.records import CUT_SHORT, StepRecord, TensorRecord
+from paceline.runtime.program.channel import Channel
+from paceline.runtime.program.check_plan import CheckPlan
+
+TF32_ROUNDING = 2.0**-10
+
+OUTSIDE_EFFECTS = {
+    "subprocess.Popen": "start a process",
+    "os.system": "start a process",
+    "os.exec": "start a process",
+    "socket.connect": "open a network connection",
+}
+"""By Python's audit event."""
+
+
+class PlainRecorder(Recorder):
+    """The first plain run only watches. The second also adds rounding noise, and so shows how far training spreads it.
+
+    Attributes:
+        is_end_announced: Whether a library will call `end` when training is over.
+    """
+
+    def __init__(self, channel: Channel, plan: CheckPlan) -> None:
+        super().__init__(channel, plan)
+        self.is_end_announced = False
+        self.gathered: list[Any] = []
+        self.uses_own_generator = False
+        self._rounding = torch.finfo(torch.float32).eps
+        self._modules: list[nn.Module] = []
+        self._initial: dict[str, bytes] = {}
+        self._known: set[str] = set()
+        self._perturbed: set[int] = set()
+        self._noise = torch.Generator().manual_seed(0)
+        surround(torch.autocast, "__enter__", self._enter_autocast)
+        if hasattr(clip_grad, "_clip_grads_with_norm_"):
+            surround(clip_grad, "_clip_grads_with_norm_", self._clip)
+        if plan.role == "second":
+            surround(Optimizer, "add_param_group", self._add_group)
+
+    @functools.cached_property
+    def _worker(self) -> Any:
+        from paceline.runtime.check.plain_worker import OnlyWorker  # Only a program that mentions paceline needs it.
+
+        return OnlyWorker(jobs.job(**self._channel.assignment.job), self)
+
+    def worker(self) -> Any:
+        return self._worker
+
+    @property
+    def version(self) -> int:
+        return self.step
+
+    def prepare(self, things: Sequence[Any]) -> tuple[Any, ...]:
+        seed_loaders(things, self._worker.job.seed)
+        return tuple(things)
+
+    def _is_recorded(self, optimizer: Optimizer) -> bool:
+        return True
+
+    def _before_update(self, parameters: dict[str, Tensor]) -> None:
+        if not self._is_training:
+            self._begin_training()
+        for key, parameter in parameters.items():
+            if key not in self._known and not nn.parameter.is_lazy(parameter):
+                self._known.add(key)
+                self._initial[key] = record_tensor(key, "", parameter, None).values
+
+    def _begin_training(self) -> None:
+        self._is_training = True
+        self._channel.claim()
+        self._modules = dropout.all_modules()
+        for module in self._modules:
+            for parameter in filter(lambda each: each is not None, module._parameters.values()):
+                self._note_precision(module, parameter)  # type: ignore[arg-type]
+        if self._plan.role == "first" and not self.is_end_announced:
+            sys.addaudithook(self._end_before_outside_effect)
+
+    def _tensors(self, parameters: dict[str, Tensor]) -> list[TensorRecord]:
+        found = [record_tensor(key, "", each, each.grad) for key, each in parameters.items()]
+        for record in found:
+            record.initial = self._initial.pop(record.key, b"")
+        keys = {id(each): key for key, each in parameters.items()}
+        for module in self._modules:
+            found += [record_tensor(key, "", buffer, None) for key, _, buffer in layer_buffers(module, keys)]
+        return found
+
+    def _deliver(self, record: StepRecord) -> None:
+        record.rounding = self._rounding
+        record.write(self._folder)
+
+    def _clip(self, plain: Callable[..., None], parameters: Any, max_norm: float, norm: Tensor, *args: Any) -> None:
+        if max_norm < math.inf:
+            self._norms.append(norm)
+        plain(parameters, max_norm, norm, *args)
+
+    # Rounding ---------------------------------------------------------------------------------------------------------
+
+    def _enter_autocast(self, plain: Callable[..., Any], context: Any, /) -> Any:
+        if getattr(context, "_enabled", False):
+            self._rounding = max(self._rounding, torch.finfo(context.fast_dtype).eps)
+        return plain(context)
+
+    def _note_precision(self, module: nn.Module, parameter: Tensor) -> None:
+        if parameter.dtype in (torch.float16, torch.bfloat16):
+            self._rounding = max(self._rounding, torch.finfo(parameter.dtype).eps)
+        elif parameter.is_cuda and _may_use_tf32(module):
+            self._rounding = max(self._rounding, TF32_ROUNDING)
+
+    def _add_group(self, plain: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
+        """Move the initial weights by a rounding error, so that every later operation rounds differently."""
+        plain(optimizer, *args, **kwargs)
+        for parameter in optimizer.param_groups[-1]["params"]:
+            is_ordinary = type(parameter) is nn.Parameter and parameter.is_floating_point() and not parameter.is_meta
+            if is_ordinary and parameter.requires_grad and id(parameter) not in self._perturbed:
+                self._perturbed.add(id(parameter))
+                parameter.data.copy_(self._with_noise(parameter.data))
+                parameter.register_hook(self._with_noise)
+
+    def _with_noise(self, values: Tensor) -> Tensor:
+        if values is None or values.is_sparse:
+            return values
+        seed = int(torch.randint(2**31, (), generator=self._noise, device="cpu"))
+        noise = torch.empty_like(values, dtype=torch.float32)
+        noise.uniform_(-1, 1, generator=torch.Generator(values.device).manual_seed(seed))
+        return (values + values * noise * self._plan.rounding).to(values.dtype)
+
+    # Programs of unknown length ---------------------------------------------------------------------------------------
+
+    def _end_before_outside_effect(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """A loop with too few steps goes on to its publishing code, and the sandbox protects only files."""
+        if event not in OUTSIDE_EFFECTS or threading.current_thread() is not threading.main_thread():
+            return
+        if event == "socket.connect" and arguments[0].family == socket.AF_UNIX:
+            return
+        if self.step and not _is_called_by_torch():
+            (self._folder / CUT_SHORT).write_text(OUTSIDE_EFFECTS[event])
+            self.end()
+
+
+def _may_use_tf32(module: nn.Module) -> bool:
+    """cuDNN uses it by default. Asking `allow_tf32` raises an error if the program has used the newer setting."""
+    if isinstance(module, nn.modules.conv._ConvNd | nn.RNNBase):
+        return True
+    matmul = torch.backends.cuda.matmul
+    return bool(matmul.fp32_precision == "tf32" if hasattr(torch.backends, "fp32_precision") else matmul.allow_tf32)
+
+
+def _is_called_by_torch() -> bool:
+    """Return whether a DataLoader, a model or the compiler is at work, which may need a connection or a process."""
+    frame: Any = sys._getframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").startswith(("torch.utils.data", "torch.nn.", "torch._")):
+            return True
+        frame = frame.f_back
+    return False
