@@ -36,7 +36,7 @@ from paceline.errors import PacelineError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.run_files import RunFolder
 from paceline.parallel.automatic import measurement, prediction, real_steps, step_watch, whole_step
-from paceline.runtime.process import fork_server
+from paceline.runtime.process import fork_server, split_worker_parts  # noqa: F401 (forks need not import it again)
 from paceline.runtime.process.server_session import run_server
 from paceline.runtime.process.setup import configure_process, die_with_parent
 from paceline.runtime.process.spec import ProcessSpec, follower_log

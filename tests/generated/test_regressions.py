@@ -5,7 +5,14 @@ import pytest
 from tests.generated.programs import Program
 from tests.generated.verdicts import EQUAL, judge
 
-FIXED = [("turns", 37, "TwoViews BackwardIntoSomeWeights")]
+FIXED = [
+    ("turns", 7, "Checkpoint GradientOfWeight"),
+    ("changing", 7, "Checkpoint GradientOfWeight"),
+    ("turns", 40, "BackwardIntoSomeWeights AccumulationHook WeightHook"),
+    ("divided", 40, "BackwardIntoSomeWeights AccumulationHook WeightHook"),
+    ("pipeline", 40, "BackwardIntoSomeWeights AccumulationHook WeightHook"),
+    ("pipeline", 37, "BackwardIntoSomeWeights"),
+]
 
 
 @pytest.mark.parametrize(("way", "seed", "names"), FIXED)

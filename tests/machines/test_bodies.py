@@ -419,12 +419,12 @@ def test_any_loss_function_of_worker_backward(loss):
     assert assert_exact(make, step_of) == (OWN_ROWS, [])
 
 
-def test_backward_into_a_weight_that_only_the_loop_uses_warns_and_is_exact():
+def test_backward_into_a_weight_that_only_the_loop_uses_is_exact():
     def step_of(model, x, batch, _):
         (model.scale * model(x, batch)).sin().mean().backward(inputs=[model.scale])
 
-    _, (warning,) = assert_exact(lambda: Model(lambda _, hidden, batch: hidden), step_of)
-    assert warning.startswith("backward(inputs=...) skips the passes")
+    _, warnings = assert_exact(lambda: Model(lambda _, hidden, batch: hidden), step_of)
+    assert not warnings
 
 
 def test_a_part_that_fails_is_computed_otherwise():

@@ -15,11 +15,11 @@ from paceline.errors import DataError, ModelError
 from paceline.parallel.divided.division import find_division
 from paceline.parallel.divided.passes import _join
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing import input_differences, randomness
 from paceline.parallel.sharing.common_draws import drawing_alike
+from paceline.parallel.sharing.input_differences import SEED_FIX, Inputs, Summary
 from paceline.parallel.sharing.micro_batches import Workload
-from paceline.split_worker.loop import input_differences, same_inputs
-from paceline.split_worker.loop.input_differences import SEED_FIX, Inputs, Summary
+from paceline.split_worker.loop import same_inputs
 from tests.support.pipelines import split
 from tests.support.ranks import run_ranks
 

@@ -7,6 +7,7 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import torch
 from msgspec.structs import replace
 from torch import Tensor
 from torch.optim import Optimizer
@@ -23,7 +24,7 @@ from paceline.parallel.automatic.kinds import KINDS
 from paceline.parallel.automatic.kinds.base import Setting, WayKind
 from paceline.parallel.automatic.measurement import Profiler
 from paceline.parallel.automatic.memory_watch import MemoryWatch
-from paceline.parallel.automatic.side_calls import SideCalls
+from paceline.parallel.automatic.side_calls import RepeatedDraws, SideCalls
 from paceline.parallel.automatic.step_clock import StepClock
 from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Profile, SideCall, Way
@@ -64,6 +65,7 @@ class AdaptiveModel(WayRunner):
         self._job = job
         self._memory = memory
         self._side_calls = SideCalls(mesh, shared)
+        self._repeated_draws = RepeatedDraws(mesh.device)
         self.frozen = FrozenModels(shared, self._side_calls, job.seed)
         self._profiler = Profiler(shared.placement, shared.interceptor, mesh, memory, optimizers)
         shared.route_to(self)
@@ -210,15 +212,8 @@ class AdaptiveModel(WayRunner):
             return
         if is_first:
             self._side_calls.on_first_pass()
-        if (
-            chooser.is_due
-            and (is_first if chooser.has_chosen else self._steps or self.is_representative())
-            and self._is_idle()
-        ):
-            chooser.has_trained |= self._steps > 0
-            gradients.settle()
-            chooser.decide(work, caller)
-            gradients.before_forward()
+        if not self._repeated_draws.is_repetition():
+            self._choose_if_due(work, caller, is_first)
         chooser.on_pass(work, caller)
         with gradients.overhead():
             self._check(work, caller)
@@ -226,6 +221,20 @@ class AdaptiveModel(WayRunner):
             self._shared.interceptor.intercept_units(False)
         self._memory_watch.add_guards()
         self._clock.begin_pass(size_of(work.batch), is_whole=chooser.times_steps)
+
+    def _choose_if_due(self, work: Workload, caller: object, is_first: bool) -> None:
+        chooser = self.chooser
+        gradients = self._shared.gradients
+        if (
+            chooser is not None
+            and chooser.is_due
+            and (is_first if chooser.has_chosen else self._steps or self.is_representative())
+            and self._is_idle()
+        ):
+            chooser.has_trained |= self._steps > 0
+            gradients.settle()
+            chooser.decide(work, caller)
+            gradients.before_forward()
 
     def _check(self, work: Workload, caller: object) -> None:
         chooser = self.chooser
@@ -316,6 +325,7 @@ class AdaptiveModel(WayRunner):
         assert self.chooser is not None
         self._steps = self._steps + 1
         self._is_between_steps = True
+        self._repeated_draws.on_step()
         self.arrangement.pass_sizes = ()
         if self._stored_before is not None:
             added = min(self._stored_tensors() - self._stored_before, default="")
@@ -331,7 +341,9 @@ class AdaptiveModel(WayRunner):
     def forward(self, call: Call) -> Any:
         if not call.is_recomputation and not self._trains(call):
             return self._side_call(call)
-        if call.is_training and not call.has_cache:
+        if call.is_training and call.is_in_backward:  # A hook repeats an earlier call, so the way must stay.
+            self._shared.gradients.before_forward()
+        elif call.is_training and not call.has_cache:
             self._before_pass(call.work, call.module)
         finish = self._watcher(call) if call.is_training else None
         result = self._runner.forward(call)
@@ -348,6 +360,11 @@ class AdaptiveModel(WayRunner):
     def _side_call(self, call: Call) -> Any:
         """Compute a call of a prepared model that trains nothing."""
         shared = self._shared
+        if self._repeated_draws.opens_step(call):
+            with torch.enable_grad():
+                shared.gradients.before_forward()
+                self._choose_if_due(call.work, call.module, self._is_between_steps)
+        finish = self._repeated_draws.watch(call)
         if call.is_training and not call.has_cache:
             shared.gradients.before_forward()
             if self._kind.has_stages:
@@ -355,7 +372,7 @@ class AdaptiveModel(WayRunner):
         forward = self._runner.whole if isinstance(self._runner, PassesInTurn) else self._runner.forward
         share = self._kind.side_share(self.way, self._mesh.rank)
         name = f"{type(call.module).__name__} {shared.interceptor.modules.get(call.module, '')}".strip()
-        return self._side_calls.run(name, call, forward, share, is_frozen=False)
+        return then(self._side_calls.run(name, call, forward, share, is_frozen=False), finish)
 
     def _watcher(self, call: Call) -> Callable[[Any], Any] | None:
         """Return what prepares a training pass's output for an unusual backward pass."""

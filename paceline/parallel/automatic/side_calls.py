@@ -8,11 +8,13 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Any
 
+import torch
 from msgspec.structs import replace
 
 from paceline.model import trees
 from paceline.parallel.automatic.ways import SideCall
 from paceline.parallel.link_mesh import LinkMesh
+from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.interception import Resumable, then
 from paceline.parallel.sharing.lazy_tensor import UnknownShape
 from paceline.parallel.sharing.micro_batches import count_rows
@@ -24,6 +26,10 @@ SAMPLES, SAMPLE_EVERY = 5, 16
 
 COUNTED_STEPS = 3
 """A call must occur in most of the latest steps, which an evaluation does not."""
+
+
+MAX_REMEMBERED = 4096
+"""A step has at most so many calls that a cached loss repeats. Other scripts' calls must not pile up."""
 
 
 @dataclass
@@ -98,3 +104,45 @@ class SideCalls:
             for name, first in ranks[0].items()
             if all(name in each for each in ranks)
         ]
+
+
+class RepeatedDraws:
+    """Notices a script that repeats its calls without gradients from their saved random states, as cached losses do.
+
+    Each way draws other dropout masks, so the machines must then choose before the first of those calls in a step.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._drawn = deque[tuple[int, torch.nn.Module]](maxlen=MAX_REMEMBERED)
+        """For each call of this step that has drawn, the random state at its start and its module."""
+        self._repeated: set[torch.nn.Module] = set()
+
+    def watch(self, call: Call) -> Callable[[Any], Any]:
+        """Take a call that trains nothing. Return a function that must get its output, and returns that."""
+        if not call.module.training or call.fills_cache:
+            return lambda output: output
+        before = randomness.fingerprint(self._device)
+
+        def finish(output: Any) -> Any:
+            if randomness.fingerprint(self._device) != before:
+                self._drawn.append((before, call.module))
+            return output
+
+        return finish
+
+    def is_repetition(self) -> bool:
+        """Return whether the training pass that starts now has the random state of an earlier call."""
+        if not self._drawn:
+            return False
+        now = randomness.fingerprint(self._device)
+        modules = {module for state, module in self._drawn if state == now}
+        self._repeated |= modules
+        return bool(modules)
+
+    def opens_step(self, call: Call) -> bool:
+        """Return whether this is a step's first call of those that the script will probably repeat."""
+        return call.module in self._repeated and call.module.training and not (self._drawn or call.fills_cache)
+
+    def on_step(self) -> None:
+        self._drawn.clear()

@@ -24,7 +24,7 @@ from paceline.parallel.divided.division import UNDIVIDED, Division
 from paceline.parallel.divided.site import Site
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
-from paceline.parallel.sharing import micro_batches, randomness
+from paceline.parallel.sharing import checkpoints, micro_batches, randomness
 from paceline.parallel.sharing.deliveries import NOTICE_BYTES
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
@@ -150,11 +150,11 @@ class DividedBatch(WayRunner):
 
     def forward(self, call: Call) -> Any:
         shared = self._shared
-        if not self.shares or call.is_recomputation or call.fills_cache or submodules.is_checkpointed():
+        if not self.shares or call.is_recomputation or call.fills_cache or checkpoints.is_checkpointed():
             return shared.whole(call)
         self._review_evaluation()
         site, tally = self._site(Workload(call.function, call.arguments), call.module), Tally(self._mesh)
-        if not self._can_divide(site):
+        if not self._can_divide(site) or shared.own_inputs.differ(call):
             return shared.whole(call)
         with shared.gradients.timed(call.is_training), shared.interceptor.computing():
             if (output := self._as_body(call, site, tally)) is not NO_BODY:
@@ -199,7 +199,8 @@ class DividedBatch(WayRunner):
             return
         (body, body_s, earlier_bytes, earlier_s), self._evaluation = self._evaluation, None
         deliveries = self._shared.deliveries
-        if deliveries.fetched_bytes - earlier_bytes > NOTICE_BYTES and not body.was_read:
+        is_random = body.division is not None and body.division.is_random  # A training pass may need the same masks.
+        if deliveries.fetched_bytes - earlier_bytes > NOTICE_BYTES and not (body.was_read or is_random):
             is_slow = self._is_required or deliveries.fetched_s - earlier_s > body_s
             body.was_read = True
             body.is_read_slowly = self._mesh.broadcast(is_slow, name="the time of reading an output")
@@ -216,7 +217,7 @@ class DividedBatch(WayRunner):
             if not self._is_in_body and (module in large or any(map(rows.is_divided, trees.leaves(arguments)))):
                 call = Call(module, forward, *arguments)
                 inner = Site(module, module, Workload(call.function, arguments), is_inner=True)
-                is_repeated = call.is_recomputation or submodules.is_checkpointed()
+                is_repeated = call.is_recomputation or checkpoints.is_checkpointed()
                 if not (is_repeated or call.has_cache) and (output := self._as_body(call, inner, tally)) is not NO_BODY:
                     return output
             return forward(*arguments[0], **arguments[1])

@@ -102,6 +102,8 @@ class DividedPass(ABC):
         self._normalized: Roots = []
         self._has_parted = False
         self._losses_topic = LOSSES
+        self._task = torch._C._current_graph_task_id()
+        """That of the backward pass whose hook makes this call, or -1."""
 
     @abstractmethod
     def start(self, audits: Audits) -> None:
@@ -151,7 +153,7 @@ class DividedPass(ABC):
         with torch._C.DisableTorchFunction():
             output = batch_norm.whole_batch_norm(functools.partial(_gather_vectors, self._channel), *args)
             self._tally.norm_exchanges += 1 + args[0].requires_grad
-            if output.requires_grad and torch._C._current_graph_task_id() == -1:
+            if output.requires_grad and torch._C._current_graph_task_id() == self._task:
                 zeros = output.new_zeros(()).expand_as(output)
                 self._normalized.append((torch.autograd.graph.get_gradient_edge(output), zeros))
         return output

@@ -46,13 +46,6 @@ def large_modules(model: nn.Module) -> set[nn.Module]:
     return large
 
 
-def is_checkpointed() -> bool:
-    """Return whether an activation checkpoint will repeat the current code, which it does on the whole batch."""
-    hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
-    is_in_function = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
-    return is_in_function or (hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint")
-
-
 class Router:
     """Intercepts the calls of a model's modules. It reuses its wrappers, so that their snapshots stay current."""
 

@@ -238,6 +238,11 @@ class Pipeline(WayRunner):
         return loss
 
     def forward(self, call: Call) -> Any:
+        if self.shared.own_inputs.differ(call):
+            return self.shared.own_inputs.for_each_rank(call, self._forward)
+        return self._forward(call)
+
+    def _forward(self, call: Call) -> Any:
         shared = self.shared
         work = call.work
         module = call.module

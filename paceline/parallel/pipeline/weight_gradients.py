@@ -232,6 +232,8 @@ class _Product(torch.autograd.Function):
         of_rows = gradients.layouts.multiply(gradient, matrix) if ctx.needs_input_grad[0] else None
         of_bias = gradient.sum(0) if ctx.needs_input_grad[2] else None
         left, right = (gradient, rows) if ctx.is_transposed else (rows, gradient)
+        if not ctx.weight.requires_grad:  # It has been frozen since the forward pass.
+            return of_rows, None, of_bias, None, None
         if not _is_stage_backward(gradients) or ctx.weight in gradients.excluded:
             return of_rows, left.T @ right, of_bias, None, None
         gradients.add_product(ctx.weight, left.detach(), right.detach())
@@ -247,6 +249,8 @@ class _Lookup(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        if not ctx.weight.requires_grad:
+            return None, None, None, None
         ids = ctx.saved_tensors[0].long()
         if ctx.padding is not None:
             gradient = gradient.masked_fill((ids == ctx.padding)[:, None], 0)

@@ -2,8 +2,9 @@
 
 Read the modules in this order:
 
-1. `shared_model.py` has the interface of a way. `interception.py` brings it the script's calls, and `micro_batches.py`
-   describes their batches.
+1. `shared_model.py` has the interface of a way. `interception.py` brings it the script's `calls.py`, and
+   `micro_batches.py` describes their batches. `checkpoints.py` recognizes recomputations, and `own_inputs.py` the calls
+   whose inputs differ by rank.
 2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`.
 3. `gradients.py` lets `backward()` leave work for later, and `gradient_sums.py` adds the ranks' terms.
    Joined machines do that with `link_sum.py` and `buckets.py`.

@@ -14,7 +14,7 @@ from torch import Tensor
 from paceline.costs.units import Bytes
 from paceline.errors import ScriptError
 from paceline.log import notice
-from paceline.parallel.sharing.lazy_tensor import Holder, Values
+from paceline.parallel.sharing.lazy_tensor import Holder, Values, release_operands
 from paceline.parallel.sharing.messages import LinkChannel
 
 EAGER_BYTES = 64 << 10
@@ -84,6 +84,7 @@ class Deliveries:
         for source, expected in self._expected.items():
             while expected:
                 self._receive(source)
+        release_operands()
 
     def _wait_for(self, source: int) -> None:
         self.waits += self._expected[source][0] is self._latest

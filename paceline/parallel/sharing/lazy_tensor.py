@@ -11,6 +11,7 @@ import functools
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -61,9 +62,30 @@ class Values:
     depth: int = 0
     local: Tensor | None = None
 
+    def __post_init__(self) -> None:
+        if self.arrivals and not self.is_fetched:
+            _awaited.add(self)
+
     @property
     def is_pending(self) -> bool:
         return self.local is None and (self.is_fetched or not all(each.has_arrived for each in self.arrivals))
+
+
+_awaited = WeakSet[Values]()
+"""The values that still refer to their messages, and to the operands of their recorded operations."""
+
+
+def release_operands() -> None:
+    """Compute the values whose messages have arrived. A loss that the script keeps then holds only its own number."""
+    for values in list(_awaited):
+        if values.is_pending:
+            continue
+        _awaited.discard(values)
+        if values.local is None:
+            with torch.inference_mode(False):
+                values.get = functools.partial(Tensor.detach, values.get())
+            values.arrivals = ()
+            values.depth = 0
 
 
 def meta(shape: Sequence[int], dtype: torch.dtype) -> Tensor:

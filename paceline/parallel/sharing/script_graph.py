@@ -14,6 +14,7 @@ from torch import Tensor
 from paceline.errors import ScriptError
 from paceline.model import trees
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, with_values
+from paceline.parallel.whole import reach
 
 GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
 Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
@@ -50,12 +51,13 @@ class Collector:
     """
 
     def __init__(self) -> None:
-        self._numbers, self._anchor = itertools.count(), _new_anchor()
+        self._numbers = itertools.count()
         self._by_task: dict[int, Collected] = {}
         self._captured: Collected | None = None
 
     def for_call(self, call: CollectedCall) -> Attach:
         number = next(self._numbers)
+        anchor = reach.anchor()
 
         def collect(indices: Sequence[int], gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
             if all(each is None for each in gradients):
@@ -69,14 +71,13 @@ class Collector:
                 call.on_large_gradient()
             return []
 
-        return lambda makers, indices: _attached(functools.partial(collect, indices), makers, self._anchor)
+        return lambda makers, indices: _attached(functools.partial(collect, indices), makers, anchor)
 
     def grad(self, outputs: Any, inputs: Sequence[Tensor], **options: Any) -> Sequence[Tensor | None]:
         """Carry out `torch.autograd.grad` with `allow_unused`. Every machine replays the calls that it reaches."""
         self._captured = captured = Collected()
         try:
-            with torch._C.DisableTorchFunctionSubclass():
-                *found, _ = torch.autograd.grad(outputs, [*inputs, self._anchor], **options)
+            found = reach.grad(outputs, [*inputs, *reach.all_anchors()], **options)[: len(inputs)]
         finally:
             self._captured = None
         for _, (call, gradients) in sorted(captured.items()):
@@ -84,8 +85,8 @@ class Collector:
             with torch.set_grad_enabled(options["create_graph"]):
                 given = list(map(with_values, gradients.values()))
             roots = list(map(call.replay().__getitem__, gradients))
-            with torch._C.DisableTorchFunctionSubclass(), torch.set_grad_enabled(options["create_graph"]):
-                terms = torch.autograd.grad(roots, inputs, **options | {"grad_outputs": given})
+            with torch.set_grad_enabled(options["create_graph"]):
+                terms = reach.grad(roots, inputs, **options | {"grad_outputs": given})
                 found = [a if b is None else b if a is None else a + b for a, b in zip(found, terms, strict=True)]
         return found
 
@@ -125,7 +126,7 @@ def attach(
         keeps_graph = torch._C._autograd._get_current_graph_task_keep_graph()
         return (unused[0] if keeps_graph else unused.pop())(gradients, keeps_graph)
 
-    return _attached(once, makers, _new_anchor(), *trees.differentiable(arguments))
+    return _attached(once, makers, reach.anchor(), *trees.differentiable(arguments))
 
 
 def is_attached(tensor: Tensor, arguments: Any) -> bool:
@@ -154,15 +155,9 @@ def second_backward_error(way: str) -> ScriptError:
 
 
 def _check_plain_backward(way: str) -> None:
-    if torch.is_grad_enabled() or not torch.autograd._is_checkpoint_valid():
+    if torch.is_grad_enabled() or not (torch.autograd._is_checkpoint_valid() or reach.is_restricted()):
         what = f"{way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
         raise ScriptError(what, f"call loss.backward(), or train without {way}")
-
-
-@functools.cache
-def _new_anchor() -> Tensor:
-    """Return the leaf that makes outputs differentiable. Asking for its gradient reaches every shared pass."""
-    return torch.empty(0, requires_grad=True, device="cpu")
 
 
 def _attached(backward: Backward, makers: Sequence[Callable[[], Tensor]], *inputs: Tensor) -> Sequence[Tensor]:

@@ -17,8 +17,9 @@ from paceline.model import trees
 from paceline.parallel.blocks import all_modules
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.sharing import huggingface, link_sum, micro_batches, randomness
+from paceline.parallel.sharing import checkpoints, huggingface, link_sum, micro_batches, randomness
 from paceline.parallel.sharing.audit_schedule import Budget
+from paceline.parallel.sharing.calls import Call
 from paceline.parallel.sharing.deliveries import Deliveries
 from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.gradients import SharedGradients
@@ -27,32 +28,15 @@ from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.moves import Moves
 from paceline.parallel.sharing.outputs import Forecasts
+from paceline.parallel.sharing.own_inputs import OwnInputs
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.sharing.script_graph import Collector
 from paceline.parallel.sharing.snapshots import Snapshots
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.parallel.whole import reach
 from paceline.parallel.whole.scope import using_shards
 
 Scale = Callable[[Tensor], Tensor]
-
-
-class Call:
-    """A call of a module. `function` takes the positional and the named `arguments` as one pair."""
-
-    def __init__(self, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> None:
-        self.module = module
-        self.forward = forward
-        self.arguments = (args, kwargs)
-        self.is_recomputation = torch._C._current_graph_task_id() != -1
-        self.is_training = torch.is_grad_enabled() and not self.is_recomputation
-        self.has_cache = bool(huggingface.find_caches(self.arguments))
-        self.fills_cache = self.has_cache or bool(kwargs.get("use_cache") and not self.is_training)
-        self.function: Callable[[Any], Any] = lambda arguments: forward(*arguments[0], **arguments[1])
-
-    @functools.cached_property
-    def work(self) -> Workload:
-        """The call with a detached copy of its arguments."""
-        return Workload(self.function, trees.detach(self.arguments))
 
 
 class WayRunner(ABC):
@@ -135,6 +119,7 @@ class SharedModel:
         self.collector = Collector()
         self.open_passes: weakref.WeakSet[Any] = weakref.WeakSet()
         self.steps: Callable[[], int] = lambda: 0
+        self.own_inputs = OwnInputs(self.channel, lambda: self.steps())
         self.micro_batches_run = 0
         self.audit_budget = Budget(mesh)
         self.has_room: Callable[[], bool] = lambda: True
@@ -146,7 +131,9 @@ class SharedModel:
 
         @using_shards()
         def enter(module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
-            return runner.forward(Call(module, forward, args, kwargs))
+            checkpoints.note_call(module)
+            with reach.calling(module):
+                return runner.forward(Call(module, forward, args, kwargs))
 
         self.runner = runner
         self.interceptor.enter = torch.compiler.disable(enter)

@@ -12,6 +12,7 @@ from paceline.log import notice
 from paceline.model import trees
 from paceline.parallel.sharing import huggingface, outputs, randomness
 from paceline.parallel.sharing.deliveries import EAGER_BYTES
+from paceline.parallel.sharing.own_inputs import NOT_SHARED
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.trials import read_clock
 from paceline.parallel.turns.black_box import python_random_states
@@ -67,6 +68,9 @@ class EvaluationInTurns:
         """
         shared = self._shared
         shared.mesh.check_in(f"{len(batches)} batches of an evaluation")
+        if not shared.own_inputs.are_same(batches):
+            notice(NOT_SHARED)
+            return [function(batch) for batch in batches]
         self._rotation.plan([size_of(batch) for batch in batches])
         before = self._read_state()
         own = {}

@@ -163,6 +163,8 @@ class PassesInTurn(WayRunner):
         is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(False) is not None
         if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
             return self.whole(call)
+        if self._shared.own_inputs.differ(call):
+            return self.whole(call)
         return Resumable(self._take_turn(call.forward, call.module, call.module, call.arguments, True), call.forward)
 
     def whole(self, call: Call) -> Resumable:

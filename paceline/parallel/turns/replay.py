@@ -25,8 +25,8 @@ class Replay:
     def __init__(self, shared: SharedModel, function: Callable[..., Any], arguments: Any, snapshot: Snapshot) -> None:
         device = shared.mesh.device
         self._shared, self._snapshot = shared, snapshot
-        self._call: tuple[Callable[..., Any], Any] | None = function, arguments
-        self._versions, self._random_state = _versions(arguments), randomness.current_state(device)
+        self._call: tuple[Callable[..., Any], Any, Any] | None = function, arguments, randomness.current_state(device)
+        self._versions = _versions(arguments)
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
         self._tensors: list[Tensor] | None = None
         self._obstacle = ""
@@ -41,7 +41,7 @@ class Replay:
             return self._tensors
         if self._call is None:
             raise _error(self._obstacle)
-        shared, device, (function, (args, kwargs)) = self._shared, self._shared.mesh.device, self._call
+        shared, device, (function, (args, kwargs), state) = self._shared, self._shared.mesh.device, self._call
         if _versions((args, kwargs)) != self._versions:
             raise _error("its input has been overwritten")
         shared.gradients.drain()
@@ -49,7 +49,7 @@ class Replay:
             using_shards(),
             self._snapshot.replayed(),
             shared.interceptor.computing(),
-            randomness.from_state(self._random_state, device) as is_same_everywhere,
+            randomness.from_state(state, device) as is_same_everywhere,
             torch.enable_grad(),
             torch.autocast(device.type, *self._autocast),
         ):

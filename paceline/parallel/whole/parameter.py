@@ -17,11 +17,11 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.hooks import RemovableHandle
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.model.dirty_tracking import PLAIN_DATA
 from paceline.model.tensor_bytes import is_own_hook
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.shards import ParameterShard, to_local
+from paceline.parallel.whole import reach
 from paceline.parallel.whole.hooks import ScriptHook
 from paceline.parallel.whole.scope import is_using_shards, using_shards
 from paceline.parallel.whole.tensor import BEFORE_PREPARE, WholeTensor
@@ -48,6 +48,7 @@ class Gradients(Protocol):
             version at that time. The tensor has the original's version counter, but not its memory.
     """
 
+    bindings: dict[ParameterShard, Binding]
     has_gradient: dict[Binding, bool]
     views: dict[Binding, weakref.ref[WholeGradient]]
     assigned: dict[tuple[Binding, str], tuple[Tensor, int]]
@@ -86,6 +87,11 @@ class Binding:
         after_accumulation.clear()
         self.close()
         _register(handle, Tensor.register_post_accumulate_grad_hook, self._take_gradient)
+
+    @property
+    def model_shards(self) -> list[ParameterShard]:
+        """The shards of all parameters of the model."""
+        return list(self._gradients.bindings)
 
     # The two states of the script's object ----------------------------------------------------------------------------
 
@@ -316,7 +322,7 @@ class WholeParameter(nn.Parameter):
                 return func(*args, **kwargs)
         if func is torch.autograd.grad:
             return _differentiate(*args, **kwargs)
-        if func is torch.autograd.backward and any(map(_needs_replay, kwargs.get("inputs") or ())):
+        if func is torch.autograd.backward and any(map(_is_shared, kwargs.get("inputs") or ())):
             return _backward_into(*args, **kwargs)
         if name in _EXPORTS:
             return getattr(args[0].detach(), name)(*args[1:], **kwargs)
@@ -466,7 +472,7 @@ def _register(tensor: Tensor, register: Callable[..., RemovableHandle], hook: Ca
 def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | None, ...]:
     """`torch.autograd.grad` for inputs that include the script's parameters, which the model's graph lacks."""
     shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
-    grad: Any = _plain_grad
+    grad: Any = reach.grad
     for shard in shards.values():
         if isinstance(shard.mesh, LinkMesh) and shard.mesh.size > 1:
             grad = None if options.get("is_grads_batched") else shard.mesh.find_grad()
@@ -485,29 +491,26 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
     return tuple(found[: len(leaves)])
 
 
-def _needs_replay(tensor: Any) -> bool:
-    """A way that cannot replay its passes only warns, because the weight may be used outside them."""
-    mesh = tensor.binding.shard.mesh if isinstance(tensor, WholeParameter) else None
-    if not isinstance(mesh, LinkMesh) or mesh.size == 1:
-        return False
-    if not (can_replay := mesh.find_grad() is not None):
-        notice(
-            "backward(inputs=...) skips the passes that the machines share, so weights inside them get no gradient; "
-            "leave out `inputs`, or leave out `shares` and `pipeline`"
-        )
-    return can_replay
+def _is_shared(tensor: Any) -> bool:
+    """Return whether this is a weight of a pipeline, or of a model that machines share."""
+    return isinstance(tensor, WholeParameter) and tensor.binding.shard.mesh.parallel.pipeline > 1
 
 
 def _backward_into(outputs: Any, inputs: Any, grad_tensors: Any = None, **options: Any) -> None:
-    """`backward(inputs=...)`. Autograd would skip the machines' passes, because no edge leads from them to a weight."""
+    """`backward(inputs=...)`. Autograd would skip the shared passes, because no edge leads from them to a weight."""
+    bindings = [each.binding for each in inputs if isinstance(each, WholeParameter)]
+    mesh = bindings[0].shard.mesh
+    if not isinstance(mesh, LinkMesh) or mesh.find_grad() is None:
+        reach.backward_into(outputs, inputs, bindings[0].model_shards, grad_tensors=grad_tensors, **options)
+        return
     # The patched `backward` lists each weight twice: as the script's object, and as the shard that shares its `.grad`.
-    shards = {each.binding.shard.parameter for each in inputs if isinstance(each, WholeParameter)}
+    shards = {each.shard.parameter for each in bindings}
     inputs = [each for each in dict.fromkeys(inputs) if each not in shards]
     for leaf, found in zip(inputs, _differentiate(outputs, inputs, grad_outputs=grad_tensors, **options), strict=True):
-        if found is not None:
-            leaf.grad = found.clone() if leaf.grad is None else leaf.grad + found
-
-
-def _plain_grad(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor, ...]:
-    with plainly():
-        return torch.autograd.grad(outputs, inputs, **options)
+        if found is None:
+            continue
+        leaf.grad = found.clone() if leaf.grad is None else leaf.grad + found
+        trained = leaf.binding.shard.parameter if isinstance(leaf, WholeParameter) else leaf
+        for hook in list((trained._post_accumulate_grad_hooks or {}).values()):
+            if not is_own_hook(hook):
+                hook(trained)

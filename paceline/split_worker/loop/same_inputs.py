@@ -19,10 +19,10 @@ from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import as_bytes, own_hook
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.sharing import input_differences
 from paceline.parallel.sharing.common_draws import drawing_alike
+from paceline.parallel.sharing.input_differences import SEED_FIX, Inputs
 from paceline.parallel.sharing.lazy_tensor import UnknownShape
-from paceline.split_worker.loop import input_differences
-from paceline.split_worker.loop.input_differences import SEED_FIX, Inputs
 from paceline.train import rng_state
 
 FIRST_STEPS, EVERY_STEPS = 10, 100

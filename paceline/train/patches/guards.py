@@ -85,13 +85,30 @@ def rejecting_shards(backward: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(backward)
     def wrapper(*args: Any, **kwargs: Any) -> None:
         if (inputs := kwargs.get("inputs")) is not None:
-            given = tree_leaves(tuple(inputs) if hasattr(inputs, "__next__") else inputs)
+            inputs = tuple(inputs) if hasattr(inputs, "__next__") else inputs
+            given = tree_leaves(inputs, is_leaf=lambda each: isinstance(each, torch.autograd.graph.GradientEdge))
             shards = [each.binding.shard for each in given if hasattr(each, "binding")]
             if name := next((shard.name for shard in shards if _is_sharded(shard.parameter)), None):
                 what = f"backward(inputs=...) names {name}, a parameter that FSDP has sharded"
                 raise ModelError(what, "freeze the other parameters with requires_grad_(False) instead")
             kwargs["inputs"] = [*given, *(shard.parameter for shard in shards)]
         return backward(*args, **kwargs)
+
+    return wrapper
+
+
+def offering_to_stand_ins(backward: Callable[..., None]) -> Callable[..., None]:
+    """Let a split model's parameters carry out `backward(inputs=...)`. Only recent versions of PyTorch ask them."""
+
+    @functools.wraps(backward)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        if not (stand_ins := [each for each in kwargs.get("inputs") or () if hasattr(each, "binding")]):
+            return backward(*args, **kwargs)
+        tensors, *others = args
+        kwargs |= dict(zip(("grad_tensors", "retain_graph", "create_graph"), others, strict=False))
+        kwargs.setdefault("create_graph", False)
+        torch.overrides.handle_torch_function(torch.autograd.backward, stand_ins, tensors, **kwargs)
+        return None
 
     return wrapper
 

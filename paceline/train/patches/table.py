@@ -68,7 +68,8 @@ def _on_demand(*_: object) -> AbstractContextManager[None]:
 
 
 def _patched_backward(plain: Callable[..., None]) -> Callable[..., None]:
-    patched = backward_passes.observed(guards.rejecting_shards(loss_scaling.scaled_backward(plain)))
+    scaled = loss_scaling.scaled_backward(guards.offering_to_stand_ins(plain))
+    patched = backward_passes.observed(guards.rejecting_shards(scaled))
 
     @functools.wraps(plain)
     def backward(*args: Any, **kwargs: Any) -> None:

@@ -1,0 +1,38 @@
+"""One call of the script into a shared model."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from paceline.model import trees
+from paceline.parallel.sharing import checkpoints, huggingface
+from paceline.parallel.sharing.micro_batches import Workload
+
+
+class Call:
+    """A call of a module. `function` takes the positional and the named `arguments` as one pair.
+
+    Attributes:
+        is_recomputation: Whether an activation checkpoint repeats an earlier call. A backward hook's call is a new one.
+    """
+
+    def __init__(self, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> None:
+        self.module = module
+        self.forward = forward
+        self.arguments = (args, kwargs)
+        self.is_in_backward = torch._C._current_graph_task_id() != -1
+        self.is_recomputation = checkpoints.is_recomputation(module)
+        self.is_training = torch.is_grad_enabled() and not self.is_recomputation
+        self.has_cache = bool(huggingface.find_caches(self.arguments))
+        self.fills_cache = self.has_cache or bool(kwargs.get("use_cache") and not self.is_training)
+        self.function: Callable[[Any], Any] = lambda arguments: forward(*arguments[0], **arguments[1])
+
+    @functools.cached_property
+    def work(self) -> Workload:
+        """The call with a detached copy of its arguments."""
+        return Workload(self.function, trees.detach(self.arguments))
