@@ -227,7 +227,7 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_models_that_couple_only_later_batches_or_rows_stay_exact(name):
     """Joining counts as costly, so a loss is divided if it can be. No audit is scheduled after the first passes."""
-    rows, warnings = assert_exact(lambda: Model(PLANTED[name]), CHEAP_BYTES=0, TIME_SHARE=0)
+    rows, warnings = assert_exact(lambda: Model(PLANTED[name]), CHEAP_BYTES=0)
     assert (rows, warnings) == (OWN_ROWS, [])
 
 
@@ -236,7 +236,7 @@ def test_a_batch_with_more_rows_than_before_is_audited():
         model(x if model.calls >= LATE else x[:6], None).sin().mean().backward()
 
     make = lambda: Model(lambda _, hidden, batch: hidden / max(1, len(hidden) - 6))  # noqa: E731
-    assert assert_exact(make, step_of, TIME_SHARE=0) == ([{4, 6}, {2, 3}], [])
+    assert assert_exact(make, step_of) == ([{4, 6}, {2, 3}], [])
 
 
 def test_indexing_and_selecting_within_rows_keep_a_model_in_one_piece():
@@ -303,7 +303,6 @@ def test_consecutive_bodies_send_nothing_between_them():
         return run_way("shares", rank)[0]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(audit_schedule, "TIME_SHARE", 0)
         patch.setattr(audits, "FIRST_PASSES", 0)
         assert 6 * 8000 * WIDTH * 8 < sent(1) < sent(4) < 1.05 * sent(1)
 
@@ -388,7 +387,7 @@ def test_a_later_hook_sees_the_whole_batch_and_its_copies_cause_no_trials():
             trials.put(parted.shared.audit_budget.total_s)
             assert model.calls < STEPS or len(set(drained(trials)[-3:])) == 1
 
-    assert assert_exact(lambda: Model(lambda _, hidden, batch: hidden), step_of, TIME_SHARE=0) == (OWN_ROWS, [])
+    assert assert_exact(lambda: Model(lambda _, hidden, batch: hidden), step_of) == (OWN_ROWS, [])
 
 
 def test_a_weight_of_a_body_and_of_the_rest_counts_once_in_each():
@@ -433,7 +432,7 @@ def test_a_part_that_fails_is_computed_otherwise():
             raise ValueError("too few rows")
         return model.norm(hidden)
 
-    assert assert_exact(lambda: Hidden(rest, norm=nn.BatchNorm1d(LENGTH)), TIME_SHARE=0)[0] == OWN_ROWS
+    assert assert_exact(lambda: Hidden(rest, norm=nn.BatchNorm1d(LENGTH)))[0] == OWN_ROWS
 
 
 def test_given_shares_warn_if_nothing_can_be_divided():

@@ -23,6 +23,7 @@ import torch.distributed as dist
 from paceline.config.parallel import Parallel, parse
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.sharing import audit_schedule
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.runtime.process.setup import die_with_parent, warm_up_optimizers
 
@@ -109,6 +110,7 @@ def _run_rank(
     faulthandler.dump_traceback_later(timeout_s, file=2)
     os.environ["GLOO_SOCKET_IFNAME"] = socket.if_indextoname(1)  # loopback
     torch.set_num_threads(1)
+    audit_schedule.TIME_SHARE = 0  # The later audits follow the clock, and would change what a test counts.
     try:
         if inboxes is None:
             mesh = TorchMesh(split, rank, dist.FileStore(f"{folder}/store", split.ranks), torch.device("cpu"))
