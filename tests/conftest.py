@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import gc
 import os
+import shutil
 import signal
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -30,6 +32,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(tiers.Tiers(config))
+    # Sites list their folders there. One value serves all tests, because a changed environment evicts the fork server.
+    os.environ["XDG_STATE_HOME"] = state_home = tempfile.mkdtemp(prefix="paceline-state-")
+    config.add_cleanup(functools.partial(shutil.rmtree, state_home, ignore_errors=True))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -63,3 +68,9 @@ def _keep_fork_server() -> Iterator[None]:
     usual = {key: server for key, server in fork_client._cached.items() if key == fork_client._inherited()}
     yield
     fork_client._cached.update(usual | fork_client._cached)
+
+
+@pytest.fixture(autouse=True)
+def _forget_sites() -> None:
+    """Tests use the same names for their sites, whose privacy ledgers must not add up."""
+    shutil.rmtree(Path(os.environ["XDG_STATE_HOME"], "paceline"), ignore_errors=True)

@@ -46,6 +46,11 @@ class BudgetError(LimitError):
     """The client has too little of its privacy budget left for another update."""
 
 
+def is_out_of_budget(cause: str) -> bool:
+    """Return whether a site's cause for not answering, which begins with its error's class, is a spent budget."""
+    return cause.partition(":")[0] == BudgetError.__name__
+
+
 class MismatchError(PacelineError):
     """The client differs from what the sites have agreed on. The server may read the text, which has no values."""
 

@@ -84,6 +84,7 @@ class RunFolder(Journal):
         before = stored_settings(path)
         settings = before.replace(**changes)
         _check_resumable(before, settings)
+        _warn_of_dropped_entries(before, settings)
         pause_s = time.time() - (path / EVENTS).stat().st_mtime if (path / EVENTS).exists() else 0.0
         with cls._open(path, settings, _to_toml(settings), synced) as folder:
             folder.write("resume", round=folder.load().round, rounds=settings.rounds, pause_s=max(pause_s, 0.0))
@@ -226,3 +227,11 @@ def _check_resumable(before: Settings, now: Settings) -> None:
         if saved != given:
             what = f"the run was saved with {name} = {saved!r}, and cannot resume with {given!r}"
             raise JobError(what, "restore that setting, or start a new run with `initial_weights`")
+
+
+def _warn_of_dropped_entries(before: Settings, now: Settings) -> None:
+    """A table that is given on resume replaces the saved one, so the script's defaults may return unnoticed."""
+    dropped = [f"args.{name}" for name in before.args if name not in now.args]
+    dropped += [f"schedule.{name}" for name in before.schedule if name not in now.schedule]
+    if dropped:
+        notice(f"the run resumes without {', '.join(dropped)}, with which it was saved; give that again to keep it")

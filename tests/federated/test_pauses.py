@@ -268,3 +268,30 @@ def test_a_poisson_cohort_that_is_too_small_trains_nobody():
 def test_a_site_that_cannot_afford_one_step_is_named_by_the_check():
     with pytest.raises(TrainError, match=r"dry run +BudgetError"):
         simulate(private, max_epsilon=0.1)
+
+
+def test_a_run_that_goes_on_without_most_sites_says_so(capfd):
+    def fail_once(worker, at):
+        if worker.round == 2:
+            raise ValueError("a passing fault")
+
+    run = simulate(add_one, [fail_once, *[broken("after", 1)] * 3], rounds=4, check=None)
+    (line,) = [line for line in capfd.readouterr().err.splitlines() if "3 of 4 sites have failed" in line]
+    assert [f"{client} (" in line for client in range(4)] == [False, True, True, True]
+    assert run.summary()["failing_sites"] == 3
+    assert "but 3 sites failed in most rounds" in str(run).splitlines()[0]
+
+
+def test_a_simulated_client_whose_budget_is_spent_has_not_failed(capfd):
+    limits = Limits(max_epsilon=epsilon(5.0, 1, 2) + 1e-6, share_initial=True)
+    run = simulate(private, clients=2, rounds=8, limits=limits, progress=True)
+    shown = f"{capfd.readouterr().err} {run}".replace(str(run.folder), "")
+    assert run.summary()["status"] == "privacy budget spent"
+    assert "too little privacy budget left" in shown
+    assert "fail" not in shown
+
+
+def test_a_resume_names_the_saved_tables_that_it_loses(capfd):
+    run = simulate(add_one, clients=1, rounds=1, schedule={"lr": [0.1]})
+    simulate(add_one, resume=run.folder, rounds=2, schedule={"decay": [0.1]})
+    assert "the run resumes without schedule.lr" in capfd.readouterr().err

@@ -110,6 +110,7 @@ class Memory(_Tagged):
 
 
 class Job(_Tagged):
+    argv: list[str] = []
     when: dict[str, Any] = {}
     via: str = "servers"
     every: int | str = 1
@@ -525,6 +526,7 @@ class Evaluation(Outcome):
 class Finish(Outcome):
     failure: str | None = None
     skipped: int = 0
+    failing_sites: int = 0
 
     def status(self, has_all_rounds: bool) -> str:
         """Return how the run ended. Earlier releases gave the reason "completed" even if no round was applied."""

@@ -16,6 +16,7 @@ from paceline.artifacts.watch.snapshot import FIGURES, MAX_METRICS, Chart, Mark,
 
 SILENT_S = 600.0
 MAX_NAMES = 4
+BUDGET_ERROR = "BudgetError"
 STATUSES = {"completed": "finished", "stopped early": "finished", "privacy budget spent": "stopped"}
 """The reasons for a run's end that have another name as its status."""
 
@@ -34,6 +35,8 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
         run.status, run.error = STATUSES.get(status, status), end.failure or ""
         if status == "incomplete":
             run.error = f"Only {applied:,} of the {planned:,} planned rounds were applied."
+        elif end.failing_sites:
+            run.notes.append(f"Sites that failed in most of their rounds: {end.failing_sites:,}.")
         elif status == "paused":
             run.notes.append("Remove the cause of the pause, and resume the run. `paceline show` prints the command.")
     elif log.tail and now_s - log.tail[-1].t > max(SILENT_S, 3 * last.seconds):
@@ -117,6 +120,10 @@ def _mark(e: ev.TypedEvent, log: SampledLog) -> tuple[str, str]:
             return "info", f"Client {e.client} supplied the initial model"
         case ev.Check(passed=True):
             return "info", f"The check of {len(e.clients):,} clients passed"
+        case ev.Check() if e.differences and all(row[2].startswith(BUDGET_ERROR) for row in e.differences):
+            return "info", "The check found too little privacy budget"
+        case ev.Dropout() if e.reason == BUDGET_ERROR:
+            return "info", f"Client {e.client} has spent its privacy budget"
         case ev.Check():
             subjects = "; ".join(f"{row[1]}: {row[0]}" for row in e.differences[:MAX_NAMES])
             return "failure", "The check failed" + (subjects and f" ({subjects})")

@@ -17,11 +17,12 @@ from paceline.artifacts import folder_lock
 from paceline.config.values import convert
 from paceline.errors import JobError, PacelineError, ServerLost, SiteStopped, TrainError
 from paceline.federated import messages as m
-from paceline.federated.boundary import LimitError, Limits
+from paceline.federated.boundary import BudgetError, LimitError, Limits
 from paceline.federated.deployment import keys, local_rank
 from paceline.federated.deployment.connection import Connection, current_study
 from paceline.federated.report.text import printable
 from paceline.federated.site import Site, seeds
+from paceline.federated.site.known_folders import KnownFolders
 from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.script import loading
 from paceline.train.device import assign_device
@@ -58,7 +59,7 @@ def join(
         data: The value of `worker.data`.
         args: The values of `worker.args`. They take precedence over the server's.
         folder: The place for the site's state, spent privacy budget, log and model; by default `NAME.site` beside
-            the key file.
+            the key file. With that default, `max_epsilon` also covers this user's other folders of the same site.
         limits: The site's conditions for taking part.
         seed: Reproduces a simulation with this seed. By default the site's seeds are secret.
         address: The server's HOST:PORT, if it differs from the key file's.
@@ -82,9 +83,11 @@ def join(
     site_key = keys.read(key, keys.SiteKey, "a site's key").at(address)
     if not (patience_s := convert("reconnect_s", float, reconnect_s)) >= 0:
         raise JobError(f"reconnect_s = {reconnect_s}", "give a time of 0 or more")
+    is_chosen = bool(folder)
     folder = site_folder(key, site_key, folder)
     with own_device(site_key) as index, _loaded(train, seed) as (function, file):
         given = {"data": data, "args": args, "limits": limits, "seed": seed, "script_file": file}
+        given["known_folders"] = KnownFolders(site_key.name, folder, is_chosen)
         site = Site(function, site_key.name, folder=folder, local_rank=index, server=site_key.label, **given)
         driver = SiteDriver(site, site_key, patience_s)
         use_exit_codes()
@@ -152,6 +155,8 @@ class SiteDriver:
             resume = (
                 "this site joins again when the study resumes" if self._only_session else "fix that, and join again"
             )
+            if isinstance(error, BudgetError):
+                resume = "raise max_epsilon or the noise to take part again"
             raise TrainError(_pause(finish), "; ".join(filter(None, [cause, resume]))) from error
         if site.error or site.model_file is None:
             what = f"the federation ended without a model for site {site.name}"
@@ -192,11 +197,14 @@ class SiteDriver:
         answers = self._site.handle(message)
         if self._is_terminated:  # The script has caught the exception.
             raise self.terminate()
-        if error := self._site.error:
+        if isinstance(error := self._site.error, BudgetError):
+            logger.warning("round %d: this site has too little privacy budget left: %s", message.round, error)
+        elif error:
             is_new = not isinstance(error, PacelineError) and type(error) is not type(self._last_error)
             logger.error(
                 "round %d: %s: %s", message.round, type(error).__name__, error, exc_info=error if is_new else None
             )
+        if error:
             traceback.clear_frames(error.__traceback__)  # Their variables hold the failed call's model.
             self._last_error = error
         elif answers:

@@ -163,6 +163,7 @@ class FederatedRun:
             "simulated": (self.folder / SIMULATION).exists(),
             "status": history.end.status(history.applied >= self.settings.rounds) if history.end else "unfinished",
             "failure": (history.end and history.end.failure) or "",
+            "failing_sites": history.end.fields.get("failing_sites", 0) if history.end else 0,
             "fix": history.end.fields.get("fix", "") if history.end else "",
             "algorithm": self.settings.algorithm,
             "clients": history.roster.size,

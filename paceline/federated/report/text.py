@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from paceline.costs.units import Bytes, Seconds
+from paceline.federated.boundary import BudgetError, is_out_of_budget
 from paceline.federated.settings import Settings
 from paceline.federated.statistics.result import OTHER_ROWS
 
@@ -41,7 +42,9 @@ def headline(summary: Summary) -> str:
     if not summary["requested_rounds"] and not summary["rounds"]:
         return f"evaluation only, {who}: {summary['status']}"
     applied = "{applied_rounds:,} of {requested_rounds:,} requested rounds applied".format_map(summary)
-    return f"{summary['algorithm']}, {who}, {summary['rounds']:,} rounds: {summary['status']} ({applied})"
+    failing = summary["failing_sites"]
+    but = f", but {_count(failing, 'site')} failed in most rounds" if failing else ""
+    return f"{summary['algorithm']}, {who}, {summary['rounds']:,} rounds: {summary['status']} ({applied}){but}"
 
 
 def privacy(event: dict[str, Any]) -> str:
@@ -57,6 +60,8 @@ def check(event: dict[str, Any]) -> str:
     when = f" before round {event['round']:,}" if event["round"] else ""
     sites = names(dict.fromkeys(row[1] for row in event["differences"]))
     result = "passed" if event["passed"] else "failed" + (sites and f" at {sites}")
+    if event["differences"] and all(is_out_of_budget(row[2]) for row in event["differences"]):
+        result = f"found too little privacy budget at {sites}"
     return f"{result}{when}, with {_count(len(event['clients']), 'site')} asked"
 
 
@@ -181,7 +186,9 @@ def _run_rows(summary: Summary) -> Rows:
     yield "traffic", f"{Bytes(summary['bytes_up'])} up, {Bytes(summary['bytes_down'])} down"
     yield "virtual time" if summary["simulated"] else "time", str(Seconds(summary["seconds"]))
     yield "busy seconds", _spread(summary["busy_s"].values())
-    yield from _counted("failures", summary["failures"])
+    failures = dict(summary["failures"])
+    yield "budget spent", names(failures.pop(f"dropout ({BudgetError.__name__})", ()))
+    yield from _counted("failures", failures)
     for site, reason in list(summary["refused_tasks"].items())[:MAX_NAMES]:
         yield "refused task", f"{site}: {reason}"
     yield "folder", summary["folder"]

@@ -12,9 +12,10 @@ import torch
 from paceline.errors import FrameError
 from paceline.federated import declaration
 from paceline.federated import messages as m
+from paceline.federated.boundary import is_out_of_budget
 from paceline.federated.server import differences
 from paceline.federated.server.differences import Difference
-from paceline.federated.server.pauses import Pause, because_of
+from paceline.federated.server.pauses import BUDGET_FIX, Pause, because_of
 from paceline.federated.server.rounds import Context, Round
 from paceline.federated.server.secure_round import SecureSum
 from paceline.federated.statistics import sums
@@ -61,6 +62,9 @@ class CheckRound(Round):
         kinds |= {"setting" for row in rows if row.what == DRY_RUN and re.search("the server( sets|'s --)", row.has)}
         fix = "; ".join(["repair the cause at the named sites", *(fix for kind, fix in FIXES.items() if kind in kinds)])
         what = f"the check before round {self.number} has failed at {differences.listed(sites)}"
+        if all(row.what == DRY_RUN and is_out_of_budget(row.has) for row in rows):
+            what = f"too little privacy budget is left for round {self.number} at {differences.listed(sites)}"
+            fix = BUDGET_FIX
         return Pause(what, fix, blamed, f":\n{differences.table(rows)}\nThe run has paused")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from paceline.federated.boundary import is_out_of_budget
 from paceline.federated.server.differences import listed, printable
 from paceline.federated.server.rounds import Context, TrainingRound
 from paceline.federated.settings import Settings
@@ -24,6 +25,7 @@ DRAWS_PER_ATTEMPT = 50
 
 SETTINGS_FIX = "check the sites' links, raise deadline_s or clients_per_round, or lower min_clients or secure_threshold"
 SITE_FIX = "repair the cause, which that site's log explains, or revoke the site"
+BUDGET_FIX = "raise max_epsilon or the noise, or go on without that site"
 DATA_FIX = 'check the sites\' data and weights, the learning rates and min_clients, or set on_void = "skip"'
 SKIPPED = "round {} is skipped, as {}. {}"
 WHY_SKIPPED = {
@@ -46,6 +48,8 @@ def because_of(what: str, fix: str, causes: Mapping[str, str]) -> Pause:
     """Return a pause that names each site with its cause."""
     names = f". The cause is at {listed(list(causes))}" if causes else ""
     details = listed([f"client {client}: {printable(cause)}" for client, cause in causes.items()])
+    if causes and all(map(is_out_of_budget, causes.values())):
+        names, fix = f". The privacy budget is spent at {listed(list(causes))}", BUDGET_FIX
     return Pause(
         what + names, fix, {client: f" {cause}" for client, cause in causes.items()}, details and f" ({details})"
     )

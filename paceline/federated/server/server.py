@@ -15,6 +15,7 @@ from paceline.federated.server import best, global_model, sampling
 from paceline.federated.server.aggregation import average_metrics
 from paceline.federated.server.buffered_round import BufferedRound
 from paceline.federated.server.differences import listed, printable
+from paceline.federated.server.failing_sites import FailingSites
 from paceline.federated.server.mechanism import BUDGET_SPENT, Mechanism
 from paceline.federated.server.pauses import SITE_FIX, Pause, Verdict, VoidRounds, because_of
 from paceline.federated.server.preparation import Preparation
@@ -24,6 +25,7 @@ from paceline.federated.server.secure_round import SecureRound
 from paceline.federated.server.state import Journal, State
 from paceline.federated.settings import Settings
 from paceline.federated.statistics.result import Inherited
+from paceline.log import notice
 
 RECONNECT_S = 60.0
 """Without `deadline_s`, a restarted server waits this long for the other clients after the first has reconnected."""
@@ -76,6 +78,7 @@ class Server:
         if not (self.state.weights and self._end_reason()):
             self._preparation.check()
         self._void = VoidRounds(self._context)
+        self._failing = FailingSites()
         self._expected_by_s: dict[str, float] = {}
         self._rejoin_by_s = math.inf
         self._round: Round | None = None
@@ -309,6 +312,7 @@ class Server:
 
     def _close_training(self, closed: TrainingRound, now: float) -> Pause | None:
         state, total = self.state, closed.total()
+        self._failing.add(closed, total.clients)
         average, attempt = self.mechanism.average(total, closed.layout), state.attempt
         if average is None:
             status = "too_few" if total.weight else "empty"
@@ -407,6 +411,9 @@ class Server:
         fields = self.mechanism.report() | {"skipped": state.round - state.version}
         if found := best.current(state, self.settings):
             fields["best"] = {"round": found.round, "metric": found.metric, "value": found.value}
+        if state.version and not self.is_paused and (warning := self._failing.warning(len(state.clients))):
+            notice(warning)
+            fields["failing_sites"] = self._failing.count
         self.journal.write("finish", round=state.round, reason=reason, failure=self.failure, fix=self.fix, **fields)
         self._send_finish(self._candidates())
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from paceline.errors import PacelineError, TrainError, by_name
 from paceline.federated import messages as m
+from paceline.federated.boundary import is_out_of_budget
 from paceline.federated.server import Server
 from paceline.federated.server.rounds import Outgoing
 from paceline.federated.simulation.clients import Clients, Problem, Reply, Request
@@ -119,10 +120,12 @@ class Driver:
 
     def _note_failure(self, name: str, failure: m.Failure, problem: Problem) -> None:
         """Show the first error of each class. The server learns only the class, as in a deployment."""
-        error = by_name(problem.kind)(f"client {name} failed in round {failure.round}: {problem.what}", problem.fix)
+        is_spent = is_out_of_budget(failure.error)
+        event = "has too little privacy budget left for" if is_spent else "failed in"
+        error = by_name(problem.kind)(f"client {name} {event} round {failure.round}: {problem.what}", problem.fix)
         self._errors[name] = error
         if failure.error not in self._warned:
             self._warned.add(failure.error)
-            logger.warning("%s", f"{error}\n{problem.traceback}".rstrip())
+            logger.warning("%s", error if is_spent else f"{error}\n{problem.traceback}".rstrip())
         if len(self._errors) >= MAX_FAILURES and not (self._has_trained or self._server.state.accepted):
             raise next(iter(self._errors.values()))

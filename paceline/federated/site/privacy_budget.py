@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
 from paceline.errors import ModelError, OptimizerError
 from paceline.federated.boundary import LimitError, Limits, check_budget
-from paceline.federated.messages import Ledgers, Task, Update
+from paceline.federated.messages import Ledgers, Update
 from paceline.federated.privacy import site_ledgers
 from paceline.federated.privacy.accounting import UNPROTECTED, Ledger, Release
+from paceline.federated.site.ledger_store import LedgerStore
 from paceline.federated.site.session import Session
-from paceline.federated.site.state import Store
 from paceline.federated.update_layout import difference
 from paceline.log import notice
-
-KEY = "privacy"
-"""One record serves all runs and is never rolled back, so that a server cannot reset it."""
 
 TAINTED = (
     "this site has earlier sent an update without noise, or has lost its ledger, so no ε holds for its records",
@@ -39,10 +35,13 @@ class Charge:
         LimitError: The update exceeds the run's example-level budget.
     """
 
-    def __init__(self, session: Session, update: Update, limits: Limits, store: Store, has_folder: bool) -> None:
+    def __init__(self, session: Session, update: Update, limits: Limits, store: LedgerStore, has_folder: bool) -> None:
         settings, steps = session.settings, _private_steps(session, update)
         self._store = store
-        folder, ledgers = _read(store, session.task)
+        account = store.read(session.task)
+        folder, ledgers = account.ledger_id, account.ledgers
+        if session.uses_opacus or limits.max_epsilon:
+            store.explain(account)
         self.update, self.epsilon = update, math.inf
         if steps or settings.noise_multiplier:
             if name := _changed_buffer(session, update):
@@ -63,7 +62,7 @@ class Charge:
         # The site cannot verify how it was sampled, so it counts each of its rounds in full.
         client = client.plus({Release(settings.noise_multiplier): 1})
         ledgers[folder] = example.rows, client.rows  # type: ignore[assignment]
-        self._record = {"folder": folder, "ledgers": ledgers}
+        self._record = folder, ledgers
         # Under a mask, a plain ledger would disclose whether the site has data.
         if session.uses_opacus or limits.max_epsilon or not settings.secure_aggregation:
             self.update = update = replace(update, ledgers=ledgers)
@@ -79,12 +78,12 @@ class Charge:
 
     def commit(self) -> None:
         if self._is_recorded:
-            self._store[KEY] = self._record
+            self._store.write(*self._record)
 
 
-def foresee(session: Session, limits: Limits, store: Store) -> None:
+def foresee(session: Session, limits: Limits, store: LedgerStore) -> None:
     """Raise LimitError if a dry run shows that every update will break a privacy budget."""
-    settings, ledgers = session.settings, _read(store, session.task)[1]
+    settings, ledgers = session.settings, store.read(session.task).ledgers
     _check_untainted(ledgers, session, limits)
     if (dp_sgd := session.dp_sgd) is not None and dp_sgd.steps and session.task.round == 1:
         # The script decides how many steps a round has, so only the cost of the first is certain.
@@ -99,17 +98,6 @@ def foresee(session: Session, limits: Limits, store: Store) -> None:
             check_budget(math.inf, limits.max_epsilon, "this site")
         if session.settings.example_budget:
             check_budget(math.inf, session.settings.example_budget, "the run")
-
-
-def _read(store: Store, task: Task) -> tuple[str, Ledgers]:
-    """Return the id of this folder, and the site's ledgers with all that the server's copy adds to them."""
-    saved = store.get(KEY) or {}
-    folder, ledgers = saved.get("folder") or os.urandom(8).hex(), saved.get("ledgers", {})
-    if "example" in saved:  # The record had one pair of ledgers before it had ids.
-        ledgers = {folder: (saved["example"], saved["client"])}
-    if task.ledgers and not saved:
-        notice("this site has no privacy ledger, so it continues with the server's copy. Was its folder lost?")
-    return folder, site_ledgers.merge(ledgers, task.ledgers)
 
 
 def _check_untainted(ledgers: Ledgers, session: Session, limits: Limits) -> None:

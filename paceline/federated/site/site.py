@@ -24,6 +24,8 @@ from paceline.federated.model_tensors import ModelTensors
 from paceline.federated.settings import Settings
 from paceline.federated.site import garbage, privacy_budget, script_hash, seeds, study_folder
 from paceline.federated.site.data_calls import CheckWanted
+from paceline.federated.site.known_folders import KnownFolders
+from paceline.federated.site.ledger_store import LedgerStore
 from paceline.federated.site.masking import Masking
 from paceline.federated.site.privacy_budget import Charge
 from paceline.federated.site.session import Session
@@ -62,6 +64,7 @@ class Site:
         local_rank: The index of this process on its host, which selects `worker.device`.
         server: Names a real site's server in the log. Such a site also prints the server's notices.
         script_file: The file from which `train` was loaded.
+        known_folders: Where a real site finds the privacy ledgers of its other folders.
 
     Attributes:
         error: The exception behind the last answer, if that was a `Failure`.
@@ -87,6 +90,7 @@ class Site:
         local_rank: int = 0,
         server: str = "",
         script_file: str | os.PathLike[str] | None = None,
+        known_folders: KnownFolders | None = None,
     ) -> None:
         self.name, self.limits, self._local_rank = name, limits or boundary.Limits(), local_rank
         self.folder = None if folder is None else Path(folder).absolute()
@@ -107,6 +111,8 @@ class Site:
                 self.folder.mkdir(0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise SaveError(f"cannot create {folder}: {error.strerror}", "give the site a writable folder") from None
+        self._ledgers = LedgerStore(self.store, self.limits, known_folders)
+        self._ledgers.register()
 
     def handle(self, message: Any) -> list[m.Message]:
         """Carry out one of the server's messages, and return the answers. An error or refusal becomes a `Failure`."""
@@ -196,7 +202,7 @@ class Site:
         elif settings.rounds or session.is_prepared or not task.statistics:
             fields |= session.description()
         if settings.rounds:
-            privacy_budget.foresee(session, self.limits, self.store)
+            privacy_budget.foresee(session, self.limits, self._ledgers)
         is_declared = calls.declaration != Declaration()  # In other scripts, a failed evaluation is only a dropout.
         if is_declared and settings.rounds and settings.evaluate_every and not (calls.query or task.weights):
             del session  # It holds a model.
@@ -250,7 +256,7 @@ class Site:
         session = self._run(task, settings, history.accepted)
         repetition.check_seeds(task.run, task.index, task.round)
         update, state = session.result()
-        charge = Charge(session, update, self.limits, self.store, self.folder is not None)
+        charge = Charge(session, update, self.limits, self._ledgers, self.folder is not None)
         digests = session.digests() | self._hashes if task.can_opt_in else {}
         traits = m.Traits(self._has_budget(session), bool(state["kept"]), digests, ignored)
         update = msgspec.structs.replace(charge.update, traits=traits)
