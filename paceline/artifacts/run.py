@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paceline._version import __version__
-from paceline.artifacts import folder_lock
+from paceline.artifacts import folder_lock, resumed_settings
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events import resumed_runs
@@ -27,6 +27,7 @@ from paceline.config.cpu_count import cores
 from paceline.config.local_sgd import Outer
 from paceline.errors import JobError
 from paceline.job import Job, label, load, to_table, to_toml
+from paceline.log import notice
 from paceline.utf8 import to_utf8
 
 if TYPE_CHECKING:
@@ -160,6 +161,8 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
         what = 'the checkpoint holds the optimizer state of the local steps that preset = "auto" chose'
         raise JobError(what, 'resume with preset = "auto", or start a new run from the exported weights')
     _check_outer(before, job)
+    if dropped := resumed_settings.dropped(before, job):
+        notice(f"the run resumes without {', '.join(dropped)}, with which it was saved; give that again to keep it")
     resumed_runs.rewind(
         folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from paceline import job as jobs
+from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import replay
 from paceline.artifacts.run import Run
 from paceline.errors import ScriptError
 from paceline.job import Job
@@ -39,7 +42,8 @@ def launch(
         job: The settings of the run.
         progress: Show live progress and the workers' output.
         debug: Run a single worker in this process, so that `breakpoint()` works.
-        resume: A run folder to resume from its newest checkpoint. Its saved settings are the default `job`.
+        resume: A run folder to resume from its newest checkpoint. Its saved settings are the default `job`,
+            including the script's arguments. A function that took those from the command line takes the current one.
         **settings: Fields of `Job` that override `job`, such as `workers=4, when="ssp:3"`.
 
     Returns:
@@ -61,13 +65,16 @@ def launch(
         return launch(train.script, train, progress=progress, debug=debug, resume=resume, **settings)
     ranks = launcher_environment.find(os.environ)
     if resume and job is None and (ranks is None or ranks.rank == 0):
-        job = jobs.job(Run(resume).job, argv=[])  # Use the current command line's arguments.
+        job = Run(resume).job
+        # A function's own command line replaces that of its earlier start, but not arguments that it was given.
+        if not isinstance(train, str) and (ranks is not None or _took_command_line(Path(resume))):
+            job = jobs.job(job, argv=[])
     resolved = jobs.job(job, **settings)
     refuse_command(resolved, resume)
     if debug:
         from paceline.runtime.launch.threads import launch_debug
 
-        return launch_debug(train, resolved)
+        return launch_debug(train, resolved, Path(resume) if resume else None)
     if isinstance(train, str):
         script = parse(train)
         verify(script)
@@ -77,8 +84,7 @@ def launch(
         argv = [sys.argv[0], *(resolved.argv or sys.argv[1:])]
         if "seed" not in settings and job is None:
             resolved = jobs.job(resolved, seed=globals_transfer.seed(resolved.seed))
-    shown = [os.fsencode(word).decode(errors="backslashreplace") for word in argv[1:]]
-    resolved = jobs.job(resolved, script=str(script), argv=shown)
+    resolved = jobs.job(resolved, script=str(script), argv=_as_stored(argv[1:]))
     if ranks is not None:
         from paceline.runtime.launch import external_launcher
 
@@ -87,3 +93,17 @@ def launch(
             ranks, request, (lambda: load(script)) if isinstance(train, str) else (lambda: train)
         )
     return Launcher(resolved, script, argv, progress, resume=Path(resume) if resume else None).run()
+
+
+def _as_stored(words: Sequence[str]) -> list[str]:
+    return [os.fsencode(word).decode(errors="backslashreplace") for word in words]
+
+
+def _took_command_line(folder: Path) -> bool:
+    """Return whether a run began with the arguments of the process that launched it, rather than with `argv`."""
+    try:
+        command = json.loads((folder / "environment.json").read_bytes())["command"]
+    except (OSError, ValueError, KeyError):
+        return False
+    first = next(iter(replay(folder / "events" / "launcher.jsonl", ev.Job)), None)
+    return first is not None and first.argv == _as_stored(command[1:])

@@ -45,7 +45,7 @@ def launch_threads(
 
     Args:
         train: A function that takes the worker.
-        job, resume, **settings: As for `launch`.
+        job, resume, **settings: As for `launch`, but `resume` takes no settings from the saved run.
 
     Returns:
         The finished run.
@@ -57,7 +57,7 @@ def launch_threads(
     return _Threads(jobs.job(job, **settings), train, resume=resume).run()
 
 
-def launch_debug(train: Callable[[Any], Any] | str, job: Job) -> Run:
+def launch_debug(train: Callable[[Any], Any] | str, job: Job, resume: Path | None = None) -> Run:
     """Run one worker in the calling thread, so that breakpoints and exceptions behave as in a plain script."""
     if isinstance(train, str):
         script = parse(train)
@@ -67,7 +67,7 @@ def launch_debug(train: Callable[[Any], Any] | str, job: Job) -> Run:
     if job.workers > 1:
         logger.info("debug: running one worker instead of %d", job.workers)
     slow = {rank: factor for rank, factor in job.slow.items() if rank == 0}
-    return _Threads(jobs.job(job, workers=1, slow=slow), train, debug=True).run()
+    return _Threads(jobs.job(job, workers=1, slow=slow), train, debug=True, resume=resume).run()
 
 
 class _Threads:
