@@ -41,6 +41,7 @@ from paceline.train.data.batch_sources import WHOLE, BatchSource
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
+from paceline.train.data.script_collectives import ScriptCollectives
 from paceline.train.data.source_choice import make_source, reject_undivided
 from paceline.train.data.strided_sources import EndlessSource, StridedSource
 from paceline.train.device import describe_devices
@@ -177,6 +178,7 @@ class Preparation:
         context.model, context.in_flight.stopped = model, result.stop
         if isinstance(self._source, DispatchedSource):
             self._source.rounds = result.rounds
+            self._source.workers = context.job.workers
         if not context.state.is_replaying:
             self._enter(result)
 
@@ -258,7 +260,14 @@ class Preparation:
     def _wrap_loader(self, source: BatchSource) -> PreparedLoader:
         context, stepper, job, state = self._context, self._stepper, self._context.job, self._context.state
         context.loader = EpochIterator(
-            source, context.client, context.in_flight, context.meter, job.accumulate > 1, stepper.end_epoch, state
+            source,
+            context.client,
+            context.in_flight,
+            context.meter,
+            look_ahead=job.accumulate > 1,
+            flush=stepper.end_epoch,
+            worker_state=state,
+            collectives=ScriptCollectives(job, list(self._model.parameters())),
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
         context.loader.on_progress = context.progress.on_batch

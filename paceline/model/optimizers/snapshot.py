@@ -129,6 +129,20 @@ def restore(optimizer: Optimizer, data: Bytes, absent: Collection[Tensor] = ()) 
             page_state(each, parameter, each.state.get(parameter, {}))
 
 
+def outline(optimizer: Optimizer) -> list[dict[str, Node]]:
+    """Return the nodes of a snapshot for each namespace, without reading any tensor's values."""
+    encoder = _Outliner(optimizer)
+    spaces = map(custom.entries, custom.namespaces(optimizer))
+    return [{key: encoder.encode(value) for key, value in space.items()} for space in spaces]
+
+
+def tensor_subclass(name: str, module: str) -> Any:
+    """Return a class of wrapper tensors, or None. Nothing is imported, so a checkpoint cannot choose code to run."""
+    cls = vars(sys.modules[module]).get(name) if module in sys.modules else None
+    is_wrapper = isinstance(cls, type) and issubclass(cls, Tensor) and hasattr(cls, "__tensor_unflatten__")
+    return cls if is_wrapper else None
+
+
 def _parameters(optimizer: Optimizer) -> list[Tensor]:
     return list({id(p): p for each in custom.nested(optimizer) for p in custom.parameters_of(each)}.values())
 
@@ -163,8 +177,7 @@ class _Encoder:
             parts = self.encode([{name: getattr(value, name) for name in names}, context, value.shape, value.stride()])
             return ["subclass", cls.__name__, cls.__module__, parts]
         if isinstance(value, Tensor) and is_storable(value):
-            strides = torch.empty_like(value, device="meta").stride()
-            return ["tensor", dtype_name(value.dtype), tuple(value.shape), strides, value.is_cpu, as_bytes(value)]
+            return self._tensor(value)
         if isinstance(value, np.ndarray | np.generic) and is_storable(value):
             return ["numpy", self.encode(torch.from_numpy(np.array(value))), isinstance(value, np.generic)]
         if isinstance(value, torch.dtype):
@@ -187,6 +200,10 @@ class _Encoder:
             return ["object", type(value).__name__, {key: self.encode(item) for key, item in vars(value).items()}]
         return ["keep", type(value).__name__]
 
+    def _tensor(self, value: Tensor) -> Node:
+        strides = torch.empty_like(value, device="meta").stride()
+        return ["tensor", dtype_name(value.dtype), tuple(value.shape), strides, value.is_cpu, as_bytes(value)]
+
     def _item(self, mapping: dict[Any, Any], key: Any) -> Node:
         is_stored = id(mapping) in self._stored and is_flat(key, mapping[key])
         return ["keep", key] if is_stored else self.encode(mapping[key])
@@ -195,6 +212,11 @@ class _Encoder:
         """Return True for an object from the optimizer's own package, such as a preconditioner."""
         is_own = _package(value) in self._packages and hasattr(value, "__dict__")
         return is_own and not isinstance(value, torch.nn.Module | Enum | type) and not is_page_registry(value)
+
+
+class _Outliner(_Encoder):
+    def _tensor(self, value: Tensor) -> Node:
+        return ["tensor"]
 
 
 class _Decoder:
@@ -225,9 +247,8 @@ class _Decoder:
                 return torch.device("cpu") if is_cpu else self._device
             case ["tensor", dtype, shape, strides, is_cpu, data]:
                 return self._tensor(from_bytes(data, dtype_of(dtype), shape), strides, is_cpu, current)
-            case ["subclass", name, module, parts]:  # Nothing is imported, so a checkpoint cannot choose code to run.
-                cls: Any = vars(sys.modules[module]).get(name) if module in sys.modules else None
-                if isinstance(cls, type) and issubclass(cls, Tensor) and hasattr(cls, "__tensor_unflatten__"):
+            case ["subclass", name, module, parts]:
+                if (cls := tensor_subclass(name, module)) is not None:
                     return cls.__tensor_unflatten__(*self.decode(parts))
             case ["numpy", tensor, is_number]:
                 array = self.decode(tensor).numpy()

@@ -138,6 +138,10 @@ class BatchSource:
         """Return the next batch's grant (its assignment id at the dispatcher) and its examples, 0 for a filler."""
         return None, None
 
+    def find_filler(self, read: int) -> Callable[[], Any] | None:
+        """If this worker has run out after `read` batches while another has one more, return what loads that batch."""
+        return None
+
     def pop_unread_grants(self) -> tuple[int, ...]:
         """Return the grants of prefetched batches that the loop will not receive."""
         return ()

@@ -13,6 +13,7 @@ import torch
 from paceline.exchange.client.connection import Client
 from paceline.model.random_states import seed_python
 from paceline.protocol import messages as m
+from paceline.protocol.dispatch.batch_dispatcher import batches_per_epoch
 from paceline.train.data.batch_sources import (
     SEEDS_PER_JOB,
     WHOLE,
@@ -34,7 +35,7 @@ OWN_ITERATOR = "own iterator"
 class DispatchedSource(BatchSource):
     """Loads the ranges of the sampler's order that the batch dispatcher assigns to this worker.
 
-    `rounds` is the number of batches per epoch if all workers take equally many.
+    `rounds` is the number of batches per epoch if all `workers` take equally many.
     """
 
     def __init__(self, loader: Any, sampling: Sampling, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
@@ -44,6 +45,7 @@ class DispatchedSource(BatchSource):
         super().__init__(drawing_from(loader, sampling, self._draw, **(seeding if any(ranks) else {})))
         self.start = EpochStart(None)
         self.rounds = 0
+        self.workers = 1
         self._share = share
         self._original, self._sampling, self._job_seed, self._client = loader, sampling, seed, client
         self._epoch = self._shuffled_epoch = -1
@@ -113,6 +115,19 @@ class DispatchedSource(BatchSource):
         grant, examples, assigned = self._prefetched.popleft()
         self._reached = max(self._reached, assigned)  # The count falls when a worker returns batches.
         return grant, examples
+
+    def find_filler(self, read: int) -> Callable[[], Any] | None:
+        examples, size = len(self._order), self.spec.batch
+        rounds = self.rounds
+        if examples != self.spec.examples:  # The sampler's length has changed.
+            rounds = batches_per_epoch(examples, [size] * self.workers, self.spec.drop_last, is_even=True)
+        if read != rounds - 1 or self._is_ignored:
+            return None
+        start = min(read * size * self.workers, examples - 1)
+        items = list(self._order[start : start + size])
+        loader, inner = copy_loader(self._original)
+        vars(inner)[self._sampling.name] = items if self._sampling.yields_batches else [items]
+        return lambda: next(iter(loader))
 
     def share_read(self, read: int, length: int) -> float:
         """Return how far all workers together have come."""

@@ -75,6 +75,8 @@ class InFlightBatches:
         """Whether `worker.accumulate` has begun a step that needs further micro-batches."""
         self.is_evaluating = False
         """Whether the current batch was drawn with gradients disabled, and is therefore not sharded."""
+        self.is_filler = False
+        """Whether the current batch belongs to another worker, so that no stated weight counts."""
         self.is_batch_used = True
         """Whether the current batch has had a step, or a backward pass through `SyncBatchNorm`."""
         self.library_examples: int | None = None
@@ -195,6 +197,7 @@ class InFlightBatches:
         self._poll_gradients()
         self._batches.append(Batch(self._pass_index, self._usual_size, count=0))
         self._is_open = False
+        self.is_filler = False
 
     @property
     def is_used(self) -> bool:
@@ -226,6 +229,7 @@ class InFlightBatches:
     def add_weight(self, amount: float) -> None:
         """Add to the stated weight of the current batch."""
         self.is_weighted = True
+        amount = 0.0 if self.is_filler else amount
         self._batches[-1].stated_weight = (self._batches[-1].stated_weight or 0.0) + amount
 
     def add_examples(self, examples: float) -> None:

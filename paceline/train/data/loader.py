@@ -21,6 +21,7 @@ from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.data.loader_views import LoaderView
 from paceline.train.data.run_entry import BEFORE_EPOCH, RunEntry
+from paceline.train.data.script_collectives import Filler, ScriptCollectives
 from paceline.train.resume import script_loops
 from paceline.train.resume.peeks import Peeks
 from paceline.train.resume.worker_state import WorkerState
@@ -48,8 +49,10 @@ class EpochIterator:
         look_ahead: bool,
         flush: Callable[[], None],
         worker_state: WorkerState,
+        collectives: ScriptCollectives,
     ) -> None:
         self.source = source
+        self._collectives = collectives
         source.bookmarks.is_recording = worker_state.saves
         if worker_state.saves or worker_state.position is not None:
             source.sampler_state.track((worker_state.position or {}).get("sampler"))
@@ -213,6 +216,8 @@ class EpochIterator:
     def _leave(self) -> None:
         """Return the unread batches when the loop finishes or breaks."""
         self._current_pass = None
+        self._state.end_pass()
+        self._collectives.end_pass()
         pace.reset()
         self._client.return_batches(self.source.pop_unread_grants())
         self._in_flight.leave_pass()
@@ -255,19 +260,23 @@ class EpochIterator:
         batch = self._resume(batches) if self._state.is_replaying else self._next(batches)
         while batch is not NOTHING and not self._in_flight.stopped:
             ahead = self._next(batches, self._lookahead_rng) if look_ahead else NOTHING
-            grant, examples = self.source.pop_grant()
+            is_filler = isinstance(batch, Filler)
+            grant, examples = (None, 0) if is_filler else self.source.pop_grant()
             if self._client.protocol.owns_batch(grant):
                 self._in_flight.is_last = self._look_ahead and ahead is NOTHING
-                batch = self._in_flight.receive(batch, examples, grant, self.source.order_digest)
+                batch = self._in_flight.receive(_unmarked(batch), examples, grant, self.source.order_digest)
+                self._in_flight.is_filler = is_filler
                 for observe in self.observers:
                     observe(batch)
                 share = self.source.share_read(self._read + 1, length) if length else None
                 self.on_progress(self.epoch, share, is_common)
                 if ahead is not NOTHING:
                     for prefetch in self.prefetchers:
-                        prefetch(ahead)
+                        prefetch(_unmarked(ahead))
                 pace.on_batch(self.source.speed if self._counts_epochs else 1.0)
+                self._collectives.before_batch(is_filler)
                 yield batch
+                self._collectives.after_batch(lambda: self._in_flight.is_used)
                 self._state.after_batch()
                 self._in_flight.after_batch()
                 self._client.raise_if_interrupted()
@@ -326,6 +335,8 @@ class EpochIterator:
             self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
             batch = next(batches, NOTHING)
+            if batch is NOTHING:
+                batch = self._collectives.draw_filler(self.source, self._read + (ahead is not None)) or NOTHING
         self._meter.dispatch_s = self.source.dispatch_s
         if state is not None and batch is not NOTHING:
             worker_state.submit(state)
@@ -363,6 +374,10 @@ class EpochIterator:
             return False
         self._begin()
         return True
+
+
+def _unmarked(batch: Any) -> Any:
+    return batch.batch if isinstance(batch, Filler) else batch
 
 
 class PreparedLoader(LoaderView):

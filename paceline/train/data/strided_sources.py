@@ -6,7 +6,7 @@ import contextlib
 import functools
 import itertools
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from paceline.exchange.client.connection import Client
@@ -52,6 +52,8 @@ class StridedSource(BatchSource):
         self._fillers: deque[bool] = deque()
         self._rest: Iterator[Any] = iter(())
         self._peeked: list[Any] | None = None
+        self._round_start: Any = END
+        """Worker 0's batch of the current round, until this worker's turn has come."""
 
     def __len__(self) -> int:
         return -(-self.unsharded_len() // self._readers)
@@ -80,6 +82,11 @@ class StridedSource(BatchSource):
     def pop_grant(self) -> tuple[int | None, int | None]:
         return None, 0 if self._fillers and self._fillers.popleft() else None
 
+    def find_filler(self, read: int) -> Callable[[], Any] | None:
+        filler = self._round_start
+        self._round_start = END
+        return None if filler is END else lambda: filler
+
     def has_batch_after(self, read: int) -> bool:
         return read * self._readers + self._rank < self.unsharded_len()
 
@@ -103,7 +110,13 @@ class StridedSource(BatchSource):
         first, self._skipped, self._offset = self._skipped, 0, self._offset if self._skipped else 0
         seed, on_start = self._seed * SEEDS_PER_JOB + epoch, functools.partial(self._on_start, epoch)
         stream = read_shared(self.bookmarks, epoch, seed, first, on_start)
-        yield from itertools.islice(stream, self._rank, None, self._world)
+        self._round_start = END
+        for turn, batch in zip(itertools.cycle(range(self._world)), stream):
+            if turn == self._rank:
+                self._round_start = END
+                yield batch
+            elif turn == 0:
+                self._round_start = batch
 
     def _on_start(self, epoch: int, first_digest: str) -> None:
         """Let the other readers compare the hash of the epoch's first batch."""

@@ -96,6 +96,8 @@ class StepLoops:
                 index += 1
         finally:
             self._current = None
+            if self.loader is None:
+                state.end_pass()
             self._ended[key] = 0 if self.loader is None else self.loader.epoch
 
     def _save_or_restore(self) -> None:

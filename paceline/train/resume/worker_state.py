@@ -28,6 +28,7 @@ from paceline.train.resume import object_registry, rank_states
 from paceline.train.resume.frozen_layers import FrozenLayers
 from paceline.train.resume.hyperparameters import Hyperparameters
 from paceline.train.resume.layer_attributes import LayerAttributes
+from paceline.train.resume.obstacles import ResumeObstacles
 from paceline.train.resume.progress_reports import EPOCH_START, POSITION, ProgressReports
 from paceline.train.resume.pruned_weights import PrunedWeights
 from paceline.train.resume.schedules import Schedules
@@ -125,6 +126,7 @@ class WorkerState:
         self.sends_reports = False
         self._target: m.RunProgress | None = None
         self._has_trained = False
+        self._has_loader = False
         self._device: torch.device | None = None
         self.data: Stateful = DictState({})
         """The fingerprint of the training data. Loading that of other data raises DataError."""
@@ -143,6 +145,7 @@ class WorkerState:
         self._exchange: Exchange
         self._variables: ScriptVariables
         self._layers: LayerAttributes
+        self._obstacles: ResumeObstacles
         self._pruned: PrunedWeights | None = None
         self._writer: threading.Thread | None = None
         self._to_restore: dict[str, Any] = {}
@@ -268,6 +271,8 @@ class WorkerState:
                 self._load(self._checkpoint)  # again, now that the device is known
             exchange.resume_from(self._checkpoint.model_files)
         self._optimizers = optimizers
+        self._obstacles = ResumeObstacles(optimizers if self._saves else ())
+        self._has_loader = loader is not None
         self._settings = {
             f"optimizer {index}": Hyperparameters(optimizer) for index, optimizer in enumerate(optimizers)
         }
@@ -291,6 +296,11 @@ class WorkerState:
             self.schedules.record_definitions()
             self._variables.begin_pass()
             self._layers.observe()
+            self._obstacles.begin_pass(self._script_objects())
+
+    def end_pass(self) -> None:
+        if self._saves:
+            self._obstacles.end_pass(self._script_objects())
 
     def forget_peek(self) -> None:
         """Treat the script's code since its look at a sample batch as setup."""
@@ -308,12 +318,16 @@ class WorkerState:
         if self.position is not None and self.position["read"]:
             self._variables.warn_reset_counters(self.position["read"])
 
+    def _script_objects(self) -> dict[str, Stateful]:
+        """Return the components that the script creates."""
+        kept = {f"kept {name}": thing for name, thing in self._kept.items()}
+        return object_registry.find(self._optimizers) | kept
+
     def _components(self) -> dict[str, Stateful]:
         """Return the components of the state, in the order in which they are restored."""
-        kept = {f"kept {name}": thing for name, thing in self._kept.items()}
         # Loading the step counts starts a new round of local steps, so the saved round must be loaded afterwards.
         exchange = {"steps": self._settings["steps"], **self._exchange.stateful()}
-        components = {**object_registry.find(self._optimizers), **kept, **exchange, **self._settings}
+        components = {**self._script_objects(), **exchange, **self._settings}
         script: dict[str, Stateful] = {"variables": self._variables, "layer attributes": self._layers}
         return {"data": self.data, **components, **script, "random": RngState()}
 
@@ -328,6 +342,7 @@ class WorkerState:
     def snapshot(self, position: Any) -> EncodedState:
         """Copy the current state. Raises SaveError if it cannot be serialized, unless checkpoints are optional."""
         self._capture_began_s = time.monotonic()
+        self._obstacles.warn(self._script_objects(), is_prepared_loop=self._has_loader)
         with self.needed_by_checkpoints():
             return EncodedState(self._state_dict(position), "state")
         return EncodedState({}, "state")
