@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from paceline.config import unused_settings
 from paceline.errors import ModelError, ScriptError, Stopped
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
 from paceline.log import notice
@@ -62,6 +63,8 @@ class Stepper:
         self.steps_per_epoch = self.expected_epochs = self.expected_steps = 0  # 0 means unknown
         self.is_due = True
         """False during a micro-batch that only accumulates."""
+        self.has_worker_backward = False
+        """Whether the script has called `worker.backward`."""
         self.windows: list[Window] = []
         self.optimizers: list[Optimizer] = []
         """The optimizers whose learning rates are logged."""
@@ -102,6 +105,9 @@ class Stepper:
         A step that a loss scaler has `skipped` contributes weight 0, so that the other workers can continue.
         """
         client, exchange = self._context.client, self._context.exchange
+        if not self._attempts:
+            for line in unused_settings.in_step(self._job, self.is_accumulating, self.has_worker_backward):
+                notice(line)
         self._context.check_position_known()
         self._context.state.check_pruning()
         self._context.loops.on_step(is_complete=self.is_due)

@@ -223,6 +223,7 @@ class Worker(BaseWorker):
         return self._stepper.micro_batch()
 
     def _weighted_backward(self, loss: BatchLoss) -> torch.Tensor:
+        self._stepper.has_worker_backward = True
         if (self.job.parallel.micro_batches or self.job.parallel.pipeline) > 1:
             loss.check_divisible(self._context.in_flight.has_stated_weight)
         with contextlib.ExitStack() as stack:

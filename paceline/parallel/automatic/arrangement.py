@@ -8,8 +8,10 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
+from paceline.config import unused_settings
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK
 from paceline.errors import ModelError
+from paceline.log import notice
 from paceline.parallel.automatic.frozen_models import FrozenModels
 from paceline.parallel.automatic.kinds import KINDS
 from paceline.parallel.automatic.kinds.base import Setting
@@ -112,6 +114,14 @@ class Arrangement:
         self.frozen.shares = {}
         self.frozen.divides_gradients = self.kind.divides_rows
         self.frozen.default_shares = way.shares if self.kind.divides_rows else ()
+        self._warn_of_unused_settings()
+
+    def _warn_of_unused_settings(self) -> None:
+        has_cuts = self.kind.has_stages and len(set(self.way.ranks)) > 1
+        if self._mesh.is_leader and not (has_cuts or self.is_everywhere):
+            name = KINDS["alone"].noun if self.kind.has_stages else self.kind.noun
+            for line in unused_settings.without_stages(self._setting.job, name):
+                notice(line)
 
     def _configure(self) -> None:
         self.kind.configure(self.runner, self.way)

@@ -28,9 +28,11 @@ from paceline.artifacts.report.summary_tables import print_text
 from paceline.artifacts.run import Run
 from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
+from paceline.config import unused_settings
 from paceline.config.cpu_count import cores
 from paceline.errors import Interrupted, JobError, PacelineError, Suspended
 from paceline.job import Job
+from paceline.log import notice
 from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
 from paceline.protocol.lifecycle.supervision import CloseListeners, Settings, Supervision
 from paceline.protocol.membership.admission import Admission
@@ -132,6 +134,8 @@ class Launcher:
 
     def _run(self) -> Run:
         began_s, stolen, is_served = time.monotonic(), StealCounter(), not self._local_workers
+        for line in unused_settings.at_start(self.job):
+            notice(line)
         project = offer.prepare(self.job, self._resume)
         with (
             hosts_of(self.job, self.say) as self._hosts,
