@@ -32,6 +32,30 @@ def configure() -> None:
     _logger.setLevel(_logger.level or logging.INFO)
 
 
+class ignoring_errors:
+    """Like `contextlib.suppress(Exception)`, but the error is logged with its traceback at level DEBUG.
+
+    Use it around code of the script or of a library that may raise anything, if paceline has a fallback.
+
+    Args:
+        attempt: What the block does, such as "reading the loader's state".
+        *others: Further classes to catch, such as `SystemExit`.
+    """
+
+    def __init__(self, attempt: str, *others: type[BaseException]) -> None:
+        self._attempt = attempt
+        self._caught: tuple[type[BaseException], ...] = (Exception, *others)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        is_caught = isinstance(error, self._caught)
+        if is_caught:
+            _logger.debug("%s has failed", self._attempt, exc_info=error)
+        return is_caught
+
+
 class TransferProgress:
     """Logs how far a long transfer has come. A short one logs nothing."""
 

@@ -8,6 +8,7 @@ that machine runs the operations, and sends their small results, so a loss on th
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -18,6 +19,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 from paceline.errors import ScriptError
+
+logger = logging.getLogger(__name__)
 
 MAX_DEPTH = 64
 """A longer chain of recorded operations, such as a running total, is evaluated, because that recurses."""
@@ -225,6 +228,7 @@ def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     try:
         likes = _on_meta(func, args, kwargs)
     except Exception:  # The shape or the result depends on the values. A real error recurs.
+        logger.debug("%s cannot wait for its inputs", func, exc_info=True)
         return NotImplemented
     leaves, structure = tree_flatten(likes)
     if not leaves or not all(type(each) is Tensor and each.layout is torch.strided for each in leaves):

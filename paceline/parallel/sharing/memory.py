@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 from paceline.comm import transport
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
+from paceline.log import ignoring_errors
 from paceline.model import scratch, trees
 from paceline.model.allocator import release_freed_tensors
 from paceline.model.describe import is_standard
@@ -224,7 +225,7 @@ def saved_bytes(weights: Iterable[Tensor]) -> Iterator[list[int]]:
 def trial_optimizer(optimizer: Optimizer, weights: Sequence[Tensor]) -> functools.partial[Any] | None:
     """Step a copy of a standard optimizer on `weights`. Return the call that repeats that, or None if it fails."""
     if type(optimizer).__module__.startswith("torch.optim."):
-        with contextlib.suppress(Exception), torch.no_grad():
+        with ignoring_errors("a trial step of the optimizer"), torch.no_grad():
             for weight in weights:
                 weight.grad = torch.ones_like(weight)
             trial = cast(Any, type(optimizer))(weights)
@@ -239,7 +240,10 @@ def trial_optimizer(optimizer: Optimizer, weights: Sequence[Tensor]) -> functool
 def state_ratio(optimizer: Optimizer, device: torch.device) -> float:
     """Return the size of an optimizer's state for small tensors, relative to those tensors."""
     if not is_standard(optimizer):
-        with contextlib.suppress(Exception), without_traces(device):  # the user's code can raise anything
+        with (
+            ignoring_errors("a trial step of a copy of the optimizer"),
+            without_traces(device),
+        ):  # the user's code can raise anything
             return SmallCopy(optimizer, device).state_ratio()
     weight = torch.zeros(64, 64, device="cpu")
     if (step := trial_optimizer(optimizer, [weight])) is None:

@@ -7,6 +7,7 @@ uses it. A machine that knows the output's form from earlier calls need not wait
 from __future__ import annotations
 
 import functools
+import logging
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -24,6 +25,8 @@ from paceline.parallel.sharing.deliveries import EAGER_BYTES, Deliveries, Delive
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, Values, meta
 from paceline.parallel.sharing.messages import decode, encode
 from paceline.parallel.sharing.script_graph import Attach
+
+logger = logging.getLogger(__name__)
 
 Shapes = tuple[tuple[int, ...], ...]
 
@@ -52,6 +55,7 @@ def can_send(output: Any) -> bool:
         )
         rebuilt = decode(encode(message, []), lambda *_: torch.empty(0, device="cpu"))
     except Exception:  # A record's constructor may reject the placeholders in any way.
+        logger.debug("an output cannot be rebuilt from placeholders", exc_info=True)
         return False
     return list(map(type, trees.leaves(rebuilt))) == list(map(type, trees.leaves(message)))
 

@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 from paceline import signals
+from paceline.log import ignoring_errors
 from paceline.posix import memfd_create
 from paceline.runtime.process import control_socket, entry_point, setup
 
@@ -106,7 +107,7 @@ def import_all(statements: list[str], folder: str, path: list[str]) -> None:
     """Run the script's imports up to the first failure, which the worker will report when it loads the script."""
     os.chdir(folder)
     sys.path[:] = path
-    with contextlib.suppress(Exception, SystemExit):
+    with ignoring_errors("running the script's imports in advance", SystemExit):
         for statement in statements:
             exec(statement, {"__name__": "__main__"})
 

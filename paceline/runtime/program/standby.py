@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from paceline.log import ignoring_errors
 from paceline.runtime.script.static_analysis import leading_imports
 
 STANDBY = "standby"
@@ -55,7 +56,9 @@ def _import_libraries(script: str) -> None:
     # Python has not yet put the script's folder on the path, and a module there may hide a library.
     script_folders = [] if sys.flags.safe_path else [os.path.dirname(os.path.realpath(script))]
     sys.path[:0] = script_folders
-    with contextlib.suppress(Exception, SystemExit):  # The script repeats a failed import, and shows the error.
+    with ignoring_errors(
+        "running the script's imports in advance", SystemExit
+    ):  # The script repeats a failed import, and shows the error.
         for statement in leading_imports(script, sys.path, preloaded=frozenset()):
             exec(statement, {"__name__": "__main__"})
     for folder in script_folders:

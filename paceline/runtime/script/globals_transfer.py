@@ -15,6 +15,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from paceline.errors import ScriptError
+from paceline.log import ignoring_errors
 from paceline.runtime.script.static_analysis import GlobalNames
 
 MAX_MANUAL_SEED = 1 << 32
@@ -56,7 +57,7 @@ def collect(main: ModuleType, names: GlobalNames) -> bytes:
         if not isinstance(value, ModuleType | FunctionType | type):
             found.append(("", name, *_state(value)))
     for place, name in sorted(names.settings):
-        with contextlib.suppress(Exception):  # The name is local to a function.
+        with ignoring_errors("reading a module's setting"):  # The name is local to a function.
             found.append((place, name, *_state(getattr(eval(place, vars(main)), name))))
     torch = sys.modules.get("torch")
     calls: list[tuple[str, str, tuple[Any, ...]]] = []
@@ -123,7 +124,7 @@ def _assign(owner: Any, name: str, current: Any, value: Any) -> None:
 def _pickle(value: Any) -> bytes:
     """Pickle plain data, and return empty bytes for anything else."""
     buffer = io.BytesIO()
-    with contextlib.suppress(Exception):
+    with ignoring_errors("encoding a global variable"):
         _PlainDataPickler(buffer).dump(value)
         return buffer.getvalue()
     return b""

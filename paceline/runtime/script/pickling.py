@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import io
 import pickle
@@ -14,16 +13,17 @@ from typing import Any
 import cloudpickle
 
 from paceline.errors import ScriptError
+from paceline.log import ignoring_errors
 
 
 def dumps(function: Any, names: dict[str, Any], known: Container[str]) -> bytes:
     """Pickle a function and those globals in `names` that can be pickled. Functions and classes that the child also
     defines (`known`) are pickled by name. Raises ScriptError if the function cannot be pickled."""
-    with contextlib.suppress(Exception):
+    with ignoring_errors("pickling the train function with all its globals"):
         return _dumps((function, names), known)
     good = {}
     for name, value in names.items():
-        with contextlib.suppress(Exception):
+        with ignoring_errors("pickling a global variable"):
             _dumps(value, known)
             good[name] = value
     try:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.log import notice
+from paceline.log import ignoring_errors, notice
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import generators, rng_state
 
@@ -32,7 +31,7 @@ class EpochStart:
 
     @functools.cached_property
     def _generators(self) -> list[Any]:
-        with contextlib.suppress(Exception):  # attribute access runs another library's code
+        with ignoring_errors("finding the loader's generators"):  # attribute access runs another library's code
             return list(generators.find(self._loader))
         return []
 

@@ -6,7 +6,6 @@ bookmark therefore has the state from before a batch, and that batch's hash. It 
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -14,7 +13,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.log import notice
+from paceline.log import ignoring_errors, notice
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import generators, rng_state
@@ -66,7 +65,7 @@ class LoaderBookmarks:
         """Let the next `open` use a result of `latest`. Call this before the script's own state is restored."""
         if bookmark is None or self._owner is None:
             return
-        with contextlib.suppress(Exception):  # another library's code
+        with ignoring_errors("reading the loader's initial state"):  # another library's code
             if _has_state(self._data):
                 self._unloaded = {} if _is_from_datasets(self._data) else state_dicts.from_bytes(_encode(self._data))
             self._saved = dict(bookmark)
@@ -86,7 +85,7 @@ class LoaderBookmarks:
         saved, self._saved = self._saved, None
         self._bookmarks.clear()
         self._generators = []
-        with contextlib.suppress(Exception):  # attribute access runs another library's code
+        with ignoring_errors("finding the loader's generators"):  # attribute access runs another library's code
             self._generators = list(generators.find(self._loader))
         if saved is not None and saved["epoch"] == epoch and saved["index"] < skip:
             if (batches := self._load(saved)) is not None:
@@ -116,7 +115,9 @@ class LoaderBookmarks:
     def _load(self, saved: Mapping[str, Any]) -> Iterator[Any] | None:
         """Return the batches after a bookmark's. If that batch has changed, undo the attempt and return None."""
         random = self._random()
-        with contextlib.suppress(Exception):  # a real fault of the loader raises again when it is read from the start
+        with ignoring_errors(
+            "loading the loader's saved state"
+        ):  # a real fault of the loader raises again when it is read from the start
             self._owner.load_state_dict(state_dicts.from_bytes(EncodedState(saved["state"], "loader").to_bytes()))
             batches = iter(self._loader)
             self._set_random(saved["random"])
@@ -148,7 +149,7 @@ class LoaderBookmarks:
 
     def _state(self) -> bytes:
         """Return the encoded state, or empty bytes if the loader cannot give one that a checkpoint can store."""
-        with contextlib.suppress(Exception):  # another library's code
+        with ignoring_errors("reading the loader's state"):  # another library's code
             return _encode(self._owner)
         return b""
 

@@ -7,7 +7,6 @@ from its start to the run's position.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.log import notice
+from paceline.log import ignoring_errors, notice
 from paceline.train.resume import object_registry
 from paceline.train.scheduler_pace import pace
 
@@ -163,7 +162,7 @@ def _settings(thing: Any, depth: int = 12) -> Iterator[str]:
     elif isinstance(thing, LRScheduler):
         values = [value for name, value in sorted(vars(thing).items()) if name not in NOT_DEFINING]
         for function in getattr(thing, "lr_lambdas", ()):
-            with contextlib.suppress(Exception):  # it may be undefined beyond its last step
+            with ignoring_errors("probing a learning-rate schedule"):  # it may be undefined beyond its last step
                 for step in PROBED_STEPS:
                     values.append(float(function(step)))
         yield from _settings(values, depth)

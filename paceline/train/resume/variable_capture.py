@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import operator
 import zlib
@@ -17,7 +16,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Sampler
 
-from paceline.log import notice
+from paceline.log import ignoring_errors, notice
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
 from paceline.train.generators import GENERATORS
@@ -246,7 +245,7 @@ def _summary(thing: Any) -> Any:
     package = package_of(str(kind.__module__))
     if package in LIBRARIES or package in LOGGERS or issubclass(kind, Sampler | DataLoader | type):
         return None
-    with contextlib.suppress(Exception):  # attribute access runs another library's code
+    with ignoring_errors("reading an object's attributes"):  # attribute access runs another library's code
         slots = [getattr(thing, name, None) for name in getattr(kind, "__slots__", ())]
         return [value for value in [*slots, *getattr(thing, "__dict__", {}).values()] if type(value) in NUMBERS]
     return None
