@@ -50,7 +50,7 @@ def resumed(tmp_path, capfd):
         notice.cache_clear()
         capfd.readouterr()
         (folder,) = (tmp_path / "runs").iterdir()
-        weights = launch_threads(train, resume=folder, workers=1, args={"fails_at": -1}).weights()
+        weights = launch_threads(train, resume=folder, workers=1, args=args | {"fails_at": -1}).weights()
         said = [line for line in capfd.readouterr().err.splitlines() if line.startswith(PREFIX)]
         return difference(weights, whole.weights()), said
 
