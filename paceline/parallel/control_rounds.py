@@ -85,7 +85,7 @@ class ControlRounds:
 
     Attributes:
         values: By rank, those that have arrived for the latest operation.
-        error: What `raise_if_diverged` will raise.
+        error: Is set once another rank has announced a different operation.
     """
 
     def __init__(self, rank: int, size: int) -> None:
@@ -131,12 +131,6 @@ class ControlRounds:
     def on_stall(self) -> Outgoing:
         """Let all ranks compare the latest operation, because a neighbour that waits for a tensor never would."""
         return self._to_each_rank(self._started[self._number]) if self._number in self._started else []
-
-    def raise_if_diverged(self) -> None:
-        """Raise ScriptError once if another rank has announced a different operation."""
-        if (error := self.error) is not None:
-            self.error, self._owed = None, {}
-            raise error
 
     def _take_ready(self) -> Outgoing:
         ready = [peer for peer, ranks in self._owed.items() if ranks <= self.values.keys() and self.error is None]

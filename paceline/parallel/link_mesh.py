@@ -2,25 +2,31 @@
 
 Sending never waits for the receiver, and a control operation waits only for the ranks whose values it returns. Every
 rank still announces every operation to its neighbours, which notice if it has taken another branch.
+
+An exception cannot leave a machine waiting. One that the script does not catch ends the run. After one that it catches,
+the machine's next operation is a barrier, which only machines with an exception at the same place pass. A machine that
+waits for a tensor never reaches that barrier, so the machines also notice when all of them wait.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import msgspec
 import torch
 from torch import Tensor
 
 from paceline.config.parallel import Parallel
-from paceline.errors import FrameError, ScriptError, TimedOut
+from paceline.errors import FrameError, PacelineError, ScriptError, TimedOut
 from paceline.model.tensor_bytes import as_bytes, from_bytes
 from paceline.parallel.control_rounds import Announcement, ControlRounds, Outgoing, is_tree, routes
+from paceline.parallel.deadlock import DeadlockDetector, Traffic
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.mesh import CONTROL_TIMEOUT_S, SAME_CALLS, RankMesh
 
@@ -32,6 +38,21 @@ CONTROL, TENSORS = "control", "tensors"
 
 RELAYED = "relayed"
 """The topic that wraps a message of `spread`, with its source's rank and the machines of all ranks."""
+
+RAISED = "raised"
+"""The topic on which a machine describes an exception, for the error with which the others may have to end."""
+
+STALLED = "stalled"
+"""The topic on which a waiting machine sends its `Traffic`."""
+
+PATIENCE_S = 5.0
+"""A rank that hears nothing for so long looks for a deadlock."""
+
+PATIENCE_AFTER_EXCEPTION_S = 0.1
+
+MAX_EXCEPTION_CHARACTERS = 1000
+
+CAUGHT_FIX = "prevent the exception, such as by leaving out that batch before the model's call, or use --workers 1"
 
 STALL_S = 30.0
 """A rank that hears nothing for so long tells all others at which operation it is."""
@@ -86,10 +107,25 @@ class LinkMesh(RankMesh):
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
         self._changed, self._news = threading.Condition(), 0
         self._rounds, self._own_machine = ControlRounds(rank, self.size), rank
+        self._deadlocks = DeadlockDetector()
+        self._failed_places: list[str] = []
+        """Where this machine has raised since its latest operation."""
+        self._exceptions: list[str] = []
+        """Describes the exceptions of any machine after which the machines have not met yet."""
+        self._divergence: ScriptError | None = None
         self.first_failure.subscribe(lambda _: self._notify())
 
     def deliver(self, machine: int, topic: str, payload: Bytes) -> None:
         """Accept a message, and pass on what other ranks need of it, also while the script's thread is busy."""
+        if topic == STALLED:
+            with self._changed:
+                self._deadlocks.stalled[machine] = msgspec.msgpack.decode(payload, type=Traffic)
+            return
+        self._accept(machine, topic, payload)
+        with self._changed:  # It counts only once it has had all its effects.
+            self._deadlocks.received[machine] += 1
+
+    def _accept(self, machine: int, topic: str, payload: Bytes) -> None:
         if topic == RELAYED:
             source, machines, topic, content = _RELAYED.decode(payload)
             self._relay(source, machines, payload)
@@ -98,14 +134,22 @@ class LinkMesh(RankMesh):
             self._advance(lambda: self._rounds.receive(_ANNOUNCEMENTS.decode(payload)))
             return
         with self._changed:
-            self._inbox[machine, topic].append(payload)
+            if topic == RAISED:
+                self._exceptions.append(msgspec.msgpack.decode(payload, type=str))
+            else:
+                self._inbox[machine, topic].append(payload)
             self._notify()
 
     def post(self, peer: int, topic: str, payload: Bytes, waits_for_room: bool = False) -> None:
         """Queue a message for another rank. The payload must never change."""
         if waits_for_room:
             self.links.wait_for_room(self._machine(peer))
-        self.links.post(self._machine(peer), topic, payload)
+        self._post(self._machine(peer), topic, payload)
+
+    def _post(self, machine: int, topic: str, payload: Bytes) -> None:
+        with self._changed:
+            self._deadlocks.sent[machine] += 1
+        self.links.post(machine, topic, payload)
 
     def spread(self, topic: str, payload: Bytes) -> None:
         """Send a message to all other ranks, through this one's neighbours. One of `post` may overtake it."""
@@ -119,7 +163,7 @@ class LinkMesh(RankMesh):
         """The message names the machines, because its source may have finished `keep` before this rank."""
         for peer, sources in routes(machines.index(self._own_machine), len(machines)).items():
             if source in sources:
-                self.links.post(machines[peer], RELAYED, wrapped)
+                self._post(machines[peer], RELAYED, wrapped)
 
     def _machine(self, peer: int) -> int:
         """A negative number stands for the server."""
@@ -163,20 +207,51 @@ class LinkMesh(RankMesh):
         """
         while True:
             with self._changed:
-                self._rounds.raise_if_diverged()
-                if found := find():
+                divergence = self._rounds.error
+                if divergence is None and (found := find()):
                     return found
-                if (error := self.first_failure.error) is not None:
-                    raise error
-                if self._is_closed:
-                    what = "the model is used after its machines have left the run, and each holds only its stages"
-                    raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
                 news = self._news
-            if (works and self.backlog.work()) or self._wait_for_news(news, STALL_S):
-                continue
-            self._advance(self._rounds.on_stall)
-            if not self._wait_for_news(news, CONTROL_TIMEOUT_S):
+                failure = self.first_failure.error
+                is_closed = self._is_closed
+            if divergence is not None:
+                self.fail_diverged(divergence)
+            if failure is not None:
+                raise failure
+            if is_closed:
+                what = "the model is used after its machines have left the run, and each holds only its stages"
+                raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
+            if not (works and self.backlog.work()):
+                self._await_news(news, is_for_peers=works)
+
+    def _await_news(self, seen: int, is_for_peers: bool) -> None:
+        began_s = time.monotonic()
+        has_stalled = False
+        while not self._wait_for_news(
+            seen, min(STALL_S, PATIENCE_AFTER_EXCEPTION_S if self._exceptions else PATIENCE_S)
+        ):
+            waited_s = time.monotonic() - began_s
+            if waited_s > CONTROL_TIMEOUT_S:
                 raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
+            if waited_s >= STALL_S and not has_stalled:
+                has_stalled = True
+                self._advance(self._rounds.on_stall)
+            if is_for_peers and self.peers and self._is_deadlocked(seen):
+                what = f"the ranks of a worker have diverged: all wait, rank {self.rank} after {self.last_call!r}"
+                self.fail_diverged(ScriptError(what, SAME_CALLS))
+
+    def _is_deadlocked(self, seen: int) -> bool:
+        """Tell the other machines that this one is waiting, and return whether all are for good."""
+        detector = self._deadlocks
+        with self._changed:
+            if self._news != seen:
+                return False
+            traffic = detector.traffic()
+            is_new = traffic != detector.stalled.get(self._own_machine)
+            detector.stalled[self._own_machine] = traffic
+            is_deadlocked = detector.is_deadlocked(self.machines)
+        for peer in self.peers if is_new else ():
+            self.links.post(self._machine(peer), STALLED, msgspec.msgpack.encode(traffic))
+        return is_deadlocked
 
     def _wait_for_news(self, seen: int, timeout_s: float) -> bool:
         with self._changed:
@@ -201,16 +276,68 @@ class LinkMesh(RankMesh):
             if peer is None:
                 self.spread(CONTROL, msgspec.msgpack.encode(announcement))
             else:
-                self.links.post(machines[peer], CONTROL, msgspec.msgpack.encode(announcement))
+                self._post(machines[peer], CONTROL, msgspec.msgpack.encode(announcement))
 
     def _exchange(self, name: str, value: Any, sources: Sequence[int]) -> list[msgspec.Raw]:
         own, rounds = msgspec.Raw(msgspec.msgpack.encode(value)), self._rounds
         if not self.peers:
             return [own for _ in sources]
+        if self._divergence is not None:
+            raise self._divergence
+        if self._failed_places:
+            self._meet_after_exceptions()
         self._advance(lambda: rounds.start(name, own, sources))
         self.waits += any(source != self.rank for source in sources)
         self.wait(lambda: len(rounds.values) == len(sources))
         return [rounds.values[source] for source in sources]
+
+    # Exceptions -------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def sharing_exceptions(self, place: str, is_own_work: bool = False) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self.on_exception(error, place, is_own_work)
+            raise
+
+    def on_exception(self, error: Exception, place: str, is_own_work: bool = False) -> None:
+        """See `sharing_exceptions`. It ends nothing yet, so that an uncaught exception is the run's own error."""
+        if not self.peers or self.first_failure.error is not None or self._is_closed:
+            return
+        if not self._failed_places:
+            cause = error.what if isinstance(error, PacelineError) else str(error)
+            text = cause[:MAX_EXCEPTION_CHARACTERS].encode(errors="backslashreplace").decode()
+            description = f"machine {self._own_machine} raised {type(error).__name__} in {place}: {text}"
+            with self._changed:
+                self._exceptions.append(description)
+            for peer in self.peers:
+                self.post(peer, RAISED, msgspec.msgpack.encode(description))
+        self._failed_places.append(f"{place} of machine {self._own_machine}" if is_own_work else place)
+
+    def _meet_after_exceptions(self) -> None:
+        name = f"an exception in {', '.join(self._failed_places)}"
+        self._failed_places = []
+        self._exchange(name, None, range(self.size))
+        with self._changed:  # Each machine has described one. A fast one may have raised again since.
+            del self._exceptions[: self.size]
+
+    def await_failure(self) -> NoReturn:
+        """End with another machine's exception, which this one cannot raise. That machine's own report comes first."""
+        self.barrier(f"the end of machine {self._own_machine}, after another's exception")
+        raise AssertionError("no other machine makes that call")
+
+    def fail_diverged(self, error: ScriptError) -> NoReturn:
+        """End the run, even if the script catches the error. An exception that has led to it is named instead."""
+        if self._divergence is None:
+            if self._exceptions:
+                what = f"{self._exceptions[0]}. The script went on, but the machines had not all raised it there"
+                error = ScriptError(what, CAUGHT_FIX)
+            self._divergence = error
+            self.report_failure(error)
+        raise self._divergence
+
+    # Tensors ----------------------------------------------------------------------------------------------------------
 
     def send(self, raw: Tensor, peer: int) -> None:
         self.post(peer, TENSORS, bytes(as_bytes(raw)), waits_for_room=True)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any
@@ -21,7 +22,8 @@ CONTROL_TIMEOUT_S = 30 * 86_400.0
 """Followers wait for as long as their leader waits for other workers. The runtime detects failed ranks separately."""
 
 SAME_CALLS = (
-    "all ranks of a worker must take the same branches: do not branch on the time, the device or a rank's own batch"
+    "all ranks of a worker must take the same branches: do not branch on the time, the device or a rank's own batch, "
+    "and do not catch an exception that only one of them raises"
 )
 
 
@@ -136,6 +138,15 @@ class RankMesh(ABC):
         """Fill a contiguous tensor of bytes, on the CPU or on `device`, with that of rank `source`."""
 
     # Failures ---------------------------------------------------------------------------------------------------------
+
+    def sharing_exceptions(self, place: str, is_own_work: bool = False) -> contextlib.AbstractContextManager[None]:
+        """Surround code after whose exception a script may go on only if all ranks have raised one there.
+
+        Args:
+            place: Names the code in errors.
+            is_own_work: Whether the other ranks compute something else meanwhile. The script then cannot go on.
+        """
+        return contextlib.nullcontext()
 
     def report_failure(self, error: PacelineError) -> None:
         """Fail the whole worker. This is not a collective, and any thread may call it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import dis
 import functools
 import inspect
 import math
@@ -12,10 +13,11 @@ import operator
 import os
 import random
 import sys
+import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, zip_longest
-from types import CellType, FunctionType, MethodType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -35,6 +37,7 @@ _ATOMS = frozenset({type(None), bool, int, float, str, bytes, torch.dtype, torch
 _TABLES = frozenset({dict, OrderedDict, set})
 _NEVER_ENTERED = frozenset({"torch", "paceline", *sys.stdlib_module_names}) - {"__main__"}
 _SHARED_WITH_THREADS = frozenset({"_thread", "threading", "queue", "multiprocessing", "concurrent"})
+_IMPLICIT_CALLS = frozenset({"forward", "__call__", "__getitem__", "__setitem__", "__enter__", "__exit__", "__next__"})
 
 
 class ModelState:
@@ -45,7 +48,7 @@ class ModelState:
 
     Args:
         functions: If it is not None, the state includes the variables that the script's functions refer to: these
-            functions, the hooks and each `forward`.
+            functions, the hooks, each `forward`, and the functions, methods and class attributes that those name.
 
     >>> model = nn.Linear(2, 2)
     >>> model.history = [1]
@@ -78,6 +81,10 @@ class ModelState:
         self._flat: tuple[list[Any], list[Any], list[int]] | None = None
         """Live views of the containers, the items that they should have, and their lengths."""
         self._comparison: tuple[ValueComparison, list[tuple[Any, Any]]] | None = None
+        self._namespaces: dict[type | ModuleType, set[str]] = {}
+        """The script's classes and Python modules that the search has met, with the members that it has kept."""
+        self._names = set(_IMPLICIT_CALLS)
+        """The names in the code that the search has met."""
         self.modules = list(model.modules())
         self._search(self.modules)
         self._parameter_ids = self._find_parameter_ids()
@@ -251,7 +258,7 @@ class ModelState:
         pending: list[Any] = [*modules, *(self._functions or ())]
         seen: set[int] = set()
         classes: set[type] = set()
-        while pending:
+        while pending or (pending := self._keep_named_members()):
             value = pending.pop()
             if type(value) in _ATOMS or id(value) in seen:
                 continue
@@ -269,17 +276,51 @@ class ModelState:
                 if self._functions is not None and type(value) not in classes:
                     classes.add(type(value))
                     pending.append(inspect.getattr_static(type(value), "forward"))
+                    self._add_namespaces(type(value))
             elif isinstance(value, (dict, list, set, deque)):
                 pending += self._keep(value)
             elif isinstance(value, tuple):
                 pending += value[:MAX_ITEMS]
             elif isinstance(value, FunctionType | MethodType | functools.partial):
                 pending += () if self._functions is None else self._keep_variables(value)
+            elif isinstance(value, type | ModuleType):
+                self._add_namespaces(value)
+            elif isinstance(value, Tensor | np.ndarray):
+                self._arrays += [value] if self._functions is not None and _is_small_array(value) else []
             elif (setter := _generator_setter(value)) is not None:
                 self._setters.append(setter)
                 self._generators.append((value, _generator_state(value)))
             elif _is_entered(value, packages):
                 pending += self._keep_attributes(value)
+                self._add_namespaces(type(value))
+
+    def _add_namespaces(self, owner: type | ModuleType) -> None:
+        """Note a class with its bases, or a Python module, if they are the script's."""
+        if self._functions is None:
+            return
+        for each in owner.__mro__ if isinstance(owner, type) else [owner]:
+            if _is_script(each.__module__ if isinstance(each, type) else each.__name__):
+                self._namespaces.setdefault(each, set())
+
+    def _keep_named_members(self) -> list[Any]:
+        """Keep and return the further members of those namespaces that the code so far names, or may call unnamed."""
+        found: list[Any] = []
+        for owner, kept in self._namespaces.items():
+            members = vars(owner)
+            for name in sorted(members.keys() & self._names - kept):
+                kept.add(name)
+                value = members[name]
+                if isinstance(value, staticmethod | classmethod):
+                    found.append(value.__func__)
+                elif isinstance(value, property):
+                    found += [value.fget, value.fset]
+                elif isinstance(value, FunctionType):
+                    found.append(value)
+                elif not (name.startswith("__") or _is_autograd_function(owner)):
+                    found.append(value)
+                    self._setters.append(functools.partial(_reassign, owner, name, value))
+                    self._variables.append((functools.partial(members.get, name), value))
+        return found
 
     def _keep(self, container: Any) -> Iterable[Any]:
         """Copy a container, and return the items to search."""
@@ -299,8 +340,8 @@ class ModelState:
                 self._empty.append(value)
             elif kind not in _ATOMS:
                 others.append(value)
-                if kind is np.ndarray or (kind is Tensor and not value.requires_grad and not value.is_nested):
-                    self._arrays += [value] if math.prod(value.shape) <= SMALL_ELEMENTS else []
+                if _is_small_array(value):
+                    self._arrays.append(value)
         return others
 
     def _keep_variables(self, function: Any) -> list[Any]:
@@ -309,10 +350,12 @@ class ModelState:
             return [function.__self__, function.__func__]
         if isinstance(function, functools.partial):
             return [function.func, function.args, *function.keywords.values()]
+        names = [name for code in nested_code(function.__code__) for name in code.co_names]
+        self._names.update(names)  # A library's `forward` may call a method that the script has overridden.
         if not _is_script(function.__globals__.get("__name__", "")):
             return [getattr(function, "__wrapped__", None)]
         scope = function.__globals__
-        named = {name: scope[name] for name in function.__code__.co_names if name in scope}
+        named = {name: scope[name] for name in _global_names(function.__code__) if name in scope}
         self._setters.append(functools.partial(scope.update, named))
         self._variables += [(functools.partial(scope.get, name), value) for name, value in named.items()]
         values = [*named.values(), function.__defaults__]
@@ -341,6 +384,36 @@ def is_plain(value: Any) -> bool:
 
 def is_script_class(kind: type) -> bool:
     return _is_script(kind.__module__)
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's code, and that of the functions and comprehensions inside it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from nested_code(constant)
+
+
+@functools.lru_cache(maxsize=4096)
+def _global_names(code: CodeType) -> list[str]:
+    instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
+    return [each.argval for each in instructions if each.opname.endswith("_GLOBAL")]
+
+
+def _is_small_array(value: Any) -> bool:
+    kind = type(value)
+    is_array = kind is np.ndarray or (kind is Tensor and not value.requires_grad and not value.is_nested)
+    return is_array and math.prod(value.shape) <= SMALL_ELEMENTS
+
+
+def _is_autograd_function(owner: object) -> bool:
+    """Its class attributes belong to the backward pass too, which no snapshot follows."""
+    return isinstance(owner, type) and issubclass(owner, torch.autograd.Function)
+
+
+def _reassign(owner: object, name: str, value: object) -> None:
+    if vars(owner).get(name) is not value:  # An enum refuses even its own value.
+        setattr(owner, name, value)
 
 
 def _is_same(now: Any, before: Any) -> bool:
@@ -441,7 +514,7 @@ def _generator_state(generator: Any) -> object:
 def _is_entered(value: object, packages: set[str]) -> bool:
     """Other libraries' objects, such as a trainer or a logger, and those that threads share must keep their state."""
     kind = type(value)
-    if issubclass(kind, Tensor | type) or not kind.__dictoffset__:
+    if issubclass(kind, Tensor | type | threading.local) or not kind.__dictoffset__:
         return False
     if kind is not SimpleNamespace:
         package = _package(kind.__module__)

@@ -14,6 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import ModelError, ScriptError
 from paceline.job import Job
+from paceline.parallel.sharing import delays
 from paceline.parallel.split_model import SplitModel
 from paceline.parallel.turns import passes as turns
 from paceline.parallel.turns.rotation import Rotation
@@ -218,6 +219,7 @@ LOOPS = [
 
 @pytest.mark.parametrize("way", ["turns", "shares", "pipeline"])
 @pytest.mark.parametrize("one_pass", LOOPS, ids=lambda each: each.__name__)
+@pytest.mark.usefixtures("probe_may_wait")
 def test_a_loop_means_what_it_means_in_one_process(way, one_pass):
     assert_like_one_process(way, one_pass)
 
@@ -360,6 +362,13 @@ def test_forward_passes_run_at_the_same_time_unless_the_script_reads_them(one_pa
     on_machines("turns", run)
 
 
+@pytest.fixture
+def probe_may_wait(monkeypatch):
+    """`Probe` reads class attributes in its backward pass, which therefore would not be queued."""
+    monkeypatch.setattr(delays, "is_known_function", lambda _: True)
+
+
+@pytest.mark.usefixtures("probe_may_wait")
 def test_a_pipeline_starts_the_next_pass_before_the_backward_pass_of_the_last():
     has_begun = multiprocessing.get_context("fork").Event()
 
@@ -376,6 +385,7 @@ def test_a_pipeline_starts_the_next_pass_before_the_backward_pass_of_the_last():
     on_machines("pipeline", run)
 
 
+@pytest.mark.usefixtures("probe_may_wait")
 def test_a_stage_without_spare_memory_holds_one_pass():
     def run(mesh, split):
         split, held = split(model := Model()), []
@@ -391,6 +401,7 @@ def test_a_stage_without_spare_memory_holds_one_pass():
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("is_tied", [False, True])
+@pytest.mark.usefixtures("probe_may_wait")
 def test_neither_timing_nor_a_wrong_guess_of_the_last_pass_changes_a_bit(way, is_tied):
     def run(mesh, split, guess):
         torch.manual_seed(0)
@@ -409,6 +420,7 @@ def test_neither_timing_nor_a_wrong_guess_of_the_last_pass_changes_a_bit(way, is
 
 
 @pytest.mark.parametrize("way", ["turns", "pipeline"])
+@pytest.mark.usefixtures("probe_may_wait")
 def test_an_error_in_queued_work_names_its_pass(way):
     def fail_third():
         if Probe.counts["backward"] == 3:

@@ -80,7 +80,11 @@ class FrozenModels:
     @using_shards()
     def enter(self, module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         """Return the output of a call, or a `Resumable` that leads to it."""
-        call, name = Call(module, forward, args, kwargs), self._names[module]
+        return self._shared.start_call(self._start, Call(module, forward, args, kwargs))
+
+    def _start(self, call: Call) -> Any:
+        module = call.module
+        name = self._names[module]
         shares = self.shares.get(name, self.default_shares)
         if call.is_recomputation or (call.is_training and any(each.requires_grad for each in module.parameters())):
             return self._whole(call)  # Nothing would add up the machines' terms of its weights' gradients.

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 
 from paceline.model import trees
 from paceline.parallel.pipeline.plan import Plan
@@ -25,7 +26,7 @@ from paceline.parallel.pipeline.stages import StageRunner
 from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR, WeightGradients
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.gradient_sums import add_gradients
-from paceline.parallel.sharing.gradients import BackwardQueue, SharedGradients
+from paceline.parallel.sharing.gradients import BackwardQueue, Delay, SharedGradients
 from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.snapshots import Snapshot
 
@@ -115,14 +116,14 @@ class LinkStageRunner(StageRunner):
     """The further arguments are those of `StageRunner`.
 
     Attributes:
-        snapshot: The model's state in the forward pass, if the backward pass may stay in the queue.
+        delay: Is set if the backward pass may stay in the queue.
     """
 
     channel: LinkChannel
 
     def __init__(self, queue: StageQueue, gradients: SharedGradients, *args: Any) -> None:
         super().__init__(*args)
-        self.snapshot: Snapshot | None = None
+        self.delay: Delay | None = None
         self._queue, self._gradients, self._is_training = queue, gradients, torch.is_grad_enabled()
         self._own = [index for index, stage in enumerate(self.stages) if stage.rank == self.channel.rank]
         self._shared = self._find_shared() if len(self._own) > 1 and self._is_training else set()
@@ -145,8 +146,18 @@ class LinkStageRunner(StageRunner):
         if queue.plan is None:  # The weights may change before the next pass.
             queue.weights.layouts.clear()
 
+    def try_to_delay(self, find_snapshot: Callable[[], Snapshot | None]) -> bool:
+        """Return whether the remaining backward tasks may stay in the queue. Each rank decides for its own stages."""
+        if self.has_hooks:
+            return False
+        edges = [root for _, roots in self._graphs.values() for root in roots]
+        nodes = [(get_gradient_edge(each) if isinstance(each, Tensor) else each).node for each in edges]
+        received = [tensor for inputs, _ in self._graphs.values() for tensor in inputs]
+        self.delay = self._gradients.find_delay(nodes, find_snapshot, [*received, *trees.tensors(self.work.batch)])
+        return self.delay is not None
+
     def run_backward(self, stage: int) -> None:
-        with self._gradients.queued_task(self._number, self.snapshot), randomness.preserved(self.channel.device):
+        with self._gradients.queued_task(self._number, self.delay), randomness.preserved(self.channel.device):
             self._run_task(Task("backward", stage, self._done["backward"][stage]))
 
     def unfinished_stages(self) -> list[int]:

@@ -274,7 +274,7 @@ class Pipeline(WayRunner):
             return plain_loop.run_forward_on_last_stage(shared, runner, call, forecast, backward)
 
     def _snapshot(self, module: nn.Module) -> Snapshot | None:
-        """Return the state with which queued work would run, unless this step is expected to have a single pass."""
+        """Return the model's state before a pass, unless this step is expected to have a single pass."""
         gradients = self.shared.gradients
         is_accumulated = gradients.can_wait and (gradients.passes or gradients.expected_passes > 1)
         return self.shared.snapshots.current(module) if is_accumulated else None
@@ -317,7 +317,12 @@ class Pipeline(WayRunner):
         inputs: list[Tensor],
         has_common_gradients: bool = False,
     ) -> Iterator[None]:
-        """Leave the backward tasks in the queue, unless the model has changed since `before` the forward pass."""
+        """Leave the backward tasks in the queue, unless the script could change what they read."""
+
+        def find_snapshot() -> Snapshot | None:
+            # If the forward pass has changed the model, a checkpoint will too, and must not do so on a copy.
+            return before if before is not None and before.is_current else None
+
         gradients = self.shared.gradients
         queue = self.queue
         plan = runner.plan
@@ -327,10 +332,8 @@ class Pipeline(WayRunner):
             if queue is not None:
                 queue.plan = plan
             yield
-            if may_wait and before is not None and before.is_current and len(runner.stages) > 1:
-                assert isinstance(runner, LinkStageRunner)
-                runner.snapshot = before
-            else:
+            may_wait &= before is not None and len(runner.stages) > 1
+            if not (may_wait and isinstance(runner, LinkStageRunner) and runner.try_to_delay(find_snapshot)):
                 gradients.drain()
 
     def _prepare_evaluation(self, work: Workload, module: nn.Module) -> Plan | None:

@@ -36,7 +36,8 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientS
     joined = runner.channel.broadcast(join_results(runner), runner.stages[-1].rank)
 
     def backward(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-        set_gradients(runner, layout, gradients)  # All ranks have computed the same, so the last stage uses its own.
+        # All ranks have computed the same, so the last stage uses its own. The script may hold and overwrite them.
+        set_gradients(runner, layout, trees.map_tensors(Tensor.clone, gradients) if layout else ())
         inputs = trees.differentiable(runner.work.batch)
         with summed_gradients(inputs):
             runner.run("backward")

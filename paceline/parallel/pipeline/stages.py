@@ -23,6 +23,7 @@ from paceline.parallel.pipeline.plan import Call, Plan, StageFinished
 from paceline.parallel.pipeline.probe import changed_path_error
 from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
 from paceline.parallel.sharing import capture_wrappers, huggingface, randomness
+from paceline.parallel.sharing.delays import count_hooks
 from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.messages import Channel, TransferQueue
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
@@ -53,6 +54,7 @@ class StageRunner:
     Attributes:
         results: On the last stage's rank, each micro-batch's detached loss or unit outputs.
         gradients: On that rank in the plain loop, the gradients of each micro-batch's results, set before backward.
+        has_hooks: Whether the forward pass has registered a hook on this rank.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class StageRunner:
         self.stages = plan.stages()
         self.results: list[Any] = []
         self.gradients: dict[int, list[Tensor | None]] = {}
+        self.has_hooks = False
         self._interceptor, self._record, self._objective = interceptor, record, objective
         self._graphs: dict[tuple[int, int], tuple[list[Tensor], list[Tensor | GradientEdge]]] = {}
 
@@ -95,8 +98,10 @@ class StageRunner:
         randomness.seed_torch(work.seed + micro_batch, self.channel.device)
         seed_python(work.seed + (micro_batch if work.is_loss else 0))
         unwrapping = capture_wrappers.removed_afterwards(self._interceptor.modules)
+        hooks = count_hooks()
         with self._interceptor.routed_to(replay), unwrapping, contextlib.suppress(StageFinished):
             result = work.function(batch)
+        self.has_hooks |= count_hooks() != hooks
         replay.check_complete()
         return result if stop is None else replay.outputs
 

@@ -231,6 +231,8 @@ class _Product(torch.autograd.Function):
         matrix = weight if ctx.is_transposed else weight.T
         of_rows = gradients.layouts.multiply(gradient, matrix) if ctx.needs_input_grad[0] else None
         of_bias = gradient.sum(0) if ctx.needs_input_grad[2] else None
+        if (rows if rows._base is None else rows._base).is_leaf:
+            rows = rows.clone()  # It may be a buffer or a weight, which the script can write before the term is due.
         left, right = (gradient, rows) if ctx.is_transposed else (rows, gradient)
         if not ctx.weight.requires_grad:  # It has been frozen since the forward pass.
             return of_rows, None, of_bias, None, None
@@ -251,7 +253,7 @@ class _Lookup(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         if not ctx.weight.requires_grad:
             return None, None, None, None
-        ids = ctx.saved_tensors[0].long()
+        ids = ctx.saved_tensors[0].to(torch.long, copy=True)  # They may be a buffer that the script overwrites.
         if ctx.padding is not None:
             gradient = gradient.masked_fill((ids == ctx.padding)[:, None], 0)
         if not _is_stage_backward(ctx.gradients):

@@ -6,10 +6,11 @@ Read the modules in this order:
    `micro_batches.py` describes their batches. `checkpoints.py` recognizes recomputations, and `own_inputs.py` the calls
    whose inputs differ by rank.
 2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`.
-3. `gradients.py` lets `backward()` leave work for later, and `gradient_sums.py` adds the ranks' terms.
-   Joined machines do that with `link_sum.py` and `buckets.py`.
+3. `gradients.py` lets `backward()` leave work for later, where `delays.py` and `known_code.py` allow it.
+   `gradient_sums.py` adds the ranks' terms. Joined machines do that with `link_sum.py` and `buckets.py`.
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,
    and `lazy_tensor.py` stands for it meanwhile. `script_graph.py` makes it differentiable.
-5. `snapshots.py` notices other effects of a pass. `dataflow.py` and `comparison.py` examine trial passes.
+5. `snapshots.py` and `kept_graphs.py` notice other effects of a pass. `dataflow.py` and `comparison.py` examine trial
+   passes.
 6. `randomness.py`, `common_draws.py` and `huggingface.py` keep random streams and caches in step.
 """

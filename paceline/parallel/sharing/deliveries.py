@@ -146,6 +146,9 @@ class _Holder:
         self._deliveries = deliveries
         self._machines = list(deliveries.channel.mesh.machines)
 
+    def computing(self) -> contextlib.AbstractContextManager[None]:
+        return self._deliveries.channel.mesh.sharing_exceptions("an operation on the model's output", is_own_work=True)
+
     def share(self, like: Tensor, own: Tensor | None) -> Values:
         deliveries, channel = self._deliveries, self._deliveries.channel
         if channel.mesh.machines != self._machines:  # Some have left, and the values exist if the holder has stayed.

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.errors import ModelError, PacelineError
+from paceline.log import notice
 from paceline.parallel.mesh import Backlog
 from paceline.parallel.sharing import gradient_sums
 from paceline.parallel.sharing.dataflow import outside_use_error
+from paceline.parallel.sharing.delays import BackwardReads
 from paceline.parallel.sharing.link_sum import LinkSum, new_sum
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.placement import Placement
@@ -22,6 +26,19 @@ from paceline.parallel.sharing.snapshots import Snapshot
 from paceline.parallel.trials import read_clock
 from paceline.parallel.whole.hooks import has_script_hooks, postponed_hooks
 from paceline.parallel.whole.scope import using_shards
+
+logger = logging.getLogger(__name__)
+
+DROPPED_PASS = (
+    "the script went on after backward() had raised an exception. The earlier passes' gradients remain, but what that "
+    "pass has added may differ from one process, unless the script has called zero_grad()"
+)
+
+
+class Delay(NamedTuple):
+    """Permits a backward pass to wait in the queue. Its activation checkpoints, if any, need the `snapshot`."""
+
+    snapshot: Snapshot | None
 
 
 class BackwardQueue:
@@ -85,6 +102,7 @@ class SharedGradients(Backlog):
         """The parameters with a gradient that every rank has computed for itself."""
         self.has_common_gradients = self._is_computing = self._is_paused = self.is_timed = False
         self._awaited_task = -1
+        self._has_dropped_pass = False
         self._dispatch_keys = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
         """Those of ordinary code. A wait may lie inside a tensor's operation, where autograd is turned off."""
 
@@ -149,17 +167,18 @@ class SharedGradients(Backlog):
         """
         self.has_common_gradients |= has_common_gradients
         is_deferred = self.can_wait and not inputs
-        with using_shards(), self._discarding_on_error():
+        with using_shards(), self._channel.mesh.sharing_exceptions("a backward pass"):
             if is_deferred:
                 self._sum.include(self.replicated)
                 self.passes = self.passes + 1
                 self.is_accumulating = True
-                yield self.passes_left != 0
-                if not self.passes_left:
-                    self.drain()
+                with self._keeping_terms_on_error():
+                    yield self.passes_left != 0
+                    if not self.passes_left:
+                        self.drain()
             else:
                 self.settle()
-                with self._summed(inputs, sends_early):
+                with self._dropping_pass_on_error(), self._summed(inputs, sends_early):
                     yield False
         self._await_end_of_backward()
 
@@ -195,24 +214,43 @@ class SharedGradients(Backlog):
         finally:
             self._is_computing = was_computing
 
+    def find_delay(
+        self, roots: Iterable[Any], find_snapshot: Callable[[], Snapshot | None], private: Iterable[Tensor] = ()
+    ) -> Delay | None:
+        """Return None if the script could change what a backward pass reads. The arguments are as in `BackwardReads`.
+
+        Args:
+            find_snapshot: Returns the model's current state, or None if the pass must not run on a copy of it.
+        """
+        with self.overhead():
+            reads = BackwardReads(roots, self._parameters, private)
+            reads.take_ownership()
+            if reads.obstacle:
+                logger.debug("a backward pass runs at once, because %s", reads.obstacle)
+                return None
+            if not reads.recomputed:
+                return Delay(None)
+            snapshot = find_snapshot()
+            return Delay(snapshot) if snapshot is not None and snapshot.covers(reads.recomputed) else None
+
     @contextlib.contextmanager
-    def queued_task(self, number: int, snapshot: Snapshot | None, is_last: bool = False) -> Iterator[None]:
-        """Surround a task of pass `number`. With a `snapshot`, it has been queued, and may run in any wait."""
-        if snapshot is None:
+    def queued_task(self, number: int, delay: Delay | None, is_last: bool = False) -> Iterator[None]:
+        """Surround a task of pass `number`. With a `delay`, it has been queued, and may run in any wait."""
+        if delay is None:
             with self.computing(is_last):
                 yield
             return
         try:
             with (
+                self._discarding_on_error("a queued backward pass"),
                 torch.inference_mode(False),
                 torch._C._ForceDispatchKeyGuard(*self._dispatch_keys),
                 using_shards(),
-                snapshot.replayed(),
+                contextlib.nullcontext() if delay.snapshot is None else delay.snapshot.replayed(),
                 self.computing(is_last),
             ):
                 yield
         except Exception as error:
-            self._discard()
             place = f"the backward pass of pass {number} of this step, which backward() had queued"
             if isinstance(error, PacelineError):
                 raise type(error)(f"{error.what}, in {place}", error.fix) from error
@@ -264,7 +302,12 @@ class SharedGradients(Backlog):
         passes = self.passes
         self.passes = 0
         self.expected_passes = passes
-        with self._discarding_on_error(), using_shards(), torch.inference_mode(False), torch.no_grad():
+        with (
+            self._discarding_on_error("the gradient sum"),
+            using_shards(),
+            torch.inference_mode(False),
+            torch.no_grad(),
+        ):
             self._drain()
             with self._sum.adding(self.replicated):
                 self.queue.end_passes()
@@ -294,6 +337,9 @@ class SharedGradients(Backlog):
     def finish(self) -> None:
         """Complete the gradients, and make them bitwise identical on all ranks. A second call does nothing."""
         self.settle()
+        if self._has_dropped_pass:
+            self._has_dropped_pass = False
+            notice(DROPPED_PASS)
         placement = self._placement
         names = self._common
         self._common = set()
@@ -307,11 +353,34 @@ class SharedGradients(Backlog):
                 gradient_sums.copy_from_first_rank(own, self._channel)
 
     @contextlib.contextmanager
-    def _discarding_on_error(self) -> Iterator[None]:
+    def _discarding_on_error(self, place: str) -> Iterator[None]:
+        """An exception in the block loses the step's gradients, so machines cannot go on after it."""
+        with self._channel.mesh.sharing_exceptions(place, is_own_work=True):
+            try:
+                yield
+            except BaseException:
+                self._discard()
+                raise
+
+    @contextlib.contextmanager
+    def _keeping_terms_on_error(self) -> Iterator[None]:
+        """The gradients so far outlast an exception, as in one process. Only a pipeline's queue cannot be continued."""
+        try:
+            yield
+        except BaseException:
+            if not len(self.queue):
+                raise
+            with self._discarding_on_error("a backward pass"):
+                raise
+
+    @contextlib.contextmanager
+    def _dropping_pass_on_error(self) -> Iterator[None]:
+        """The earlier passes are in `.grad` already, so an exception loses only the terms of this one."""
         try:
             yield
         except BaseException:
             self._discard()
+            self._has_dropped_pass = isinstance(self._channel, LinkChannel)
             raise
 
     def _discard(self) -> None:

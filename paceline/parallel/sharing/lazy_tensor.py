@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol
 from weakref import WeakSet
@@ -40,6 +41,9 @@ class Holder(Protocol):
 
     rank: int
     is_here: bool
+
+    def computing(self) -> AbstractContextManager[None]:
+        """Surround an operation that only the holder runs, and whose exception the others do not get."""
 
     def share(self, like: Tensor, own: Tensor | None) -> Values:
         """Return the values of a result that only the holder has computed. `like` is a meta tensor."""
@@ -291,7 +295,8 @@ def _run_on_holder(holder: Holder, func: Any, args: Any, kwargs: dict[str, Any],
     own: Sequence[Tensor | None] = [None] * len(likes)
     if holder.is_here:
         args, kwargs = tree_map_only(LazyTensor, LazyTensor.held_here, (args, kwargs))
-        own = tree_leaves(func(*args, **kwargs))
+        with holder.computing():
+            own = tree_leaves(func(*args, **kwargs))
     return [holder.share(like, each) for like, each in zip(likes, own, strict=True)]
 
 

@@ -187,11 +187,12 @@ class LinkSum(GradientSum):
             received += 1
             mesh.wait(has_news)
         if manifest.passes != passes:
-            raise ScriptError(
+            error = ScriptError(
                 f"rank {peer} reads gradients after {manifest.passes} backward passes, "
                 f"and rank {mesh.rank} after {passes}",
                 "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
             )
+            mesh.fail_diverged(error)
         for _ in range(manifest.buckets - received):
             yield unpack(mesh.take(peer, self._topic), self._leaves)
 

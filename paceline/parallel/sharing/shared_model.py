@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -133,10 +134,34 @@ class SharedModel:
         def enter(module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
             checkpoints.note_call(module)
             with reach.calling(module):
-                return runner.forward(Call(module, forward, args, kwargs))
+                return self.start_call(runner.forward, Call(module, forward, args, kwargs))
 
         self.runner = runner
         self.interceptor.enter = torch.compiler.disable(enter)
+
+    def start_call(self, start: Callable[[Call], Any], call: Call) -> Any:
+        """Return `start(call)`, which may be a `Resumable`, and tell the other machines of an exception in it."""
+        mesh = self.mesh
+        if not isinstance(mesh, LinkMesh):
+            return start(call)
+        operations = mesh.calls
+
+        @contextlib.contextmanager
+        def watching() -> Iterator[None]:
+            try:
+                yield
+            except Exception as error:
+                if call.is_training or mesh.calls != operations:  # One machine may make any other call alone.
+                    mesh.on_exception(error, "a forward pass")
+                raise
+
+        def steps() -> Steps:
+            with watching():
+                return (yield from result.steps)
+
+        with watching():
+            result = start(call)
+        return result._replace(steps=steps()) if isinstance(result, Resumable) else result
 
     @using_shards()
     def backward(
@@ -162,7 +187,8 @@ class SharedModel:
             ScriptError: `loss_fn` does not call the model, or a weight is invalid.
         """
         work = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight)
-        loss = self.runner.run_loss(work, caller_of(loss_fn), scale or (lambda loss: loss))
+        with self.mesh.sharing_exceptions("worker.backward()"):
+            loss = self.runner.run_loss(work, caller_of(loss_fn), scale or (lambda loss: loss))
         micro_batches.continue_backward(batch, work.batch)
         return loss
 

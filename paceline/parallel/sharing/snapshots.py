@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from torch.nn.modules import module as hook_tables
 from paceline.model import dirty_tracking, trees
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.model_state import ModelState, is_script_class
+from paceline.parallel.sharing.known_code import is_known_layer, origin_of, package_of
 
 MAX_COMPARED_ELEMENTS = 2**22
 """A larger buffer, such as a quantized weight, is watched only by its version counter."""
@@ -56,13 +57,13 @@ class Snapshot:
     def _has_unfollowed_hooks(self) -> bool:
         """Whether a hook may keep a tensor where `ModelState` does not look, or acts in the backward pass."""
         modules = self._state.modules
-        packages = FOLLOWED_PACKAGES | {_package(type(each)) for each in modules}
+        packages = FOLLOWED_PACKAGES | {package_of(type(each)) for each in modules}
         forward = [
             hook for each in modules[1:] for hook in (*each._forward_pre_hooks.values(), *each._forward_hooks.values())
         ]
         backward = any(each._backward_hooks or each._backward_pre_hooks for each in modules[1:])
         return backward or any(
-            _package(hook) not in packages and not is_script_class(_origin(hook)) for hook in forward
+            package_of(hook) not in packages and not is_script_class(origin_of(hook)) for hook in forward
         )
 
     def weight_stamps(self) -> list[Any]:
@@ -85,7 +86,9 @@ class Snapshot:
             hook_tables._global_forward_hooks,
             hook_tables._global_backward_hooks,
         )
-        if self._has_unfollowed_hooks or any(_package(hook) != "paceline" for each in tables for hook in each.values()):
+        if self._has_unfollowed_hooks or any(
+            package_of(hook) != "paceline" for each in tables for hook in each.values()
+        ):
             return Effects.GRAPH, {}
         if self.is_current:
             return Effects.NONE, {}
@@ -103,9 +106,25 @@ class Snapshot:
         )
         return (Effects.BUFFERS, buffers) if is_sendable and len(buffers) == len(ids) else (Effects.OTHER, {})
 
+    def covers(self, modules: Iterable[nn.Module]) -> bool:
+        """Return whether `replayed` brings back all that a call of these modules reads, apart from their weights."""
+        tables = hook_tables._global_forward_pre_hooks, hook_tables._global_forward_hooks
+        has_global_hooks = any(package_of(hook) != "paceline" for each in tables for hook in each.values())
+        return not has_global_hooks and self._covered.issuperset(modules)
+
+    @functools.cached_property
+    def _covered(self) -> set[nn.Module]:
+        def is_covered(module: nn.Module) -> bool:
+            # Large integers are quantized weights, which no script writes.
+            floats = [each for each in module._buffers.values() if each is not None and each.is_floating_point()]
+            return is_known_layer(module) and all(each.numel() <= MAX_COMPARED_ELEMENTS for each in floats)
+
+        others = {each for each in self._state.modules if not is_covered(each)}
+        return {each for each in self._state.modules if not others or others.isdisjoint(each.modules())}
+
     @contextlib.contextmanager
     def replayed(self) -> Iterator[None]:
-        """Run queued work, such as an activation checkpoint, with the attributes that its forward pass had."""
+        """Compute a forward pass again, with the attributes and buffers that the model had."""
         with contextlib.nullcontext() if self.is_current else self._state.replayed():
             yield
 
@@ -130,13 +149,3 @@ def load_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
 
 def _version(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else int(tensor._version)
-
-
-def _origin(function: Any) -> Any:
-    while isinstance(function, functools.partial):
-        function = function.func
-    return function if isinstance(getattr(function, "__module__", None), str) else type(function)
-
-
-def _package(function: Any) -> str:
-    return str(_origin(function).__module__).partition(".")[0]

@@ -177,6 +177,7 @@ class LibraryPass:
         sends_early = self._is_owners_last and self._passes_left >= 0
         before = python_random_states()
         with (
+            shared.mesh.sharing_exceptions("a training pass", is_own_work=True),
             gradients.computing(sends_early) if has_backward else gradients.timed(),
             using_shards(),
             shared.interceptor.computing(),

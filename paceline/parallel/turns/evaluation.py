@@ -51,7 +51,8 @@ class EvaluationInTurns:
         mesh = self._shared.mesh
         before = self._read_state()
         began_s = read_clock(mesh.device)
-        result = function()
+        with mesh.sharing_exceptions("an evaluation"):
+            result = function()
         limit_bytes = max(EAGER_BYTES, MAX_BYTES_PER_S * (read_clock(mesh.device) - began_s))
         is_sendable = outputs.can_send(result) and not huggingface.find_caches(result)
         is_small = is_sendable and sum(each.nbytes for each in trees.tensors(result)) <= limit_bytes

@@ -10,20 +10,23 @@ import contextlib
 import functools
 import itertools
 from collections import defaultdict, deque
-from collections.abc import Callable, Generator, Hashable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing import micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.gradients import BackwardQueue
 from paceline.parallel.sharing.interception import Resumable, Steps, run
+from paceline.parallel.sharing.kept_graphs import KeptGraphs
 from paceline.parallel.sharing.lazy_tensor import with_values
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.outputs import Forecast, Handover, Summary
@@ -54,12 +57,15 @@ class History:
         has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
             checkpoint repeats them.
         backward_passes: Those that this machine has computed.
+        has_raised: Whether a forward pass has. The machines then wait for each report, so that all can raise.
     """
 
     latest: Report | None = None
     number: int = 0
     has_plain_backward: bool = False
     backward_passes: int = 0
+    has_raised: bool = False
+    kept_graphs: KeptGraphs = field(default_factory=KeptGraphs)
 
     @property
     def repeats(self) -> bool:
@@ -83,7 +89,7 @@ class Turn:
         size: See `size_of`.
         batch: Learns what the pass does, if a library has offered its batch.
         tensors: Those of the output, if this machine has computed it.
-        after: The model's state after that forward pass.
+        is_freed: Whether a backward pass has freed its graph.
     """
 
     owner: int
@@ -100,7 +106,7 @@ class Turn:
     batch: CarefulBatch | None
     effects: int = Effects.NONE
     tensors: list[Tensor] | None = None
-    after: Snapshot | None = None
+    is_freed: bool = False
 
     def learn(self, report: Report) -> Report:
         if self.number > self.history.number:  # The report of an earlier pass may arrive later.
@@ -135,6 +141,7 @@ class PassesInTurn(WayRunner):
     """Computes each pass on the machine that `rotation` names. Set its shares before the first step."""
 
     def __init__(self, shared: SharedModel) -> None:
+        assert isinstance(shared.mesh, LinkMesh)
         self.rotation = Rotation([1])
         self.queue = _Queue()
         self.black_box = BlackBox(shared, self.rotation)
@@ -165,7 +172,8 @@ class PassesInTurn(WayRunner):
             return self.whole(call)
         if self._shared.own_inputs.differ(call):
             return self.whole(call)
-        return Resumable(self._take_turn(call.forward, call.module, call.module, call.arguments, True), call.forward)
+        steps = self._take_turn(call.forward, call.module, call.module, call.arguments, True)
+        return Resumable(steps, _boxing(call.forward))
 
     def whole(self, call: Call) -> Resumable:
         """Compute a call on every machine. Nothing watches its effects, so no machine may skip such a batch."""
@@ -175,7 +183,9 @@ class PassesInTurn(WayRunner):
 
     def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
         """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
-        loss: Tensor = run(Resumable(self._take_turn(function, None, caller, ((batch,), {}), may_queue), function))
+        steps = self._take_turn(function, None, caller, ((batch,), {}), may_queue)
+        with self._mesh.sharing_exceptions("a forward pass"):
+            loss: Tensor = run(Resumable(steps, _boxing(function)))
         return loss
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
@@ -203,18 +213,34 @@ class PassesInTurn(WayRunner):
         handover = Handover(shared.deliveries, turn.owner, attach)
         latest = history.latest
 
-        if not is_owner and latest and not latest.effects and (found := turn.forecast.predict(turn.inputs)):
-            delivery = shared.deliveries.expect(turn.owner, lambda got: _as_foreseen(turn.learn(got), latest, *found))
+        may_go_ahead = not is_owner and not history.has_raised
+        if may_go_ahead and latest and not latest.effects and (found := turn.forecast.predict(turn.inputs)):
+
+            def on_report(report: Report | None) -> Summary:
+                if report is None:
+                    self._mesh.await_failure()
+                return _as_foreseen(turn.learn(report), latest, *found)
+
+            delivery = shared.deliveries.expect(turn.owner, on_report)
             self._skip_draws(latest)
             return handover.build_ahead(*found, delivery)
 
         output = None
-        if is_owner or repeats:
-            output, report = yield from self._compute(turn, arguments)
         if is_owner:
+            with self._on_exception(turn, lambda: shared.deliveries.send(None)):
+                output, report = yield from self._compute(turn, arguments)
             shared.deliveries.send(turn.learn(report))
         else:
-            report = shared.deliveries.expect(turn.owner, turn.learn).result()
+            if repeats:
+                with self._on_exception(turn, lambda: shared.deliveries.expect(turn.owner)):
+                    output, _ = yield from self._compute(turn, arguments)
+            report = shared.deliveries.expect(turn.owner, lambda got: got and turn.learn(got)).result()
+            if report is None:
+                if not repeats:  # An exception cannot be sent, but it usually recurs, after the same side effects.
+                    self._gradients.drain()
+                    with self._on_exception(turn, lambda: None):
+                        yield from self._compute(turn, arguments)
+                self._mesh.await_failure()
             if report.effects:
                 self._gradients.drain()
             if not repeats and history.must_repeat(report.effects):
@@ -226,10 +252,18 @@ class PassesInTurn(WayRunner):
             turn.tensors = None
             return output
         turn.effects = report.effects
-        if turn.tensors is not None:
-            with using_shards():
-                turn.after = shared.snapshots.current(turn.module) if report.effects else turn.before
         return handover.build(report.summary, output if is_owner else None)
+
+    @contextlib.contextmanager
+    def _on_exception(self, turn: Turn, skip_report: Callable[[], object]) -> Iterator[None]:
+        """Give up a pass that raises. Its owner sends None in place of the report."""
+        try:
+            yield
+        except Exception:
+            skip_report()
+            turn.history.has_raised = True
+            self._shared.open_passes.discard(turn)
+            raise
 
     def _begin(
         self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
@@ -290,17 +324,26 @@ class PassesInTurn(WayRunner):
         if turn.may_queue:
             arguments = trees.map_tensors(Tensor.clone, arguments)
         observer = turn.forecast.observer()
+        kept_graphs = turn.history.kept_graphs
         with using_shards(), self._gradients.timed():
             before = _Surroundings(turn.before, arguments)
             with (
                 shared.interceptor.computing(),
                 randomness.undone_draws(self._mesh.device) as has_drawn,
+                kept_graphs.watching(),
                 self._timing(turn, 0),
                 observer or contextlib.nullcontext(),
             ):
-                output = yield arguments
+                box = yield arguments
+            turn.may_queue &= not kept_graphs.has_hooks
             effects, buffers = turn.before.effects()
             effects = max(effects, before.effects(given))
+        with self._gradients.overhead():
+            if effects < Effects.GRAPH and kept_graphs.is_any_kept(box):
+                # The script may never use it. If machines have gone ahead, they warn, and compute the later passes.
+                may_be_ahead = latest is not None and not latest.effects and turn.forecast.predict(turn.inputs)
+                effects = Effects.OTHER if may_be_ahead else Effects.GRAPH
+        output = box.pop()
         if turn.is_loss:  # Nothing else is differentiated.
             effects = min(effects, Effects.OTHER)
         if effects == Effects.GRAPH or not outputs.can_send(output):
@@ -319,12 +362,13 @@ class PassesInTurn(WayRunner):
         self._mesh.check_in("a backward pass")
         if turn.batch is not None:
             turn.batch.on_backward(gradients.has_common_gradients)
+        if turn.is_freed:
+            raise RuntimeError(script_graph.FREED_GRAPH)
         if not keeps_graph:
+            turn.is_freed = True
             shared.open_passes.discard(turn)
             turn.replay.release("backward() has freed it")
-            turn.tensors = [] if is_owner else None
-        if tensors == [] and is_owner:
-            raise RuntimeError(script_graph.FREED_GRAPH)
+            turn.tensors = None
         is_plain = not turn.effects or turn.history.has_plain_backward
         if turn.effects and not is_plain:  # Every machine repeats it, and so needs the gradients of all outputs.
             given = {index: with_values(each) for index, each in given.items()}
@@ -333,26 +377,29 @@ class PassesInTurn(WayRunner):
                 return
             roots = [tensors[index] for index in given]
             values = list(map(script_graph.plain, given.values()))
-            differentiate = functools.partial(self._differentiate, turn, roots, values, keeps_graph)
             if not is_owner:
                 with gradients.discarded():
-                    differentiate()
+                    self._differentiate(turn, roots, values, keeps_graph)
                 return
             number = gradients.passes
             is_last = not self.rotation.has_more(turn.owner, gradients.passes_left)
-            is_queued = may_wait and turn.may_queue and is_plain
+            gradients.drain()
+            delay = None
+            if may_wait and turn.may_queue and is_plain and not keeps_graph:
+                nodes = [get_gradient_edge(each).node for each in trees.differentiable(tensors)]
+                find_snapshot = functools.partial(shared.snapshots.current, turn.module)
+                delay = gradients.find_delay(nodes, find_snapshot)
+            if delay is not None:  # The script may have passed its own tensor to backward().
+                values = [each.clone() for each in values]
 
             def task() -> None:
-                with gradients.queued_task(
-                    number, turn.after if is_queued else None, is_last and gradients.passes_left >= 0
-                ):
-                    differentiate()
+                with gradients.queued_task(number, delay, is_last and gradients.passes_left >= 0):
+                    self._differentiate(turn, roots, values, keeps_graph)
 
-            gradients.drain()
-            if is_queued:
-                self.queue.tasks.append(task)
-            else:
+            if delay is None:
                 task()
+            else:
+                self.queue.tasks.append(task)
 
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
         shared = self._shared
@@ -372,6 +419,11 @@ class PassesInTurn(WayRunner):
             notice(LATE_EFFECTS.format("backward"))
         elif turn.effects:
             turn.history.has_plain_backward = is_plain
+
+
+def _boxing(function: Callable[..., Any]) -> Callable[..., list[Any]]:
+    """Put the output into a list, so that the frames that pass it on do not count as references to it."""
+    return lambda *args, **kwargs: [function(*args, **kwargs)]
 
 
 def _as_foreseen(report: Report, latest: Report, expected: Summary, shapes: outputs.Shapes | None) -> Summary:

@@ -34,21 +34,26 @@ def postponed_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
         parameter.grad = None
     for hook in hooks:
         hook.is_postponed = True
+    unfinished = {parameter: earlier for parameter, earlier, *_ in hooked}
     try:
-        yield
-    finally:
-        for hook in hooks:
-            hook.is_postponed = False
-    with torch.no_grad():
-        for parameter, earlier, before, after in hooked:
-            if (gradient := parameter.grad) is None:
-                parameter.grad = earlier
-                continue
-            for hook in before:
-                gradient = gradient if (changed := hook(gradient)) is None else changed
-            parameter.grad = gradient if earlier is None else earlier.add_(gradient)
-            for hook in after:
-                hook(parameter)
+        try:
+            yield
+        finally:
+            for hook in hooks:
+                hook.is_postponed = False
+        with torch.no_grad():
+            for parameter, earlier, before, after in hooked:
+                if (gradient := parameter.grad) is None:
+                    continue
+                for hook in before:
+                    gradient = gradient if (changed := hook(gradient)) is None else changed
+                parameter.grad = gradient if earlier is None else earlier.add_(gradient)
+                del unfinished[parameter]
+                for hook in after:
+                    hook(parameter)
+    finally:  # An exception must not lose the gradients of earlier passes.
+        for parameter, earlier in unfinished.items():
+            parameter.grad = earlier
 
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:

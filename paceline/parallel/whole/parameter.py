@@ -250,12 +250,14 @@ class Binding:
 
     def hook_shard(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         """Call a gradient hook of the script for the gradients that the model's own layers compute."""
+        self.shard.mesh.backlog.drain()  # The hook must not see earlier passes.
         on_gradient = functools.partial(self._gradients.on_whole_gradient, self.shard, hook)
         return _register(self.shard.parameter, Tensor.register_hook, ScriptHook(on_gradient))
 
     def hook_accumulation(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         """Call a hook of the script whenever the shard's gradient has grown."""
         shard = self.shard
+        shard.mesh.backlog.drain()
         on_gradient = ScriptHook(lambda _: hook(shard.handle))
         return _register(shard.parameter, Tensor.register_post_accumulate_grad_hook, on_gradient)
 

@@ -28,6 +28,8 @@ class Commands:
         """Whether this rank is the leader and inside `lead`."""
         self.is_abandoned = False
         """Set this once the ranks are out of step. The leader then leads alone, and commands raise WorkerLost."""
+        self._exception = ""
+        """Describes the exception in a command that has put the ranks out of step, in case the script catches it."""
         self._handlers: dict[str, Callable[..., Any]] = {}
         self._one_way: set[str] = set()
         self._shared: dict[str, tuple[Callable[[], Any], Callable[[Any], object]]] = {}
@@ -111,6 +113,8 @@ class Commands:
         except BaseException as error:
             is_shared = isinstance(error, PacelineError) and not isinstance(error, WorkerLost)
             self.is_abandoned |= name in self._one_way or not is_shared
+            if isinstance(error, Exception) and not isinstance(error, PacelineError):
+                self._exception = f" with {type(error).__name__}: {error}"
             raise
 
     def _follow(self, kind: Any, name: str) -> Any:
@@ -134,7 +138,8 @@ class Commands:
 
     def _check_in_step(self) -> None:
         if self.is_abandoned:
-            raise WorkerLost("a rank of this worker has failed, so its model is incomplete", "resume from a checkpoint")
+            what = f"a rank of this worker has failed{self._exception}, so its model is incomplete"
+            raise WorkerLost(what, "resume from a checkpoint")
 
 
 def _encode_error(error: BaseException) -> list[str]:

@@ -71,13 +71,16 @@ class SplitClipper(Clipper):
         super().watch(model, is_independent)
 
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
-        return super().by_norm(self._parameters(parameters), max_norm, norm_type)
+        with self._split.mesh.sharing_exceptions("clipping"):
+            return super().by_norm(self._parameters(parameters), max_norm, norm_type)
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
-        super().by_value(self._parameters(parameters), clip_value)
+        with self._split.mesh.sharing_exceptions("clipping"):
+            super().by_value(self._parameters(parameters), clip_value)
 
     def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
-        super().by_given_norm(self._parameters(parameters), max_norm, self._common(total_norm))
+        with self._split.mesh.sharing_exceptions("clipping"):
+            super().by_given_norm(self._parameters(parameters), max_norm, self._common(total_norm))
 
     def measure(
         self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None

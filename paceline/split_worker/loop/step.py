@@ -14,8 +14,10 @@ from torch import Tensor, nn
 
 from paceline.artifacts.events.event_types import StageBlocks
 from paceline.artifacts.events.memory_use import MemorySampler
+from paceline.errors import PacelineError
 from paceline.exchange.interfaces import Contribution
 from paceline.model import trees
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline, Span
 from paceline.parallel.split_model import SplitModel
 from paceline.parallel.turns.black_box import LibraryPass
@@ -91,6 +93,15 @@ class SplitStepper(Stepper):
         """Those that `prepare_frozen` has got before `split` exists."""
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
+        try:
+            self._step(optimizer_index, skipped)
+        except Exception as error:
+            # paceline's own errors end or restart the run. After another, the machines' weights may differ.
+            if isinstance(self.split.mesh, LinkMesh) and not isinstance(error, PacelineError):
+                self.split.mesh.on_exception(error, "optimizer.step()")
+            raise
+
+    def _step(self, optimizer_index: int, skipped: bool) -> None:
         whole = self.split.whole
         adaptive = self.split.adaptive
         exchange = self._context.exchange
