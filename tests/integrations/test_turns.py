@@ -2,8 +2,8 @@
 
 import sys
 from collections import Counter
+from contextvars import ContextVar
 from pathlib import Path
-from typing import ClassVar
 
 import lightning
 import pytest
@@ -25,11 +25,12 @@ LAYERS, PADDING = 10, 50
 QUIET = {"enable_checkpointing": False, "logger": False, "enable_model_summary": False, "accelerator": "cpu"}
 PACKAGE = str(Path(paceline.__file__).parent)
 
+CALLS = ContextVar("calls", default=Counter())  # noqa: B039
+"""Counts this process's calls of the model, where no snapshot takes that for a side effect."""
+
 
 class Model(nn.Module):
     """Most of its modules do nothing, so that any walk over them stands out."""
-
-    calls: ClassVar = Counter()
 
     def __init__(self):
         super().__init__()
@@ -39,7 +40,7 @@ class Model(nn.Module):
             layer.padding = nn.ModuleList(nn.Identity() for _ in range(PADDING))
 
     def forward(self, x, labels):
-        Model.calls[self.training] += 1
+        CALLS.get()[self.training] += 1
         for layer in self.layers:
             x = x + layer(x).tanh() * (1 if layer.training else 0.5)
         return {"loss": F.cross_entropy(x, labels), "logits": x}
@@ -104,7 +105,7 @@ def with_trainer(worker=None, base=Trainer):
     kind = distributed(base, worker) if worker else base
     trainer = kind(Model(), arguments, train_dataset=rows(2 * PASSES * STEPS), callbacks=[counter] if worker else [])
     trainer.train()
-    Model.calls.clear()
+    CALLS.get().clear()
     predicted = trainer.predict(rows(3 * 12 + 1))
     result = {
         "weights": {name: each.clone() for name, each in trainer.model.state_dict().items()},
@@ -112,7 +113,7 @@ def with_trainer(worker=None, base=Trainer):
         "logits": torch.tensor(predicted.predictions),
         "test loss": predicted.metrics["test_loss"],
     }
-    return result, {**counter.counts, "files": len(counter.files), "evaluated": Model.calls[False]}
+    return result, {**counter.counts, "files": len(counter.files), "evaluated": CALLS.get()[False]}
 
 
 class Augmenting(Trainer):
@@ -184,18 +185,18 @@ def with_validation(worker=None):
     )
     module = Validated()
     data = rows(3 * 12 + 1)
-    Model.calls.clear()
+    CALLS.get().clear()
     trainer.fit(module, DataLoader(rows(2 * PASSES * 3), 2), [DataLoader(data, 3), DataLoader(rows(9), 3)])
     results = {"fit": {name: float(value) for name, value in trainer.callback_metrics.items()}}
-    counts = {"fit": Model.calls.pop(False)}
+    counts = {"fit": CALLS.get().pop(False)}
 
     def evaluate(name, method, **options):
         results[name] = method(module, DataLoader(data, 3, **options), verbose=False)
-        counts[name] = Model.calls.pop(False)
+        counts[name] = CALLS.get().pop(False)
 
     with pytest.raises(IndexError, match="Target 9"):  # Each machine has a bad batch, and the earlier one counts.
         trainer.test(module, DataLoader([*data[:2], data[0] | {"labels": 9}, data[0] | {"labels": 8}]))
-    Model.calls.clear()
+    CALLS.get().clear()
     evaluate("limited", trainer.test)
     evaluate("ends early", trainer.validate, sampler=EndsEarly(data))
     module.on_test_batch_start = lambda batch, index: module.model.layers[0].train(index % 2 == 0)

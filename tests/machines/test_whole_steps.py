@@ -1,5 +1,6 @@
 """Whole runs of loops that accumulate gradients: what the machines choose, and that a resumed run has the same bits."""
 
+import itertools
 import math
 import os
 import signal
@@ -91,10 +92,10 @@ def test_a_loop_that_only_one_machine_can_differentiate_stays_on_one(tmp_path, c
 
 
 class Block(Large):
-    calls = 0
+    calls = itertools.count()  # Trials would restore a number.
 
     def forward(self, x):
-        Block.calls += 1
+        next(Block.calls)
         return super().forward(x)
 
 
@@ -109,7 +110,8 @@ def misjudged(worker=None):
 
         def equal_for_now(*args):
             profile = measure(*args)
-            assert Block.calls <= 4 * (1 + timed_pass.SAMPLED_UNITS)  # The first block's input needs no gradient.
+            calls = next(Block.calls)
+            assert 0 < calls <= 4 * (1 + timed_pass.SAMPLED_UNITS)  # The first block's input needs no gradient.
             assert profile.machines[0].pass_s(8) >= 12 * 8 * Sleep.row_s
             Sleep.row_s *= 4 if worker.process_rank else 1
             profile.obstacles["pipeline"], profile.machines[1].passes_s = "the test", profile.machines[0].passes_s
