@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -87,6 +88,12 @@ def test_a_planted_fault_is_found_at_its_step(check, monkeypatch, without_resume
     assert finding["parameter"].startswith("embedding.weight")
 
 
+def test_a_fault_that_an_audit_corrects_is_reported(check, monkeypatch, without_resume):
+    monkeypatch.setenv("FAULT", "wrong_weight_of_mean")
+    report = check("--steps 2 -- python train.py audited")
+    assert report["warnings"][0].startswith("an audit found head.weight off by")
+
+
 def test_state_that_a_resume_loses_is_a_difference(check):
     report = check("--steps 4 -- python train.py forgetful", code=1)
     assert statuses(report) == AGREEMENT | {"resume": "differs"}
@@ -105,11 +112,26 @@ def test_a_short_program_ends_before_it_publishes_and_keeps_its_files(check, fol
     assert not (folder / "published").exists()
 
 
-@pytest.mark.parametrize(("words", "reason"), [("unseeded", "two plain runs already differ"), ("noise", "draws noise")])
-def test_randomness_is_neither_a_fault_nor_agreement(check, without_resume, words, reason):
-    finding = check(f"--steps 3 -- python train.py {words}", code=2)["findings"]["gradients"]
+@pytest.mark.parametrize(("fault", "status"), [("", "agrees"), ("doubled_term", "differs")])
+def test_noise_in_the_model_is_no_fault_and_hides_none(check, monkeypatch, without_resume, fault, status):
+    monkeypatch.setenv("FAULT", fault)
+    report = check("--steps 2 -- python train.py noise", code=int(bool(fault)))
+    assert statuses(report)["gradients"] == status
+    assert any("a constant has replaced it" in note for note in report["notes"])
+
+
+def test_an_unrepeatable_program_is_neither_a_fault_nor_agreement(check, without_resume):
+    finding = check("--steps 3 -- python train.py unseeded", code=2)["findings"]["gradients"]
     assert finding["status"] == "not checked"
-    assert reason in finding["detail"]
+    assert "two plain runs already differ" in finding["detail"]
+
+
+def test_ctrl_c_in_the_shared_run_publishes_nothing(folder):
+    with Terminal(folder, "paceline check --name c --steps 4 -- python train.py waiting") as terminal:
+        terminal.wait_for(lambda: "machines, with" in terminal.output and (folder / "waiting").exists())
+        terminal.process.send_signal(signal.SIGINT)
+        terminal.expect_exit(130)
+    assert sorted(path.name for path in folder.iterdir()) == ["runs", "train.py"]
 
 
 def test_a_way_that_shares_nothing_is_no_agreement(check):

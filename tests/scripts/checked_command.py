@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -38,6 +39,10 @@ def train(worker):
         from tests.machines.planted_faults import FAULTS
 
         FAULTS[fault]()
+        if "audited" not in sys.argv:  # The check must find the fault by itself.
+            from paceline.parallel.divided import bodies
+
+            bodies.find_mismatch = lambda *_: ""
     if "unseeded" in sys.argv:
         torch.manual_seed(int(np.random.default_rng().integers(2**31)))
     model = Model(0.2 if "dropout" in sys.argv else 0.0)
@@ -58,6 +63,9 @@ def train(worker):
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             optimizer.step()
             optimizer.zero_grad()
+            if "waiting" in sys.argv and worker.job.machines > 1:
+                Path("waiting").touch()
+                time.sleep(3)
             if "files" in sys.argv:
                 torch.save(model.state_dict(), "out/model.pt")
 

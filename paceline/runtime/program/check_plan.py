@@ -22,6 +22,7 @@ class CheckPlan(msgspec.Struct, frozen=True):
         last_step: The program ends after this update.
         done_steps: The updates that precede a resumed run.
         rounding: The relative size of the noise that the second plain run adds to weights and gradients.
+        has_constant_noise: Whether a constant replaces the noise that the program draws while it trains.
         number: Tells a joined machine the runs of one check apart.
         is_last: Whether no further run needs the joined machines.
         run_folder: The shared run's folder, in which the program's process may write.
@@ -32,6 +33,7 @@ class CheckPlan(msgspec.Struct, frozen=True):
     last_step: int
     done_steps: int = 0
     rounding: float = 0.0
+    has_constant_noise: bool = False
     number: int = 0
     is_last: bool = False
     run_folder: str = ""

@@ -5,5 +5,5 @@ orders these runs, `runs.py` starts them, `comparison.py` judges their `records.
 `joining.py` keeps another machine in the check from one run to the next.
 
 Inside the program, `sandbox.py` protects the user's files, and `program_side.py` installs the rest: `dropout.py`,
-and the recorder of `plain_recorder.py` or `shared_recorder.py`. Both extend `recorder.py`.
+`outside_effects.py`, and the recorder of `plain_recorder.py` or `shared_recorder.py`. Both extend `recorder.py`.
 """

@@ -149,6 +149,8 @@ class Comparison:
                 yield Distance(step, one.key, other.name, _length(excess[~noisy[one.key]]), scale)
 
 
+DRAWS_NOISE = "the program draws noise"
+
 UNREPEATABLE = (
     "the program uses an unseeded generator or the time, or its training is unstable. Seed each generator that it "
     "creates, or lower the learning rate"
@@ -168,7 +170,7 @@ def other_randomness(plain: Sequence[StepRecord], shared: Sequence[StepRecord], 
         # A generator that only shuffles each epoch matters only through the batches.
         draws_in_steps = 2 * (len(set(states)) - 1) > len(states) - 1
         if draws_in_steps and shared[step - 1].random.get(name) != state:
-            return f"the program draws noise from {name}, and machines draw other numbers than one process"
+            return f"{DRAWS_NOISE} from {name}, and machines draw other numbers than one process"
     return ""
 
 

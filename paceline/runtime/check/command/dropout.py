@@ -1,4 +1,4 @@
-"""Turn dropout off. Machines draw other masks than one process, and that noise would hide any fault."""
+"""Turn dropout and other noise off. Machines draw other numbers than one process, which would hide any fault."""
 
 from __future__ import annotations
 
@@ -7,12 +7,16 @@ import gc
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 FUNCTIONS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
 LAYER_WORDS = ("Dropout", "StochasticDepth")
 """Layers with such a class name keep their probability in `p`."""
+
+NOISE = 0.75
+"""The value of a constant draw. Any other pattern would depend on how the machines divide a tensor."""
 
 
 class DropoutSwitch:
@@ -43,6 +47,30 @@ class DropoutSwitch:
                     if is_probability and type(value) is float and 0 < value < 1:
                         attributes[name] = 0.0
                         self.was_used = True
+
+
+def make_noise_constant() -> None:
+    """Let uniform and normal draws from PyTorch's global generators return a constant."""
+
+    def replace(owner: Any, name: str, constant: Callable[..., Tensor]) -> None:
+        plain = getattr(owner, name)
+
+        @functools.wraps(plain)
+        def draw(*args: Any, generator: Any = None, **kwargs: Any) -> Tensor:
+            return constant(*args, **kwargs) if generator is None else plain(*args, generator=generator, **kwargs)
+
+        setattr(owner, name, draw)
+
+    def filled(allocate: Callable[..., Tensor], /, *args: Any, requires_grad: bool = False, **kwargs: Any) -> Tensor:
+        return allocate(*args, **kwargs).fill_(NOISE).requires_grad_(requires_grad)
+
+    def normal_(tensor: Tensor, mean: float = 0.0, std: float = 1.0) -> Tensor:
+        return tensor.fill_(mean + NOISE * std)
+
+    for name in ("rand", "randn"):
+        replace(torch, name, functools.partial(filled, torch.empty))
+        replace(torch, f"{name}_like", functools.partial(filled, torch.empty_like))
+    replace(Tensor, "normal_", normal_)  # torch.distributions uses it.
 
 
 def all_modules() -> list[nn.Module]:

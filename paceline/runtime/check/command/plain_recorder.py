@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import socket
-import sys
-import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,20 +14,13 @@ from torch.optim import Optimizer
 
 from paceline import job as jobs
 from paceline.runtime.check.command import dropout
+from paceline.runtime.check.command.outside_effects import before_outside_effect
 from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, seed_loaders, surround
 from paceline.runtime.check.command.records import CUT_SHORT, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.program.check_plan import CheckPlan
 
 TF32_ROUNDING = 2.0**-10
-
-OUTSIDE_EFFECTS = {
-    "subprocess.Popen": "start a process",
-    "os.system": "start a process",
-    "os.exec": "start a process",
-    "socket.connect": "open a network connection",
-}
-"""By Python's audit event."""
 
 
 class PlainRecorder(Recorder):
@@ -93,7 +83,7 @@ class PlainRecorder(Recorder):
             for parameter in filter(lambda each: each is not None, module._parameters.values()):
                 self._note_precision(module, parameter)  # type: ignore[arg-type]
         if self._plan.role == "first" and not self.is_end_announced:
-            sys.addaudithook(self._end_before_outside_effect)
+            before_outside_effect(self._end_before_publishing)
 
     def _tensors(self, parameters: dict[str, Tensor]) -> list[TensorRecord]:
         found = [record_tensor(key, "", each, each.grad) for key, each in parameters.items()]
@@ -146,14 +136,10 @@ class PlainRecorder(Recorder):
 
     # Programs of unknown length ---------------------------------------------------------------------------------------
 
-    def _end_before_outside_effect(self, event: str, arguments: tuple[Any, ...]) -> None:
+    def _end_before_publishing(self, effect: str) -> None:
         """A loop with too few steps goes on to its publishing code, and the sandbox protects only files."""
-        if event not in OUTSIDE_EFFECTS or threading.current_thread() is not threading.main_thread():
-            return
-        if event == "socket.connect" and arguments[0].family == socket.AF_UNIX:
-            return
-        if self.step and not _is_called_by_torch():
-            (self._folder / CUT_SHORT).write_text(OUTSIDE_EFFECTS[event])
+        if self.step:
+            (self._folder / CUT_SHORT).write_text(effect)
             self.end()
 
 
@@ -163,13 +149,3 @@ def _may_use_tf32(module: nn.Module) -> bool:
         return True
     matmul = torch.backends.cuda.matmul
     return bool(matmul.fp32_precision == "tf32" if hasattr(torch.backends, "fp32_precision") else matmul.allow_tf32)
-
-
-def _is_called_by_torch() -> bool:
-    """Return whether a DataLoader, a model or the compiler is at work, which may need a connection or a process."""
-    frame: Any = sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__", "").startswith(("torch.utils.data", "torch.nn.", "torch._")):
-            return True
-        frame = frame.f_back
-    return False

@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, RandomSampler, dataloader
 
 from paceline.model import trees
-from paceline.runtime.check.command.dropout import DropoutSwitch
+from paceline.runtime.check.command.dropout import DropoutSwitch, make_noise_constant
 from paceline.runtime.check.command.records import SAMPLE_SIZE, MachineRecord, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.program.check_plan import ENDED, CheckPlan
@@ -47,6 +47,7 @@ class Recorder(ABC):
         self._dropout = DropoutSwitch()
         self._optimizers: list[Optimizer] = []
         self._is_training = False
+        self._is_noise_due = plan.has_constant_noise
         self._open_steps = 0
         self._is_in_backward = False
         self._losses: list[Tensor] = []
@@ -100,6 +101,9 @@ class Recorder(ABC):
         plain(*args, **kwargs)
         if not self._is_training:  # The model exists now, and has not trained yet.
             self._dropout.clear_probabilities()
+        if self._is_noise_due:  # Any earlier, the initial weights and generated data would be constant too.
+            self._is_noise_due = False
+            make_noise_constant()
 
     def _run_backward(self, plain: Callable[..., None], loss: Tensor, /, *args: Any, **kwargs: Any) -> None:
         if self._is_in_backward:  # A tensor subclass calls the method again.

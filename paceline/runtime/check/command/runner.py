@@ -47,6 +47,7 @@ UNUSED = {"codec": "none", "codec_down": "none", "every": 1, "outer": "", "accum
 WAY_NAMES = {"turns": "passes in turn", "shares": "a divided batch", "pipeline": "a pipeline"}
 
 DROPOUT = "Dropout was off in all runs, because machines draw other masks than one process."
+CONSTANT_NOISE = "Machines draw other noise than one process, so a constant has replaced it in the compared runs."
 ONE_HOST = "The machines shared this host. For the speed-up of real ones, add --listen 0.0.0.0:7000."
 
 
@@ -116,6 +117,7 @@ class _Check:
         self._scratch = scratch
         self._folder = folder
         self._run_folder = folder / "run"
+        self._has_constant_noise = False
         self._numbers = itertools.count(1)
         self._report = CommandReport(command=command.shown(job.command))
         unused = {key: value for key, value in UNUSED.items() if getattr(job, key) != value}
@@ -136,8 +138,13 @@ class _Check:
         if shared is None:
             return report
         compared = Comparison(first, second)
-        self._compare(compared, first, shared.steps)
-        if len(shared.steps) == len(first):
+        cause = self._compare(compared, first, shared.steps)
+        if cause.startswith(comparison.DRAWS_NOISE) and not self._has_constant_noise:
+            self._has_constant_noise = True
+            report.notes.append(CONSTANT_NOISE)
+            self.run(len(first))
+            report.notes = list(dict.fromkeys(report.notes))
+        elif len(shared.steps) == len(first):
             self._measure_speed(first, shared.steps, job)
             report.findings["resume"] = self._resume(job, compared, shared.steps)
         return report
@@ -149,6 +156,7 @@ class _Check:
         folder = self._scratch / str(number)
         folder.mkdir()
         run_folder = str(self._run_folder.absolute())
+        fields["has_constant_noise"] = self._has_constant_noise
         return CheckPlan(role, last_step, number=number, run_folder=run_folder, folder=str(folder), **fields)
 
     def _start(self, title: str, plan: CheckPlan, start: Callable[[], Outcome]) -> Outcome:
@@ -222,7 +230,9 @@ class _Check:
         programs = LocalPrograms(1 if job.listen else job.machines, options)
         outcome = self._start(title, plan, lambda: self._runs.shared(job, plan, programs))
         said = [line.partition(PREFIX)[2] for line in outcome.output.splitlines() if PREFIX in line]
-        self._report.warnings = list(dict.fromkeys(self._report.warnings + said))[:MAX_WARNINGS]
+        warnings = dict.fromkeys(self._report.warnings + said)
+        # An audit may have corrected a fault, which then shows only in its warning.
+        self._report.warnings = sorted(warnings, key=lambda text: "audit" not in text)[:MAX_WARNINGS]
         return outcome
 
     def _resume(self, job: Job, compared: Comparison, expected: list[StepRecord]) -> Finding:
@@ -261,16 +271,19 @@ class _Check:
         elif (count := _count_shared(outcome.steps)) < steps:
             self._report.way += f", in {count} of {steps} steps"
 
-    def _compare(self, compared: Comparison, plain: list[StepRecord], shared: list[StepRecord]) -> None:
+    def _compare(self, compared: Comparison, plain: list[StepRecord], shared: list[StepRecord]) -> str:
+        """Add the findings. Return how the runs' random numbers differ, if that explains a difference."""
         if not shared:
-            return
+            return ""
         methods = {"gradients": compared.gradients, "losses": compared.losses, "weights": compared.weights}
         findings = {name: method(plain, shared) for name, method in methods.items()}
         step = min((each.step for each in findings.values() if each.step is not None), default=0)
-        if step and (cause := comparison.other_randomness(plain, shared, step)):
+        cause = comparison.other_randomness(plain, shared, step) if step else ""
+        if cause:
             unknown = Finding("not checked", f"from step {step} on, {cause}")
             findings = dict.fromkeys(methods, unknown)
         self._report.findings.update(findings)
+        return cause
 
     def _measure_speed(self, plain: list[StepRecord], shared: list[StepRecord], job: Job) -> None:
         """The first step includes the program's start, and the one after a checkpoint includes saving."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import platform
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -15,6 +18,7 @@ from torch.optim import Optimizer
 
 from paceline import __version__
 from paceline.errors import PacelineError
+from paceline.runtime.check.command.outside_effects import before_outside_effect
 from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, seed_loaders, surround
 from paceline.runtime.check.command.records import MachineRecord, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
@@ -22,6 +26,8 @@ from paceline.runtime.program.check_plan import KEY, CheckPlan
 
 if TYPE_CHECKING:
     from paceline.parallel.split_model import SplitModel
+
+AUDIT_LOGGER = "paceline.parallel.audit.gradients"
 
 POLL_S = 0.05
 CHECKPOINT_S = 10.0
@@ -44,6 +50,8 @@ class SharedRecorder(Recorder):
         if self._worker is None:
             self._worker = worker = join_program()
             worker.args.pop(KEY, None)
+            logging.getLogger(AUDIT_LOGGER).setLevel(logging.DEBUG)
+            before_outside_effect(self._end_if_unwinding)
             surround(worker, "prepare", self._prepare)
             surround(worker, "backward", self._run_micro_batches)
             surround(GradientSum, "finish", self._add_terms)
@@ -55,6 +63,15 @@ class SharedRecorder(Recorder):
     def _split(self) -> SplitModel:
         split: SplitModel = self._worker._stepper.split
         return split
+
+    def _end_if_unwinding(self, _effect: str) -> None:
+        """After Ctrl-C or a failure of the run, a `finally` block must not publish either."""
+        error = sys.exception()
+        if isinstance(error, PacelineError):
+            self._channel.report_end(error)
+            os.killpg(0, signal.SIGKILL)
+        elif isinstance(error, KeyboardInterrupt | SystemExit):
+            self.end()
 
     # The worker's calls -----------------------------------------------------------------------------------------------
 
