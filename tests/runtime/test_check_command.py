@@ -1,8 +1,10 @@
 """`paceline check --machines`. tests/integrations/test_check_command.py has the libraries."""
 
 import json
+import os
 import shutil
 import signal
+import threading
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from paceline.runtime.check.command.report import CommandReport
 from paceline.runtime.check.command.runner import _Check
 from paceline.runtime.check.report import Finding
 from tests.scripts import checked_command
+from tests.support.deployment import wait_for
 from tests.support.terminals import Terminal
 from tests.support.warm_programs import use_warm_programs
 
@@ -94,6 +97,11 @@ def test_a_fault_that_an_audit_corrects_is_reported(check, monkeypatch, without_
     assert report["warnings"][0].startswith("an audit found head.weight off by")
 
 
+def test_a_loop_that_cannot_save_is_still_compared(check):
+    report = check("--steps 3 -- python train.py unprepared")
+    assert statuses(report) == AGREEMENT | {"resume": "not checked"}
+
+
 def test_state_that_a_resume_loses_is_a_difference(check):
     report = check("--steps 4 -- python train.py forgetful", code=1)
     assert statuses(report) == AGREEMENT | {"resume": "differs"}
@@ -126,11 +134,17 @@ def test_an_unrepeatable_program_is_neither_a_fault_nor_agreement(check, without
     assert "two plain runs already differ" in finding["detail"]
 
 
-def test_ctrl_c_in_the_shared_run_publishes_nothing(folder):
-    with Terminal(folder, "paceline check --name c --steps 4 -- python train.py waiting") as terminal:
-        terminal.wait_for(lambda: "machines, with" in terminal.output and (folder / "waiting").exists())
-        terminal.process.send_signal(signal.SIGINT)
-        terminal.expect_exit(130)
+def test_ctrl_c_in_the_shared_run_publishes_nothing(check, folder):
+    def interrupt():
+        wait_for((folder / "waiting").exists)
+        os.kill(os.getpid(), signal.SIGINT)
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore it.
+    try:
+        threading.Thread(target=interrupt, daemon=True).start()
+        assert "interrupted" in check("--steps 2 -- python train.py waiting", code=130)
+    finally:
+        signal.signal(signal.SIGINT, previous)
     assert sorted(path.name for path in folder.iterdir()) == ["runs", "train.py"]
 
 

@@ -50,7 +50,11 @@ def train(worker):
     rows = torch.randint(1, WORDS, (24 if "short" in sys.argv else 80, 32), generator=generator)
     rows *= torch.arange(32) < torch.randint(2, 32, (len(rows), 1), generator=generator)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
-    model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(rows, 8, shuffle=True))
+    if "unprepared" in sys.argv:
+        model, optimizer = worker.prepare(model, optimizer)
+        loader = rows.split(8)
+    else:
+        model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(rows, 8, shuffle=True))
     passes = 2 if "accumulate" in sys.argv else 1
     factors = iter(range(1, 100))  # No checkpoint has an iterator's position.
     for index, tokens in enumerate(loader, 1):
@@ -65,7 +69,7 @@ def train(worker):
             optimizer.zero_grad()
             if "waiting" in sys.argv and worker.job.machines > 1:
                 Path("waiting").touch()
-                time.sleep(3)
+                time.sleep(500)
             if "files" in sys.argv:
                 torch.save(model.state_dict(), "out/model.pt")
 

@@ -191,6 +191,14 @@ class Launcher:
                 raise error
         return Run(folder)
 
+    @property
+    def is_ending(self) -> bool:
+        """Whether Ctrl-C or SIGTERM has begun to end the run. Any thread may ask."""
+        if self._shown is None:
+            return False
+        lifecycle = self._supervision.lifecycle
+        return lifecycle.is_suspending or lifecycle.cause in (Event.CTRL_C, Event.SIGTERM)
+
     def say(self, text: str) -> None:
         """Print a message above the progress display."""
         print_text(self._console, text)

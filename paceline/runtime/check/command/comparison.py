@@ -8,6 +8,7 @@ several times as far away, and also further than a floor, which covers the noise
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -26,6 +27,9 @@ FLOOR_IN_ROUNDINGS = 4
 SPREADS = 5
 """A correct run may be so many times as far from the first plain run as the second one is."""
 
+SCALAR_SPREAD = 0.25
+"""The spread of a loss or a norm counts as at least this share of the gradients'."""
+
 MIN_SCALE = 1e-3
 """A gradient counts as at least this share of the median tensor's. One that should be 0 is nothing but noise."""
 
@@ -33,8 +37,8 @@ NOISY_ELEMENT = 0.05
 """Adam gives a full update to an element whose gradient is only noise. So a weight is compared only as long as its
 gradient agrees within this share. The comparison of the gradients covers the others."""
 
-MAX_TOLERANCE = 0.5
-"""A comparison that allows more shows nothing."""
+MAX_TOLERANCE = 0.9
+"""A comparison that allows more could miss a doubled gradient."""
 
 
 @dataclass(frozen=True)
@@ -96,23 +100,24 @@ class Comparison:
     def _judge(self, distances: list[Distance], spread: list[Distance], subject: str, unit: str) -> Finding:
         if not distances:
             return Finding("not checked", "the runs have recorded none")
-        steps = sorted({each.step for each in distances if each.step <= self._last_step})
-        if not steps:
-            step = self._last_step + 1
-            by = f" by {_percent(self._usual_spread[step])}" if step <= len(self._second) else ""
-            return Finding("not checked", f"two plain runs already differ{by} at step {step}", UNREPEATABLE)
+        steps = sorted({each.step for each in distances})
         errors, tolerances = [], []
-        for step in steps:
+        for step in (each for each in steps if each <= self._last_step):
             at_step = [each for each in distances if each.step == step]
             limits = self._limits(step, at_step, spread)
             if wrong := [(each, limit) for each, limit in zip(at_step, limits, strict=True) if each.share > limit]:
                 return _difference(wrong, len({each.key for each in at_step}), subject, unit)
-            errors.append(_median([each.share for each in at_step]))
-            tolerances.append(_median(limits))
-        detail = f"{len(steps)} step{'s' * (len(steps) > 1)}, off by {_percent(max(errors))}{unit}"
+            tolerance = statistics.median_low(limits)  # Half of LoRA's first gradients are 0.
+            if tolerance <= MAX_TOLERANCE:
+                errors.append(_median([each.share for each in at_step]))
+                tolerances.append(tolerance)
+        if not errors:
+            share = self._usual_spread.get(steps[0], 0.0)
+            by = f" by {_percent(share)}" if share else ""
+            return Finding("not checked", f"two plain runs already differ{by} at step {steps[0]}", UNREPEATABLE)
+        detail = f"{len(errors)} step{'s' * (len(errors) > 1)}, off by {_percent(max(errors))}{unit}"
         detail += f", where rounding allows {_percent(max(tolerances))}"
-        is_cut_short = any(each.step > self._last_step for each in distances)
-        return Finding("agrees", detail + ". After that, two plain runs differ too" * is_cut_short)
+        return Finding("agrees", detail + ". In the others, two plain runs differ too" * (len(errors) < len(steps)))
 
     def _limits(self, step: int, distances: list[Distance], spread: list[Distance]) -> list[float]:
         """Return the share by which each may be off. A single spread may be tiny by chance, so several count."""
@@ -120,7 +125,9 @@ class Comparison:
         for each in (each for each in spread if each.step <= min(step + 1, self._last_step)):
             if each.key not in largest or each.error > largest[each.key].error:
                 largest[each.key] = each
-        usual = max(self._usual_spread[step], _median([each.share for each in largest.values()]))
+        # A loss or a norm sums over many elements, and is steadier than a gradient.
+        of_gradients = self._usual_spread[step] * (1.0 if distances[0].key else SCALAR_SPREAD)
+        usual = max(of_gradients, _median([each.share for each in largest.values()]))
         limits = []
         for each in distances:
             own = largest[each.key].error / each.scale if each.key in largest and each.scale else 0.0
@@ -152,8 +159,8 @@ class Comparison:
 DRAWS_NOISE = "the program draws noise"
 
 UNREPEATABLE = (
-    "the program uses an unseeded generator or the time, or its training is unstable. Seed each generator that it "
-    "creates, or lower the learning rate"
+    "the program uses an unseeded generator or the time, or it amplifies rounding. Seed each generator that it "
+    "creates, or check it in float32 or with a lower learning rate"
 )
 
 

@@ -22,6 +22,10 @@ from paceline.runtime.program.check_plan import CheckPlan
 
 TF32_ROUNDING = 2.0**-10
 
+SPARSE_ABOVE = 1e-4
+SPARSE_SHARE = 1 / 32
+"""In half precision, noise in this share of the elements changes all later rounding. More would only hide faults."""
+
 
 class PlainRecorder(Recorder):
     """The first plain run only watches. The second also adds rounding noise, and so shows how far training spreads it.
@@ -132,6 +136,8 @@ class PlainRecorder(Recorder):
         seed = int(torch.randint(2**31, (), generator=self._noise, device="cpu"))
         noise = torch.empty_like(values, dtype=torch.float32)
         noise.uniform_(-1, 1, generator=torch.Generator(values.device).manual_seed(seed))
+        if self._plan.rounding > SPARSE_ABOVE:
+            noise = torch.where(noise.abs() < SPARSE_SHARE, noise.sign(), 0)
         return (values + values * noise * self._plan.rounding).to(values.dtype)
 
     # Programs of unknown length ---------------------------------------------------------------------------------------

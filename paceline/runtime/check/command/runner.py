@@ -48,6 +48,7 @@ WAY_NAMES = {"turns": "passes in turn", "shares": "a divided batch", "pipeline":
 
 DROPOUT = "Dropout was off in all runs, because machines draw other masks than one process."
 CONSTANT_NOISE = "Machines draw other noise than one process, so a constant has replaced it in the compared runs."
+NOT_SAVED = "the run could not save before its last step. A warning says why, or else raise --steps"
 ONE_HOST = "The machines shared this host. For the speed-up of real ones, add --listen 0.0.0.0:7000."
 
 
@@ -237,10 +238,10 @@ class _Check:
 
     def _resume(self, job: Job, compared: Comparison, expected: list[StepRecord]) -> Finding:
         if not checkpoint_folder.any_saved(self._run_folder):
-            return Finding("not checked", "the run could not save before its last step; raise --steps")
+            return Finding("not checked", NOT_SAVED)
         done = sum(checkpoint_folder.resumable(self._run_folder, job.machines).manifest.versions)
         if done >= len(expected):
-            return Finding("not checked", "the run could not save before its last step; raise --steps")
+            return Finding("not checked", NOT_SAVED)
         plan = self._plan("shared", len(expected), done_steps=done, is_last=True)
         outcome = self._start_machines(f"resuming from step {done}", jobs.job(job, save_every=10**9), plan)
         if outcome.error is not None or len(outcome.steps) < len(expected) - done:

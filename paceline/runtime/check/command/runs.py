@@ -16,6 +16,7 @@ from paceline import job as jobs
 from paceline import signals
 from paceline.errors import Interrupted, PacelineError, StopRequested, Suspended
 from paceline.job import Job
+from paceline.protocol.lifecycle.state_machine import Event
 from paceline.runtime.check.command import records
 from paceline.runtime.check.command.program_side import SANDBOX
 from paceline.runtime.check.command.records import StepRecord
@@ -93,11 +94,14 @@ class Runs:
             earlier=self._credentials,
         )
         error = None
-        with sandbox_folder(Path(plan.folder, SANDBOX)), self._watched(Path(plan.folder), lambda: programs.copies):
+        with (
+            sandbox_folder(Path(plan.folder, SANDBOX)),
+            self._watched(Path(plan.folder), lambda: programs.copies, launcher),
+        ):
             try:
                 launcher.run()
-            except (Interrupted, Suspended):
-                raise
+            except (KeyboardInterrupt, Interrupted, Suspended):  # The run's own message would advise resuming it.
+                raise StopRequested("the check was interrupted") from None
             except PacelineError as failure:
                 error = failure
         if programs.copies is None and error is not None:  # The run could not even start, as with a port in use.
@@ -112,13 +116,18 @@ class Runs:
             self._on_ready(launcher)
 
     @contextlib.contextmanager
-    def _watched(self, folder: Path, find_copies: Callable[[], Copies | None]) -> Iterator[None]:
+    def _watched(
+        self, folder: Path, find_copies: Callable[[], Copies | None], launcher: Launcher | None = None
+    ) -> Iterator[None]:
         """End the run if it makes no progress, as when the program hangs or nobody joins."""
         is_over = threading.Event()
 
         def watch() -> None:
             step, since_s = 0, time.monotonic()
             while not is_over.wait(POLL_S):
+                if launcher is not None and launcher.is_ending:
+                    launcher.events.put(Event.CTRL_C)  # Further ones skip the saving, which nobody needs.
+                    continue
                 if (now := records.count_steps(folder)) != step:
                     step, since_s = now, time.monotonic()
                 if time.monotonic() - since_s > self._wait_s and (copies := find_copies()) is not None:

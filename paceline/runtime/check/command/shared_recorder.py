@@ -50,6 +50,7 @@ class SharedRecorder(Recorder):
         if self._worker is None:
             self._worker = worker = join_program()
             worker.args.pop(KEY, None)
+            worker._context.state.is_optional = True  # As under `run`, a program that cannot save trains on.
             logging.getLogger(AUDIT_LOGGER).setLevel(logging.DEBUG)
             before_outside_effect(self._end_if_unwinding)
             surround(worker, "prepare", self._prepare)
