@@ -8,8 +8,12 @@ import threading
 from pathlib import Path
 
 import pytest
+import torch
 
 from paceline.cli.entry_point import run as run_cli
+from paceline.runtime.check.command.comparison import Comparison
+from paceline.runtime.check.command.recorder import record_tensor
+from paceline.runtime.check.command.records import MachineRecord, StepRecord
 from paceline.runtime.check.command.report import CommandReport
 from paceline.runtime.check.command.runner import _Check
 from paceline.runtime.check.report import Finding
@@ -185,6 +189,17 @@ def test_what_cannot_be_checked_gets_an_error(check, folder, source, flags, mess
 def test_a_missing_command_gets_an_error(check):
     assert "nothing to check" in check("--machines 2", code=2)
     assert "no command 'no-such-program'" in check("-- no-such-program", code=2)
+
+
+@pytest.mark.parametrize(("factor", "status"), [(1, "agrees"), (2, "differs")])
+def test_a_gradient_that_cancels_may_keep_a_rounding_error(factor, status):
+    def run(weight, bias):
+        gradients = {"weight": torch.full((20,), weight), "bias": torch.tensor([bias])}
+        tensors = [record_tensor(name, name, torch.ones_like(each), each) for name, each in gradients.items()]
+        return [StepRecord(1, [MachineRecord(tensors, [], [])], rounding=torch.finfo(torch.bfloat16).eps)]
+
+    plain = run(0.1, 0.0)
+    assert Comparison(plain, run(0.101, 0.0)).gradients(plain, run(0.1 * factor, 2**-8)).status == status
 
 
 def test_a_report_has_no_secrets(monkeypatch):

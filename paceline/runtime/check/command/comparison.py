@@ -31,11 +31,20 @@ SCALAR_SPREAD = 0.25
 """The spread of a loss or a norm counts as at least this share of the gradients'."""
 
 MIN_SCALE = 1e-3
-"""A gradient counts as at least this share of the median tensor's. One that should be 0 is nothing but noise."""
+FEW_ELEMENTS = 4
+"""A gradient below that share of the median tensor's, or with so few elements, may be a sum of terms that cancel, as
+for the last bias under a ranking loss. It has their rounding errors, so it is measured against the largest gradient."""
 
 NOISY_ELEMENT = 0.05
 """Adam gives a full update to an element whose gradient is only noise. So a weight is compared only as long as its
 gradient agrees within this share. The comparison of the gradients covers the others."""
+
+NOISY_TENSOR = 0.25
+"""If a whole gradient is off by this share, the elements that agree do so by chance."""
+
+LATER_QUANTILE = 0.95
+"""Adam's first updates follow the gradients' signs, so rounding may later throw any one tensor far off. From the second
+step on, every tensor therefore gets the spread of this quantile."""
 
 MAX_TOLERANCE = 0.9
 """A comparison that allows more could miss a doubled gradient."""
@@ -127,7 +136,8 @@ class Comparison:
                 largest[each.key] = each
         # A loss or a norm sums over many elements, and is steadier than a gradient.
         of_gradients = self._usual_spread[step] * (1.0 if distances[0].key else SCALAR_SPREAD)
-        usual = max(of_gradients, _median([each.share for each in largest.values()]))
+        shares = [each.share for each in largest.values()] or [0.0]
+        usual = max(of_gradients, float(np.quantile(shares, LATER_QUANTILE if step > 1 else 0.5, method="nearest")))
         limits = []
         for each in distances:
             own = largest[each.key].error / each.scale if each.key in largest and each.scale else 0.0
@@ -147,6 +157,7 @@ class Comparison:
                     continue
                 gradient, other_gradient = _vectors(one.gradient, other.gradient, len(values))
                 is_noisy = np.abs(gradient - other_gradient) > NOISY_ELEMENT * np.abs(gradient)
+                is_noisy |= _length(gradient - other_gradient) > NOISY_TENSOR * _length(gradient)
                 noisy[one.key] = is_noisy | noisy.get(one.key, False)
                 # Each update may round the stored weight the other way.
                 rounding = (1 + math.sqrt(step)) * one.rounding * np.abs(values)
@@ -203,7 +214,9 @@ def _gradient_distances(expected: Sequence[StepRecord], found: Sequence[StepReco
             scales[one.key] = max(_length(sketch), least, scales.get(one.key, 0.0) / 2)
             error = _length(sketch - others) if sketch.shape == others.shape else math.inf
             ratio = f" and {_length(others) / _length(sketch):.3g} times as large" if sketch.any() else ""
-            yield Distance(step, one.key, other.name, error, scales[one.key], ratio)
+            may_cancel = _length(sketch) <= least or len(sketch) <= FEW_ELEMENTS
+            scale = max([scales[one.key], *lengths]) if may_cancel else scales[one.key]
+            yield Distance(step, one.key, other.name, error, scale, ratio)
 
 
 def _norm_distances(expected: Sequence[StepRecord], found: Sequence[StepRecord]) -> Iterator[Distance]:
