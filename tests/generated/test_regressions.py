@@ -12,6 +12,7 @@ FIXED = [
     ("divided", 40, "BackwardIntoSomeWeights AccumulationHook WeightHook"),
     ("pipeline", 40, "BackwardIntoSomeWeights AccumulationHook WeightHook"),
     ("pipeline", 37, "BackwardIntoSomeWeights"),
+    ("divided", 27, "PenaltyInGlobal"),
 ]
 
 

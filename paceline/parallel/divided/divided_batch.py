@@ -328,7 +328,7 @@ class DividedBatch(WayRunner):
         """Return the state to which a failed pass returns. It copies the small buffers, and waits for no device."""
         with self._shared.gradients.overhead():
             earlier = self._states.get(module)
-            state = self._states[module] = ModelState(module) if earlier is None else earlier.renewed()
+            state = self._states[module] = ModelState(module, ()) if earlier is None else earlier.renewed()
             return state.copy_values()
 
     @contextlib.contextmanager
