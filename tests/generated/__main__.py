@@ -48,7 +48,7 @@ def main():
     parser.add_argument("--verbose", action="store_true", help="also print the programs that pass")
     parser.add_argument("--seed", type=int, help="run only this seed, and print its features and the machines' output")
     parser.add_argument("--features", nargs="*", choices=FEATURES, metavar="NAME", help="replace those of --seed")
-    parser.add_argument("--timeout-s", type=float, default=30, help="a longer run counts as hung (default: 30)")
+    parser.add_argument("--timeout-s", type=float, default=10, help="a longer wait counts as a hang (default: 10)")
     options = parser.parse_args()
     if options.features is not None and options.seed is None:
         parser.error("--features needs --seed")

@@ -5,5 +5,5 @@ from tests.generated.machines import Machines
 
 @pytest.fixture(scope="module")
 def machines():
-    with Machines(timeout_s=120) as started:
+    with Machines(timeout_s=60) as started:
         yield started

@@ -25,6 +25,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import msgspec
+import psutil
 from torch import nn
 
 from paceline import job as jobs
@@ -54,6 +55,9 @@ WAYS = {
     "changing": {},
 }
 """The job's settings. Under "changing", the machines take another way at every other step, whatever they measure."""
+
+MAX_CPU_S = 30.0
+"""A program needs about a second, so one that computes for longer is in an endless loop."""
 
 ROW_S = 0.0004
 """Under "chosen", a linear layer sleeps this long for each row. Otherwise, one machine would always train alone."""
@@ -91,7 +95,7 @@ class Machines(contextlib.ExitStack):
         """Return the reports of machine 0, machine 1 and the server.
 
         Raises:
-            Hang: The run has not ended within the timeout.
+            Hang: The machines have waited for `timeout_s`, or have computed for `MAX_CPU_S`.
             EOFError: A process has died.
         """
         (self._folder / "output").write_text("")
@@ -112,24 +116,40 @@ class Machines(contextlib.ExitStack):
             threads=1,
         )
         *machines, server = self._pipes
-        deadline_s = time.monotonic() + self.timeout_s
         try:
             server.send((spec,))
-            self._receive(server, deadline_s)  # It is listening.
+            self._receive(server)  # It is listening.
             for rank, pipe in enumerate(machines):
                 pipe.send((msgspec.structs.replace(spec, role="worker", rank=rank, leader="pair"), program, way))
-            return [self._receive(pipe, deadline_s) for pipe in self._pipes]
+            return [self._receive(pipe) for pipe in self._pipes]
         except BaseException:
             self._stop()
             raise
 
-    def _receive(self, pipe, deadline_s):
-        if not wait([pipe], max(0.0, deadline_s - time.monotonic())):
-            for process in self._processes:
-                os.kill(process.pid, signal.SIGUSR2)  # It prints its stacks, and ends.
-                process.join(5)
-            raise Hang(f"no end after {self.timeout_s:g} s")
+    def _receive(self, pipe):
+        """Wait for a report. The limits follow the scripts' CPU time, so that a busy host causes no false alarm."""
+        began_s = used_s = self._script_cpu_s()
+        progressed_s = time.monotonic()
+        while not wait([pipe], min(0.5, self.timeout_s)):
+            if (now_s := self._script_cpu_s()) > used_s + 0.02:
+                used_s = now_s
+                progressed_s = time.monotonic()
+            if used_s - began_s > MAX_CPU_S:
+                self._abort(f"no end after {MAX_CPU_S:g} s of computing")
+            if time.monotonic() - progressed_s > self.timeout_s:
+                self._abort(f"no progress for {self.timeout_s:g} s")
         return pipe.recv()
+
+    def _script_cpu_s(self):
+        """Count only the machines' main threads, because the others keep sending heartbeats."""
+        threads = [(each.pid, thread) for each in self._processes[:2] for thread in psutil.Process(each.pid).threads()]
+        return sum(thread.user_time + thread.system_time for pid, thread in threads if thread.id == pid)
+
+    def _abort(self, reason):
+        for process in self._processes:
+            os.kill(process.pid, signal.SIGUSR2)  # It prints its stacks, and ends.
+            process.join(5)
+        raise Hang(reason)
 
     def _start(self):
         context = multiprocessing.get_context("fork")
