@@ -11,7 +11,18 @@ from tests.generated.machines import Machines, Report
 from tests.generated.programs import FEATURES, Program, generate, in_one_process
 from tests.generated.verdicts import EQUAL, HUNG, SAID_WHY, WRONG, judge
 
-SAMPLE = [("turns", 1), ("turns", 8), ("divided", 1), ("divided", 8), ("pipeline", 28), ("chosen", 1), ("changing", 1)]
+SEEDS = {
+    "turns": [0, 4, 5, 8, 9, 12, 19, 22, 38, 41, 42, 53],
+    "divided": [11, 25, 39, 40, 44, 45, 52, 54],
+    "pipeline": [28],
+    "chosen": [1],
+    "changing": [1],
+}
+SAMPLE = [(way, seed) for way, seeds in SEEDS.items() for seed in seeds]
+
+
+def test_the_sample_has_every_feature():
+    assert {name for _, seed in SAMPLE for name in generate(seed).names} == FEATURES.keys()
 
 
 @pytest.mark.parametrize(("way", "seed"), SAMPLE)
