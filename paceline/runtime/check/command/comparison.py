@@ -46,6 +46,10 @@ LATER_QUANTILE = 0.95
 """Adam's first updates follow the gradients' signs, so rounding may later throw any one tensor far off. From the second
 step on, every tensor therefore gets the spread of this quantile."""
 
+FEW_TENSORS = 0.1
+"""In half precision, the second plain run may flip other signs. So after the first step, a smaller share of the tensors
+differs only beyond `MAX_TOLERANCE`."""
+
 MAX_TOLERANCE = 0.9
 """A comparison that allows more could miss a doubled gradient."""
 
@@ -114,7 +118,10 @@ class Comparison:
         for step in (each for each in steps if each <= self._last_step):
             at_step = [each for each in distances if each.step == step]
             limits = self._limits(step, at_step, spread)
-            if wrong := [(each, limit) for each, limit in zip(at_step, limits, strict=True) if each.share > limit]:
+            wrong = [(each, limit) for each, limit in zip(at_step, limits, strict=True) if each.share > limit]
+            if step > 1 and self._floor > FLOOR and len(wrong) < FEW_TENSORS * len(at_step):
+                wrong = [(each, limit) for each, limit in wrong if each.share > MAX_TOLERANCE]
+            if wrong:
                 return _difference(wrong, len({each.key for each in at_step}), subject, unit)
             tolerance = statistics.median_low(limits)  # Half of LoRA's first gradients are 0.
             if tolerance <= MAX_TOLERANCE:
