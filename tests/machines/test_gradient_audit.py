@@ -9,8 +9,10 @@ import torch
 from torch import nn
 
 from paceline.parallel.audit import gradients
-from paceline.parallel.divided import passes
-from paceline.parallel.sharing import audit_schedule
+from paceline.parallel.divided import bodies, passes
+from paceline.parallel.sharing import audit_schedule, delays
+from paceline.parallel.turns import delay_audit
+from tests.machines import planted_faults
 from tests.support.ways import run_way
 
 STEPS, ROWS, WIDTH = 6, 8, 6
@@ -314,6 +316,55 @@ def test_an_audit_that_fails_on_one_machine_says_so_and_training_goes_on(way, ro
     assert_same(weights, make)
 
 
+def accumulating(model, x, _):
+    for rows in x.chunk(4):
+        model(rows).sin().mean().backward()
+
+
+class Rescale(torch.autograd.Function):
+    """Its backward pass reads a number that the loop changes after each pass."""
+
+    factor = 1.0
+    forward = staticmethod(lambda ctx, x: x.clone())
+    backward = staticmethod(lambda ctx, gradient: gradient * Rescale.factor)
+
+
+def test_a_delay_that_changes_a_gradient_is_found_and_ended():
+    def overlook_the_number():
+        delays.is_self_contained = lambda _: True
+
+    def step_of(model, x, parted):
+        is_late = model[1].step >= 1
+        for rows in x.chunk(4):
+            model(rows).sin().mean().backward()
+            Rescale.factor = 1 + is_late * (Rescale.factor % 3)
+        if parted:
+            parted.finish_gradients()
+            assert parted.shared.steps() < 2 or not any(each.audit.allows_delays for each in histories(parted))
+
+    def histories(parted):
+        return parted.adaptive.arrangement.runner._histories.values()
+
+    make = routed(lambda _, x, shares: Rescale.apply(x))
+    weights, (warning,), _ = share("turns", make, overlook_the_number, step_of=step_of)
+    assert "a delay changes the gradient of" in warning
+    assert_same(weights, make, step_of=step_of)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["float32", "bfloat16"])
+def test_audits_of_delays_leave_no_trace_and_raise_no_alarm(dtype):
+    def count_audits():
+        compare = delay_audit.DelayAudit._compare
+        delay_audit.DelayAudit._compare = lambda *args: compare(*args) or logging.getLogger("paceline").warning("audit")
+
+    options = {"step_of": accumulating, "shape": (ROWS, 16, 32), "steps": 4}
+    often, many, _ = share("turns", lambda: transformer().to(dtype), count_audits, **options)
+    once, few, _ = share("turns", lambda: transformer().to(dtype), count_audits, time_share=0, **options)
+    assert set(many) == {"audit"}
+    assert len(many) > len(few) == 1
+    torch.testing.assert_close(often, once, rtol=0, atol=0)
+
+
 def test_audits_come_at_growing_intervals_within_their_share_of_a_long_run(monkeypatch):
     now_s, audited = [0.0], []
     monkeypatch.setattr(audit_schedule.time, "monotonic", lambda: now_s[0])
@@ -331,3 +382,19 @@ def test_audits_come_at_growing_intervals_within_their_share_of_a_long_run(monke
     assert 8 < len(audited) < 20
     assert gaps[-1] > 3 * gaps[1]
     assert all(3 * count <= 0.01 * (step + 3 * count) for count, step in enumerate(audited[1:], 1))
+
+
+class OwnLoss(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x).square().mean()
+
+
+def test_a_wrongly_weighted_mean_is_found():
+    def plant():
+        bodies.CHEAP_BYTES = 0
+        planted_faults.wrong_weight_of_mean()
+
+    def make():
+        return OwnLoss(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)).double()
+
+    assert_same(share("shares", make, plant)[0], make)

@@ -6,5 +6,6 @@ A pass is the script's own call on its own batch, so nothing is inferred about t
 2. `black_box.py` is the usual step of Trainer and Lightning, in which a machine skips the others' batches.
 3. `passes.py` is the careful path. It runs a pass, gives the other machines its output and its effects, and queues
    its backward pass. `replay.py` repeats such a pass on every machine for `torch.autograd.grad`.
+   `delay_audit.py` checks that the queue changes no gradient.
 4. `evaluation.py` shares the batches of an evaluation.
 """

@@ -7,6 +7,7 @@ not even wait for it.
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import itertools
 from collections import defaultdict, deque
@@ -24,7 +25,7 @@ from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing import micro_batches, outputs, randomness, script_graph
-from paceline.parallel.sharing.gradients import BackwardQueue
+from paceline.parallel.sharing.gradients import BackwardQueue, Delay
 from paceline.parallel.sharing.interception import Resumable, Steps, run
 from paceline.parallel.sharing.kept_graphs import KeptGraphs
 from paceline.parallel.sharing.lazy_tensor import with_values
@@ -34,6 +35,7 @@ from paceline.parallel.sharing.script_graph import CollectedCall
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.sharing.snapshots import Effects, Snapshot, load_buffers
 from paceline.parallel.turns.black_box import LATE_EFFECTS, BlackBox, CarefulBatch, python_random_states
+from paceline.parallel.turns.delay_audit import DelayAudit
 from paceline.parallel.turns.replay import Replay
 from paceline.parallel.turns.rotation import Rotation, size_of
 from paceline.parallel.whole.scope import using_shards
@@ -46,6 +48,7 @@ class Report(NamedTuple):
     effects: int
     buffers: dict[str, Tensor]
     has_drawn: bool
+    allows_delays: bool = True
 
 
 @dataclass
@@ -60,6 +63,7 @@ class History:
         has_raised: Whether a forward pass has. The machines then wait for each report, so that all can raise.
     """
 
+    audit: DelayAudit
     latest: Report | None = None
     number: int = 0
     has_plain_backward: bool = False
@@ -112,6 +116,7 @@ class Turn:
         if self.number > self.history.number:  # The report of an earlier pass may arrive later.
             self.history.latest = report
             self.history.number = self.number
+        self.history.audit.allows_delays &= report.allows_delays
         if self.batch is not None:
             self.batch.on_report(bool(report.effects), report.has_drawn)
         if report.summary is not None:
@@ -148,7 +153,7 @@ class PassesInTurn(WayRunner):
         self._shared = shared
         self._mesh = shared.mesh
         self._gradients = shared.gradients
-        self._histories = defaultdict[Hashable, History](History)
+        self._histories = defaultdict[Hashable, History](lambda: History(DelayAudit(shared)))
         self._numbers = itertools.count(1)
 
     def activate(self) -> None:
@@ -350,7 +355,7 @@ class PassesInTurn(WayRunner):
             return output, Report(None, int(Effects.GRAPH), {}, has_drawn())
         turn.tensors = trees.tensors(output)
         summary = Summary.of(output, observer is None or not observer.has_read)
-        return output, Report(summary, int(effects), buffers, has_drawn())
+        return output, Report(summary, int(effects), buffers, has_drawn(), turn.history.audit.allows_delays)
 
     # Backward ---------------------------------------------------------------------------------------------------------
 
@@ -364,6 +369,7 @@ class PassesInTurn(WayRunner):
             turn.batch.on_backward(gradients.has_common_gradients)
         if turn.is_freed:
             raise RuntimeError(script_graph.FREED_GRAPH)
+        replay = copy.copy(turn.replay)  # An audit needs it after its release.
         if not keeps_graph:
             turn.is_freed = True
             shared.open_passes.discard(turn)
@@ -381,25 +387,30 @@ class PassesInTurn(WayRunner):
                 with gradients.discarded():
                     self._differentiate(turn, roots, values, keeps_graph)
                 return
-            number = gradients.passes
-            is_last = not self.rotation.has_more(turn.owner, gradients.passes_left)
             gradients.drain()
-            delay = None
-            if may_wait and turn.may_queue and is_plain and not keeps_graph:
-                nodes = [get_gradient_edge(each).node for each in trees.differentiable(tensors)]
-                find_snapshot = functools.partial(shared.snapshots.current, turn.module)
-                delay = gradients.find_delay(nodes, find_snapshot)
+            may_wait &= turn.may_queue and is_plain and not keeps_graph and turn.history.audit.allows_delays
+            delay = self._find_delay(turn, tensors) if may_wait else None
             if delay is not None:  # The script may have passed its own tensor to backward().
                 values = [each.clone() for each in values]
+            number = gradients.passes
+            is_last = not self.rotation.has_more(turn.owner, gradients.passes_left)
 
-            def task() -> None:
+            def task(delay: Delay | None = None) -> None:
                 with gradients.queued_task(number, delay, is_last and gradients.passes_left >= 0):
                     self._differentiate(turn, roots, values, keeps_graph)
 
             if delay is None:
                 task()
+            elif not turn.history.audit.is_due():
+                self.queue.tasks.append(functools.partial(task, delay))
             else:
-                self.queue.tasks.append(task)
+                by_index = dict(zip(given, values, strict=True))
+                if check := turn.history.audit.run(task, replay, by_index, functools.partial(self._find_delay, turn)):
+                    self.queue.tasks.append(check)
+
+    def _find_delay(self, turn: Turn, tensors: list[Tensor]) -> Delay | None:
+        nodes = [get_gradient_edge(each).node for each in trees.differentiable(tensors)]
+        return self._gradients.find_delay(nodes, functools.partial(self._shared.snapshots.current, turn.module))
 
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
         shared = self._shared

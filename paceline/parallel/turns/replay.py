@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -37,13 +38,31 @@ class Replay:
 
     def __call__(self) -> list[Tensor]:
         """Return the tensors of the output. Raises ModelError if they would not be the same as before."""
-        if self._tensors is not None:
-            return self._tensors
+        if self._tensors is None:
+            tensors, is_same_everywhere = self._compute(lambda arguments: arguments)
+            if not is_same_everywhere:
+                raise _error("the machines' devices draw different random numbers in it")
+            self._tensors = tensors
+        return self._tensors
+
+    @property
+    def has_autocast(self) -> bool:
+        return self._autocast[1]
+
+    def compute_here(self) -> list[Tensor]:
+        """Repeat this machine's own pass on copies of its inputs. Raises ModelError if those have been overwritten."""
+        return self._compute(functools.partial(trees.map_tensors, Tensor.clone))[0]
+
+    def _compute(self, prepare: Callable[[Any], Any]) -> tuple[list[Tensor], bool]:
+        """Return the tensors of the output, and whether every machine has drawn the same random numbers for them."""
         if self._call is None:
             raise _error(self._obstacle)
-        shared, device, (function, (args, kwargs), state) = self._shared, self._shared.mesh.device, self._call
-        if _versions((args, kwargs)) != self._versions:
+        shared = self._shared
+        device = shared.mesh.device
+        function, arguments, state = self._call
+        if _versions(arguments) != self._versions:
             raise _error("its input has been overwritten")
+        args, kwargs = prepare(arguments)
         shared.gradients.drain()
         with (
             using_shards(),
@@ -54,10 +73,7 @@ class Replay:
             torch.autocast(device.type, *self._autocast),
         ):
             tensors = trees.tensors(function(*args, **kwargs))
-        if not is_same_everywhere():
-            raise _error("the machines' devices draw different random numbers in it")
-        self._tensors = tensors
-        return tensors
+        return tensors, is_same_everywhere()
 
 
 def _versions(arguments: Any) -> list[int]:
