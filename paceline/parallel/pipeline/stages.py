@@ -25,7 +25,7 @@ from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
 from paceline.parallel.sharing import capture_wrappers, huggingface, randomness
 from paceline.parallel.sharing.delays import count_hooks
 from paceline.parallel.sharing.interception import Interceptor, Invocation
-from paceline.parallel.sharing.messages import Channel, TransferQueue
+from paceline.parallel.sharing.messages import Channel, LinkChannel, TransferQueue
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
 
 THREADED_DEVICES = ("cpu",)
@@ -80,7 +80,8 @@ class StageRunner:
         program = build_schedule(order, ranks, len(self.work.parts), costs).get(channel.rank, [])
         inputs: dict[Task, Future[Any]] = {}
         outputs: dict[Task, Any] = {}
-        transfers = TransferQueue(overlap=channel.device.type in THREADED_DEVICES)
+        # The links of joined machines send in a thread of their own.
+        transfers = TransferQueue(channel.device.type in THREADED_DEVICES and not isinstance(channel, LinkChannel))
         with contextlib.closing(transfers), randomness.preserved(channel.device):
             for kind, task, peer in program:
                 if kind == "receive":
