@@ -143,6 +143,7 @@ def trial_pass(
             stack.callback(state.restore)
         if is_timed:
             stack.enter_context(_disable_current_modes())
+        torch.clear_autocast_cache()  # It may hold the real weights, with the graph of an earlier pass.
         stack.callback(torch.clear_autocast_cache)  # Weights that were cast without gradients must not be reused.
         stack.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
         torch.backends.mha.set_fastpath_enabled(False)  # The real pass has gradients, and will not take it.

@@ -375,6 +375,27 @@ def test_a_module_that_takes_a_graph_from_an_attribute_is_computed_whole():
     assert assert_exact(lambda: Model(rest, head=Shifted(WIDTH, WIDTH))) == (OWN_ROWS, [])
 
 
+def test_a_model_under_autocast_is_divided_in_one_piece():
+    """Autocast gives its cached copy of a weight a graph, even in a pass without gradients."""
+
+    def rest(model, hidden, batch):
+        if is_real_pass():
+            computed.put(100 + len(hidden))
+        return hidden
+
+    def rank(split):
+        model = Model(rest)
+        parted = split(model)
+        drained(computed)
+        with torch.autocast("cpu", torch.bfloat16):
+            outputs = [model(make_batch(step)[0].float(), flag) for step, flag in enumerate((None, True))]
+        sum(outputs).float().mean().backward()
+        parted.finish_gradients()
+        return set(drained(computed))
+
+    assert run_way("shares", rank) == [{6, 106}, {3, 103}]
+
+
 def test_a_later_hook_sees_the_whole_batch_and_its_copies_cause_no_trials():
     kept, trials = [], queue.SimpleQueue()
 

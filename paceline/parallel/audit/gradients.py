@@ -254,7 +254,6 @@ def _run(
 def _without_trace(rehearsal: Rehearsal, device: torch.device) -> Iterator[Changes]:
     """Surround a trial pass with gradients."""
     module = rehearsal.module
-    torch.clear_autocast_cache()  # It may hold the real weights, with the graph of an earlier pass.
     with (
         without_zero_weights(module),
         undone(module, rehearsal.function),

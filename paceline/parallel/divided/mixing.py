@@ -96,6 +96,8 @@ class RowTracker(TorchDispatchMode):
         """By storage, the level of all of it under the key None, and those of its views."""
         self._numbered = WeakIdKeyDictionary()
         """The storages of integers that depend on a row's position in the batch. They are harmless as indices."""
+        self._casts = WeakIdKeyDictionary()
+        """The storages of this pass's casts. Autocast gives those of weights a graph, even without gradients."""
         self._stack: list[nn.Module | None] = []
         self._function: object = None
 
@@ -168,7 +170,9 @@ class RowTracker(TorchDispatchMode):
         kwargs, name = kwargs or {}, func.overloadpacket.__name__.rstrip("_")
         inputs = [] if name.endswith("_like") or name.startswith("new_") else trees.tensors((args, kwargs))
         levels, result = list(map(self.level, inputs)), func(*args, **kwargs)
-        self.has_outside_graph |= any(map(_has_graph, inputs))
+        self.has_outside_graph |= any(_has_graph(each) and not self._is_own_cast(each) for each in inputs)
+        if name == "_to_copy" and is_plain(result):
+            self._casts[result.untyped_storage()] = True
         if not any(levels) or name in ("isnan", "isinf"):  # A pass that fails such a check takes a new path.
             return result
         key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
@@ -197,6 +201,9 @@ class RowTracker(TorchDispatchMode):
                 self.culprit = self.culprit or name.removeprefix("_")
             self._label(output, level, func.is_view and not any(output is each for each in written))
         return result
+
+    def _is_own_cast(self, tensor: Tensor) -> bool:
+        return is_plain(tensor) and tensor.untyped_storage() in self._casts
 
     def _moves_rows(self, name: str, given: dict[str, Any], levels: list[Level], own: _Shapes, larger: _Shapes) -> bool:
         """Return whether an operation takes elements from other rows, although it may keep the size."""

@@ -368,10 +368,10 @@ class SharedGradients(Backlog):
         try:
             yield
         except BaseException:
-            if not len(self.queue):
-                raise
-            with self._discarding_on_error("a backward pass"):
-                raise
+            if len(self.queue):
+                with self._discarding_on_error("a backward pass"):
+                    raise
+            raise
 
     @contextlib.contextmanager
     def _dropping_pass_on_error(self) -> Iterator[None]:
