@@ -11,9 +11,11 @@ from unittest import mock
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
 
 from paceline.parallel.automatic import measurement
 from paceline.parallel.pipeline import weight_gradients
+from paceline.parallel.sharing import audit_schedule
 from tests.corpus.recipes import diffusion, embeddings, handwritten, language, speech, vision  # noqa: F401
 from tests.corpus.recipes.common import DATA, RECIPES, is_plain
 from tests.machines import tour
@@ -65,6 +67,7 @@ def slow_device(seconds_per_product, meter):
                     time.sleep(seconds)
                     if output.grad_fn is not None:
                         output.grad_fn.register_prehook(lambda _: time.sleep(2 * seconds))
+                        RemovableHandle.next_id -= 1  # A real hook would keep the backward pass out of the queue.
             return result
 
         return slow_method
@@ -81,6 +84,7 @@ def train(worker):
     if is_plain(worker):
         register_optimizer_step_post_hook(lambda *_: setattr(worker, "version", worker.version + 1))
     else:
+        audit_schedule.TIME_SHARE = 0  # Later audits follow the clock, and would count as a step's multiplications.
         measurement.measure_links = tour.equal_links(*LINK)
         logging.getLogger("paceline").addHandler(logging.FileHandler(folder / "messages"))
         logging.getLogger("paceline.parallel.automatic").setLevel(logging.DEBUG)

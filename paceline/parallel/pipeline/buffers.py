@@ -30,6 +30,7 @@ class BufferCopies:
             for key, buffer in module._buffers.items()
             if buffer is not None and not buffer.is_sparse and key not in module._non_persistent_buffers_set
         }
+        self._small = {name for name, size in self._persistent.items() if size <= SMALL_ELEMENTS}
         self._writes = BufferWrites(placement.model, self._persistent)
         self._written: set[str] = set()
         """The buffers to which a pass on this rank has written, if only the values that they had."""
@@ -56,7 +57,11 @@ class BufferCopies:
 
     def after_relayed_pass(self) -> None:
         """Such a pass has no probe, and may be one that collects statistics."""
-        self._update({*self._changing, *(name for name, size in self._persistent.items() if size <= SMALL_ELEMENTS)})
+        self._update(self._changing | self._small)
+
+    def expect_any_change(self) -> None:
+        """Update all small buffers after each step, because a backward pass may write to them."""
+        self._changing |= self._small
 
     def after_step(self) -> None:
         """A step averages changed buffers over the fsdp ranks and the workers."""

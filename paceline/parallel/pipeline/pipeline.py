@@ -383,6 +383,7 @@ class Pipeline(WayRunner):
             schedule.on_audit(time.monotonic() - began_s, shared.model)
             if mismatch:
                 self._undivided.add(key)
+                self.buffers.expect_any_change()
                 schedule.report(f"the pipeline must run without micro-batches, which is slower: {mismatch}")
                 return False
         schedule.on_pass(shared.steps() + 1, is_audited=is_due)
