@@ -37,6 +37,7 @@ from paceline.errors import PacelineError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.run_files import RunFolder
 from paceline.parallel.automatic import measurement, prediction, real_steps, step_watch, whole_step
+from paceline.parallel.sharing import audit_schedule
 from paceline.runtime.process import fork_server, split_worker_parts  # noqa: F401 (forks need not import it again)
 from paceline.runtime.process.server_session import run_server
 from paceline.runtime.process.setup import configure_process, die_with_parent
@@ -188,6 +189,7 @@ def _serve_requests(role, pipe, output):
         file = sys.stdout = sys.stderr = stack.enter_context(output.open("a", buffering=1))
         faulthandler.register(signal.SIGUSR2, file, chain=True)
         configure_process(threads=1)
+        audit_schedule.TIME_SHARE = 1e9  # A busy host must get the same audits as an idle one.
         logger, messages = logging.getLogger("paceline"), _Messages()
         logger.handlers, logger.propagate = [messages, logging.StreamHandler(file)], False
         logger.setLevel(logging.INFO)

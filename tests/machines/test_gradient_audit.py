@@ -175,6 +175,12 @@ def test_a_changed_attribute_causes_an_audit_at_once(way):
 
 
 @pytest.mark.parametrize("way", ["shares", "pipeline"])
+def test_the_first_change_is_audited_without_any_budget(way):
+    make = routed(balanced(1.0, start=1))
+    assert_same(share(way, make, time_share=0)[0], make)
+
+
+@pytest.mark.parametrize("way", ["shares", "pipeline"])
 def test_a_later_mismatch_names_the_updates_that_may_differ(way):
     _, (warning,), _ = share(way, routed(balanced(1.0, start=5)), hide_attributes, steps=8)
     assert "the gradient of " in warning
@@ -373,7 +379,7 @@ def test_audits_come_at_growing_intervals_within_their_share_of_a_long_run(monke
         if is_due := audits.is_due:
             audited.append(step)
             now_s[0] += 3
-            audits.on_audit(3, nn.Identity())
+            audits.on_audit(3)
         now_s[0] += 1
         audits.has_time = audits.is_affordable
         audits.on_pass(step + 1, is_due)

@@ -107,6 +107,7 @@ class Bodies:
         # The trial of a small batch has just made this very comparison.
         is_repetition = body.tried_call is not None and body.tried_call == self._identify(site, parts)
         body.tried_call = None
+        is_whole_audit = body.audits.covers_gradients or not is_scheduled or not site.has_gradients
         found = division
         try:  # Small parts expose a selection among examples, and the real ones a path that depends on the data.
             if not is_scheduled:
@@ -116,7 +117,7 @@ class Bodies:
             is_same = (found.batched, found.rules) == (division.batched, division.rules)
             if problem and is_same:
                 raise ModelError(problem)
-            if is_same and len(parts) > 1 and (body.audits.covers_gradients or not is_scheduled):
+            if is_same and len(parts) > 1 and is_whole_audit:
                 self._audit_gradients(site, division, parts)
         except ModelError as error:
             body.division = None
@@ -124,7 +125,9 @@ class Bodies:
             self.failures += 1
             self._report(site, body, is_scheduled or (bool(problem) and error.what != problem))
             return False
-        body.audits.on_audit(time.monotonic() - began_s, site.module, is_scheduled)
+        body.audits.on_audit(time.monotonic() - began_s, is_scheduled)
+        if is_whole_audit:
+            body.audits.remember_attributes(site.module)
         if is_same and body.drawn.issuperset(found.drawn):
             division.is_random |= found.is_random
             return True

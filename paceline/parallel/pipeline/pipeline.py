@@ -380,7 +380,8 @@ class Pipeline(WayRunner):
             began_s = time.monotonic()
             with shared.audit_budget.outside_the_step():
                 mismatch = find_mismatch(PipelineRehearsal(shared, work, plan), shared)
-            schedule.on_audit(time.monotonic() - began_s, shared.model)
+            schedule.on_audit(time.monotonic() - began_s)
+            schedule.remember_attributes(shared.model)
             if mismatch:
                 self._undivided.add(key)
                 self.buffers.expect_any_change()
@@ -402,8 +403,13 @@ class Pipeline(WayRunner):
         batched = set(micro_batches.batched_leaves(work.batch))
         usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
         size = micro_batches.count_rows(work.batch)
-        is_changed = schedule.is_affordable and schedule.has_new_attributes
-        own = size, randomness.fingerprint(self._mesh.device), usable, schedule.is_affordable, is_changed
+        own = (
+            size,
+            randomness.fingerprint(self._mesh.device),
+            usable,
+            schedule.is_affordable,
+            schedule.has_new_attributes,
+        )
         if self.queue is None:
             calls = self._mesh.all_gather("a pipelined forward pass", own)
         else:  # The first stage starts without waiting, and each of the others checks its own call.
@@ -411,7 +417,7 @@ class Pipeline(WayRunner):
         rows, seeds, known, have_time, have_changed = zip(*calls, strict=True)
         schedule.has_time = have_time[0]
         if have_changed[0]:
-            schedule.bring_forward()
+            schedule.on_new_attributes()
         peers = self._mesh.ranks("pipeline")
         if len(sizes := {rows[peer] for peer in peers}) > 1:
             raise ScriptError(f"pipeline stages got batches of {sorted(sizes)} rows", "give all stages the same batch")

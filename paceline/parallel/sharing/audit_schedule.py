@@ -84,6 +84,7 @@ class Schedule:
         self._unaudited: tuple[int, int] | None = None
         """The first and the last update with a pass that no audit has covered."""
         self._attributes = _Attributes(())
+        self._has_changed_before = False
 
     @property
     def is_due(self) -> bool:
@@ -97,17 +98,25 @@ class Schedule:
 
     @property
     def has_new_attributes(self) -> bool:
-        """Whether a number or a flag of the module has changed on this rank since the last audit."""
-        return self._attributes.has_changed
+        """Whether this rank wants an audit, because a number or a flag of the module has changed since the last one.
 
-    def bring_forward(self) -> None:
-        """Let the next audit come as soon as the budget allows."""
+        The first change is audited whatever that costs. Later ones may come from a counter, in every pass.
+        """
+        return (not self._has_changed_before or self.is_affordable) and self._attributes.has_changed
+
+    def remember_attributes(self, module: nn.Module) -> None:
+        """Note the attributes with which a whole audit has passed."""
+        self._attributes = _Attributes(all_modules(module))
+
+    def on_new_attributes(self) -> None:
+        """Make an audit due. All ranks call this if one `has_new_attributes`."""
+        self._has_changed_before = True
+        self.has_time = True
         self._next_pass = self.passes
 
-    def on_audit(self, seconds: float, module: nn.Module, is_scheduled: bool = True) -> None:
+    def on_audit(self, seconds: float, is_scheduled: bool = True) -> None:
         """Count an audit. One that a new path through the code has caused uses no budget, and moves no later one."""
         self._audit_s = max(self._audit_s, seconds)
-        self._attributes = _Attributes(all_modules(module))
         if not is_scheduled:
             return
         if self.passes >= self._first_passes:

@@ -81,7 +81,7 @@ class DelayAudit:
         tensors = self._repeat(replay)
         delay = find_delay(tensors) if tensors else None
         # The backward pass is still to come, and takes about twice as long.
-        self._schedule.on_audit(3 * (time.monotonic() - began_s), shared.model)
+        self._schedule.on_audit(3 * (time.monotonic() - began_s))
         self._schedule.on_pass(shared.steps() + 1, is_audited=True)
         if delay is None:
             return None
