@@ -17,6 +17,7 @@ from paceline.job import Job
 from paceline.parallel.sharing import delays
 from paceline.parallel.split_model import SplitModel
 from paceline.parallel.turns import passes as turns
+from paceline.parallel.turns.delay_audit import DelayAudit
 from paceline.parallel.turns.rotation import Rotation
 from tests.support.ranks import run_ranks
 
@@ -421,7 +422,9 @@ def test_neither_timing_nor_a_wrong_guess_of_the_last_pass_changes_a_bit(way, is
 
 @pytest.mark.parametrize("way", ["turns", "pipeline"])
 @pytest.mark.usefixtures("probe_may_wait")
-def test_an_error_in_queued_work_names_its_pass(way):
+def test_an_error_in_queued_work_names_its_pass(way, monkeypatch):
+    monkeypatch.setattr(DelayAudit, "is_due", lambda _: False)  # The error would occur in its repeated pass.
+
     def fail_third():
         if Probe.counts["backward"] == 3:
             raise ZeroDivisionError("in a custom function")
