@@ -222,6 +222,7 @@ LIGHTNING = Library(
         "lightning.pytorch.trainer.connectors.logger_connector.result": "_Metadata _ResultMetric _Sync",
         "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector": "_register_signal",
     },
+    optional={"lightning.pytorch.callbacks:ModelCheckpoint": "_should_skip_saving_checkpoint"},
 )
 
 KERAS = Library("keras", (3, 16), (3, 16), required={"keras": "Variable ops tree"})
