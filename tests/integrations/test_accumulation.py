@@ -16,6 +16,7 @@ from trl import SFTConfig, SFTTrainer
 import paceline
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
+from paceline.parallel.trials import is_auditing
 from tests.integrations.scripts import gpt
 from tests.integrations.test_trainer_scripts import SETTINGS, tokenizer
 from tests.support.deployment import wait_for
@@ -33,7 +34,7 @@ class Meeting(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor) -> torch.Tensor:
         worker = Meeting.worker
-        if worker is not None and worker.version == STEPS - 1:
+        if worker is not None and worker.version == STEPS - 1 and not is_auditing():
             Meeting.passes += 1
             Path(f"began-{worker.process_rank}-{Meeting.passes}").touch()
             if worker.process_rank:
