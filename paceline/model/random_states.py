@@ -1,11 +1,13 @@
-"""Seed the global random generators, and restore their states after a block."""
+"""Seed random generators, and compare and restore their states."""
 
 from __future__ import annotations
 
+import functools
 import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 import numpy as np
 import torch
@@ -82,3 +84,38 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
             torch.set_rng_state(cpu)
             if has_generator:
                 module.set_rng_state(on_device, device)
+
+
+def global_generator_setters() -> list[Callable[[], object]]:
+    """Return the calls that bring Python's and NumPy's global generators back to their current states."""
+    return [
+        functools.partial(random.setstate, random.getstate()),
+        functools.partial(np.random.set_state, np.random.get_state(legacy=False)),
+    ]
+
+
+def generator_setter(value: object) -> Callable[[], object] | None:
+    """Return the call that brings a random generator back to its current state, or None for other objects."""
+    if isinstance(value, torch.Generator):
+        return functools.partial(value.set_state, value.get_state())
+    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+        return functools.partial(value.setstate, value.getstate())
+    if isinstance(value, np.random.RandomState):
+        return functools.partial(value.set_state, value.get_state(legacy=False))
+    if isinstance(value, np.random.Generator):
+        return functools.partial(setattr, value.bit_generator, "state", value.bit_generator.state)
+    return None
+
+
+def numpy_state(state: Any) -> object:
+    """Make the state of a legacy NumPy generator comparable."""
+    return (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else str(state)
+
+
+def generator_state(generator: Any) -> object:
+    """Return a generator's state in a form that can be compared."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, np.random.RandomState):
+        return numpy_state(generator.get_state())
+    return generator.getstate() if isinstance(generator, random.Random) else str(generator.bit_generator.state)

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
-import dis
 import functools
 import inspect
 import math
 import operator
-import os
-import random
-import sys
-import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, zip_longest
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -25,6 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model.dirty_tracking import PLAIN_DATA
+from paceline.model.random_states import generator_setter, generator_state, global_generator_setters
+from paceline.parallel.script_code import NEVER_ENTERED, global_names, is_entered, is_script, nested_code, package_of
 from paceline.parallel.value_comparison import ValueComparison
 
 SMALL_ELEMENTS = 2**16
@@ -35,8 +31,6 @@ MAX_ITEMS = 1024
 
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes, torch.dtype, torch.device})
 _TABLES = frozenset({dict, OrderedDict, set})
-_NEVER_ENTERED = frozenset({"torch", "paceline", *sys.stdlib_module_names}) - {"__main__"}
-_SHARED_WITH_THREADS = frozenset({"_thread", "threading", "queue", "multiprocessing", "concurrent"})
 _IMPLICIT_CALLS = frozenset({"forward", "__call__", "__getitem__", "__setitem__", "__enter__", "__exit__", "__next__"})
 
 
@@ -88,7 +82,7 @@ class ModelState:
         self.modules = list(model.modules())
         self._search(self.modules)
         self._parameter_ids = self._find_parameter_ids()
-        self._global_setters = _global_generator_setters()
+        self._global_setters = global_generator_setters()
 
     def renewed(self) -> ModelState:
         """Return a new state of the model as it is now, without copied values.
@@ -100,7 +94,7 @@ class ModelState:
         state = copy.copy(self)
         state._copies = {}
         state._comparison = None
-        state._global_setters = _global_generator_setters()
+        state._global_setters = global_generator_setters()
         return state
 
     @functools.cached_property
@@ -183,7 +177,7 @@ class ModelState:
     def changed_values(self) -> list[Any]:
         """Return what attributes, containers and variables have received since, or [None] if they only lost items."""
         found = [now for read, value in self._variables if not _is_same(now := read(), value)]
-        found += [each for each, state in self._generators if _generator_state(each) != state]
+        found += [each for each, state in self._generators if generator_state(each) != state]
         if self._flat is None:  # A large model has thousands of containers, and each pass compares them.
             live = [each.values() if isinstance(each, dict) else each for each, _ in self._containers]
             saved = [_items(each) for _, each in self._containers]
@@ -254,7 +248,7 @@ class ModelState:
             setter()
 
     def _search(self, modules: list[nn.Module]) -> None:
-        packages = {_package(kind.__module__) for kind in set(map(type, modules))}
+        packages = {package_of(kind.__module__) for kind in set(map(type, modules))}
         pending: list[Any] = [*modules, *(self._functions or ())]
         seen: set[int] = set()
         classes: set[type] = set()
@@ -287,10 +281,10 @@ class ModelState:
                 self._add_namespaces(value)
             elif isinstance(value, Tensor | np.ndarray):
                 self._arrays += [value] if self._functions is not None and _is_small_array(value) else []
-            elif (setter := _generator_setter(value)) is not None:
+            elif (setter := generator_setter(value)) is not None:
                 self._setters.append(setter)
-                self._generators.append((value, _generator_state(value)))
-            elif _is_entered(value, packages):
+                self._generators.append((value, generator_state(value)))
+            elif is_entered(value, packages):
                 pending += self._keep_attributes(value)
                 self._add_namespaces(type(value))
 
@@ -299,7 +293,7 @@ class ModelState:
         if self._functions is None:
             return
         for each in owner.__mro__ if isinstance(owner, type) else [owner]:
-            if _is_script(each.__module__ if isinstance(each, type) else each.__name__):
+            if is_script(each.__module__ if isinstance(each, type) else each.__name__):
                 self._namespaces.setdefault(each, set())
 
     def _keep_named_members(self) -> list[Any]:
@@ -352,10 +346,10 @@ class ModelState:
             return [function.func, function.args, *function.keywords.values()]
         names = [name for code in nested_code(function.__code__) for name in code.co_names]
         self._names.update(names)  # A library's `forward` may call a method that the script has overridden.
-        if not _is_script(function.__globals__.get("__name__", "")):
+        if not is_script(function.__globals__.get("__name__", "")):
             return [getattr(function, "__wrapped__", None)]
         scope = function.__globals__
-        named = {name: scope[name] for name in _global_names(function.__code__) if name in scope}
+        named = {name: scope[name] for name in global_names(function.__code__) if name in scope}
         self._setters.append(functools.partial(scope.update, named))
         self._variables += [(functools.partial(scope.get, name), value) for name, value in named.items()]
         values = [*named.values(), function.__defaults__]
@@ -380,24 +374,6 @@ def overwrite(tensor: Tensor, values: Tensor) -> None:
 def is_plain(value: Any) -> bool:
     """Return whether this is a tensor or parameter with one ordinary storage."""
     return type(value) in (Tensor, nn.Parameter) and value.layout is torch.strided and not value.is_nested
-
-
-def is_script_class(kind: type) -> bool:
-    return _is_script(kind.__module__)
-
-
-def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield a function's code, and that of the functions and comprehensions inside it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from nested_code(constant)
-
-
-@functools.lru_cache(maxsize=4096)
-def _global_names(code: CodeType) -> list[str]:
-    instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
-    return [each.argval for each in instructions if each.opname.endswith("_GLOBAL")]
 
 
 def _is_small_array(value: Any) -> bool:
@@ -431,7 +407,9 @@ def _has_values(now: Any, copied: Any) -> bool:
 def _has_own_class(parameter: Any) -> bool:
     """The attributes of such a parameter belong to its layer's state, as the scales of a quantized weight do."""
     kind = type(parameter)
-    return kind is not nn.Parameter and nn.Parameter in kind.__mro__ and _package(kind.__module__) not in _NEVER_ENTERED
+    return (
+        kind is not nn.Parameter and nn.Parameter in kind.__mro__ and package_of(kind.__module__) not in NEVER_ENTERED
+    )
 
 
 def _copy(value: Any) -> Any:
@@ -476,60 +454,3 @@ def _fill(container: Any, saved: Any) -> None:
             base.__setitem__(container, key, saved[key])
     else:
         (base.update if base is set else base.extend)(container, saved)
-
-
-def _global_generator_setters() -> list[Callable[[], object]]:
-    return [
-        functools.partial(random.setstate, random.getstate()),
-        functools.partial(np.random.set_state, np.random.get_state(legacy=False)),
-    ]
-
-
-def _generator_setter(value: object) -> Callable[[], object] | None:
-    """Return the call that brings a random generator back to its current state, or None for other objects."""
-    if isinstance(value, torch.Generator):
-        return functools.partial(value.set_state, value.get_state())
-    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
-        return functools.partial(value.setstate, value.getstate())
-    if isinstance(value, np.random.RandomState):
-        return functools.partial(value.set_state, value.get_state(legacy=False))
-    if isinstance(value, np.random.Generator):
-        return functools.partial(setattr, value.bit_generator, "state", value.bit_generator.state)
-    return None
-
-
-def numpy_state(state: Any) -> object:
-    """Make the state of a legacy NumPy generator comparable."""
-    return (state[1].tobytes(), state[2:]) if isinstance(state, tuple) else str(state)
-
-
-def _generator_state(generator: Any) -> object:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy().tobytes()
-    if isinstance(generator, np.random.RandomState):
-        return numpy_state(generator.get_state())
-    return generator.getstate() if isinstance(generator, random.Random) else str(generator.bit_generator.state)
-
-
-def _is_entered(value: object, packages: set[str]) -> bool:
-    """Other libraries' objects, such as a trainer or a logger, and those that threads share must keep their state."""
-    kind = type(value)
-    if issubclass(kind, Tensor | type | threading.local) or not kind.__dictoffset__:
-        return False
-    if kind is not SimpleNamespace:
-        package = _package(kind.__module__)
-        is_known = package in packages or dataclasses.is_dataclass(kind) or _is_script(kind.__module__)
-        if package in _NEVER_ENTERED or not is_known:
-            return False
-    return _SHARED_WITH_THREADS.isdisjoint(_package(each.__module__) for each in set(map(type, vars(value).values())))
-
-
-def _package(module: object) -> str:
-    return str(module).partition(".")[0]
-
-
-@functools.cache
-def _is_script(module: str) -> bool:
-    """Return whether a Python module is the user's own, rather than installed."""
-    folders = (getattr(sys.modules.get(module), "__file__", None) or "").split(os.sep)
-    return _package(module) not in _NEVER_ENTERED and {"site-packages", "dist-packages"}.isdisjoint(folders)

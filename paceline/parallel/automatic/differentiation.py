@@ -17,8 +17,8 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
+from paceline.model.random_states import numpy_state
 from paceline.parallel.divided.divided_batch import Draws
-from paceline.parallel.model_state import numpy_state
 from paceline.parallel.sharing import randomness, script_graph
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, with_values
 from paceline.parallel.sharing.shared_model import Call, SharedModel

@@ -24,7 +24,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.model import trees
 from paceline.parallel.blocks import all_modules
-from paceline.parallel.model_state import is_plain, is_script_class
+from paceline.parallel.model_state import is_plain
+from paceline.parallel.script_code import is_script_class
 from paceline.parallel.trials import written_tensors
 
 EXTREMES = frozenset({"max", "min", "amax", "amin", "any", "all", "_is_all_true", "_is_any_true"})

@@ -13,7 +13,7 @@ from typing import Any
 from torch import nn
 
 from paceline.parallel.forward_wrapper import ForwardWrapper
-from paceline.parallel.model_state import nested_code
+from paceline.parallel.script_code import nested_code
 
 KNOWN_LIBRARIES = frozenset({"torch", "paceline", "accelerate", "peft", "transformers", "bitsandbytes", "diffusers"})
 """Their layers and autograd functions read only their arguments, and the state of the model."""

@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.trees import Placeholder
-from paceline.parallel.model_state import is_script_class
+from paceline.parallel.script_code import is_script_class
 from paceline.parallel.sharing import huggingface
 from paceline.parallel.sharing.deliveries import EAGER_BYTES, Deliveries, Delivery
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, Values, meta

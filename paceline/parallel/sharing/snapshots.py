@@ -14,7 +14,8 @@ from torch.nn.modules import module as hook_tables
 
 from paceline.model import dirty_tracking, trees
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.model_state import ModelState, is_script_class
+from paceline.parallel.model_state import ModelState
+from paceline.parallel.script_code import is_script_class
 from paceline.parallel.sharing.known_code import is_known_layer, origin_of, package_of
 
 MAX_COMPARED_ELEMENTS = 2**22

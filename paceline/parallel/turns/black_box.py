@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from paceline.log import notice
-from paceline.parallel.model_state import numpy_state
+from paceline.model.random_states import numpy_state
 from paceline.parallel.sharing import micro_batches, randomness
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.sharing.snapshots import Effects, Snapshot

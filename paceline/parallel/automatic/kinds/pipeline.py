@@ -17,11 +17,11 @@ from paceline.parallel.automatic.kinds.base import MIN_GAIN, Group, Setting, Way
 from paceline.parallel.automatic.links import order_stages
 from paceline.parallel.automatic.ways import FIRST, LAST, Layer, Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.coupling import find_coupling
-from paceline.parallel.model_state import is_script_class
 from paceline.parallel.pipeline import Pipeline
 from paceline.parallel.pipeline.probe import SAMPLE_ROWS
 from paceline.parallel.pipeline.stage_assignment import best_cuts
 from paceline.parallel.pipeline.weight_gradients import MEMORY_FACTOR
+from paceline.parallel.script_code import is_script_class
 from paceline.parallel.sharing.memory import MARGINS, Room
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.placement import Placement, sum_by_rank

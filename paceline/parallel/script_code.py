@@ -1,0 +1,68 @@
+"""Tell the script's own code and objects from those of libraries, and find the names that its functions use."""
+
+from __future__ import annotations
+
+import dataclasses
+import dis
+import functools
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from itertools import chain
+from types import CodeType, SimpleNamespace
+
+from torch import Tensor
+
+NEVER_ENTERED = frozenset({"torch", "paceline", *sys.stdlib_module_names}) - {"__main__"}
+"""The packages whose objects hold no state of the script."""
+
+_SHARED_WITH_THREADS = frozenset({"_thread", "threading", "queue", "multiprocessing", "concurrent"})
+
+
+def is_script_class(kind: type) -> bool:
+    """Return whether the user has written a class, rather than installed it."""
+    return is_script(kind.__module__)
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's code, and that of the functions and comprehensions inside it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from nested_code(constant)
+
+
+@functools.lru_cache(maxsize=4096)
+def global_names(code: CodeType) -> list[str]:
+    """Return the global variables that a function reads or assigns."""
+    instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
+    return [each.argval for each in instructions if each.opname.endswith("_GLOBAL")]
+
+
+def is_entered(value: object, packages: set[str]) -> bool:
+    """Return whether a snapshot includes an object's attributes, given the packages of the model's modules.
+
+    Other libraries' objects, such as a trainer or a logger, and those that threads share must keep their state.
+    """
+    kind = type(value)
+    if issubclass(kind, Tensor | type | threading.local) or not kind.__dictoffset__:
+        return False
+    if kind is not SimpleNamespace:
+        package = package_of(kind.__module__)
+        is_known = package in packages or dataclasses.is_dataclass(kind) or is_script(kind.__module__)
+        if package in NEVER_ENTERED or not is_known:
+            return False
+    return _SHARED_WITH_THREADS.isdisjoint(package_of(each.__module__) for each in set(map(type, vars(value).values())))
+
+
+def package_of(module: object) -> str:
+    """Return the first component of a module's name."""
+    return str(module).partition(".")[0]
+
+
+@functools.cache
+def is_script(module: str) -> bool:
+    """Return whether a Python module is the user's own, rather than installed."""
+    folders = (getattr(sys.modules.get(module), "__file__", None) or "").split(os.sep)
+    return package_of(module) not in NEVER_ENTERED and {"site-packages", "dist-packages"}.isdisjoint(folders)
