@@ -202,6 +202,20 @@ def test_a_gradient_that_cancels_may_keep_a_rounding_error(factor, status):
     assert Comparison(plain, run(0.101, 0.0)).gradients(plain, run(0.1 * factor, 2**-8)).status == status
 
 
+@pytest.mark.parametrize(("second_gradient", "status"), [(-3e-11, "agrees"), (1e-11, "differs")])
+def test_a_weight_whose_gradient_is_only_noise_is_not_compared(second_gradient, status):
+    """The key's bias in attention has no gradient. Machines repeat most of its rounding, which Adam then magnifies."""
+
+    def run(gradient, weight):
+        tensor = record_tensor("0", "key.bias", torch.full((8,), weight), torch.full((8,), gradient))
+        other = record_tensor("1", "value.bias", torch.ones(8), torch.ones(8))
+        return [StepRecord(1, [MachineRecord([tensor, other], [], [])], rounding=torch.finfo(torch.float32).eps)]
+
+    plain = run(1e-11, 1e-6)
+    comparison = Comparison(plain, run(second_gradient, 1e-6))
+    assert comparison.weights(plain, run(1.02e-11, 1.02e-6)).status == status
+
+
 def test_a_report_has_no_secrets(monkeypatch):
     monkeypatch.setenv("SERVICE_API_KEY", "from-the-environment")
     words = [

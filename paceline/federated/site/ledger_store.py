@@ -111,7 +111,8 @@ class LedgerStore:
                 ledger_id, ledgers = _read_record(FileStore(entry.folder / "state"))
             except SaveError as error:
                 notice(error.what)
-                ledger_id, ledgers = "", {}
+                ledger_id = ""
+                ledgers = {}
             if ledgers:
                 yield _OtherFolder(entry.folder, ledger_id, ledgers)
             elif entry.ledger_id:

@@ -39,7 +39,8 @@ class Charge:
         settings, steps = session.settings, _private_steps(session, update)
         self._store = store
         account = store.read(session.task)
-        folder, ledgers = account.ledger_id, account.ledgers
+        folder = account.ledger_id
+        ledgers = account.ledgers
         if session.uses_opacus or limits.max_epsilon:
             store.explain(account)
         self.update, self.epsilon = update, math.inf
@@ -83,7 +84,8 @@ class Charge:
 
 def foresee(session: Session, limits: Limits, store: LedgerStore) -> None:
     """Raise LimitError if a dry run shows that every update will break a privacy budget."""
-    settings, ledgers = session.settings, store.read(session.task).ledgers
+    settings = session.settings
+    ledgers = store.read(session.task).ledgers
     _check_untainted(ledgers, session, limits)
     if (dp_sgd := session.dp_sgd) is not None and dp_sgd.steps and session.task.round == 1:
         # The script decides how many steps a round has, so only the cost of the first is certain.

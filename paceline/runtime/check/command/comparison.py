@@ -37,7 +37,7 @@ for the last bias under a ranking loss. It has their rounding errors, so it is m
 
 NOISY_ELEMENT = 0.05
 """Adam gives a full update to an element whose gradient is only noise. So a weight is compared only as long as its
-gradient agrees within this share. The comparison of the gradients covers the others."""
+gradient agrees within this share, also between the plain runs. The comparison of the gradients covers the others."""
 
 NOISY_TENSOR = 0.25
 """If a whole gradient is off by this share, the elements that agree do so by chance."""
@@ -84,6 +84,12 @@ class Comparison:
         self._floor = max(FLOOR, FLOOR_IN_ROUNDINGS * max(each.rounding for each in first))
         self._initial = _initial_values(first)
         self._gradient_spread = list(_gradient_distances(first, second))
+        self._noisy_in_plain_runs = {
+            (step, one.key): _noisy_elements(one, other)
+            for step, pairs in _tensor_pairs(first, second)
+            for one, other in pairs
+        }
+        """Machines may repeat the first run's noise almost exactly, and the spread says nothing of such elements."""
         self._usual_spread = {
             record.step: _median([each.share for each in self._gradient_spread if each.step == record.step])
             for record in first
@@ -114,7 +120,8 @@ class Comparison:
         if not distances:
             return Finding("not checked", "the runs have recorded none")
         steps = sorted({each.step for each in distances})
-        errors, tolerances = [], []
+        errors = []
+        tolerances = []
         for step in (each for each in steps if each <= self._last_step):
             at_step = [each for each in distances if each.step == step]
             limits = self._limits(step, at_step, spread)
@@ -158,13 +165,14 @@ class Comparison:
         noisy: dict[str, NDArray[np.bool_]] = {}
         for step, pairs in _tensor_pairs(expected, found):
             for one, other in pairs:
-                values, others = _vector(one.values), _vector(other.values)
+                values = _vector(one.values)
+                others = _vector(other.values)
                 if values.shape != others.shape:
                     yield Distance(step, one.key, other.name, math.inf, 1.0)
                     continue
-                gradient, other_gradient = _vectors(one.gradient, other.gradient, len(values))
-                is_noisy = np.abs(gradient - other_gradient) > NOISY_ELEMENT * np.abs(gradient)
-                is_noisy |= _length(gradient - other_gradient) > NOISY_TENSOR * _length(gradient)
+                is_noisy = _noisy_elements(one, other)
+                if (also := self._noisy_in_plain_runs.get((step, one.key))) is not None and len(also) == len(values):
+                    is_noisy |= also
                 noisy[one.key] = is_noisy | noisy.get(one.key, False)
                 # Each update may round the stored weight the other way.
                 rounding = (1 + math.sqrt(step)) * one.rounding * np.abs(values)
@@ -226,9 +234,20 @@ def _gradient_distances(expected: Sequence[StepRecord], found: Sequence[StepReco
             yield Distance(step, one.key, other.name, error, scale, ratio)
 
 
+def _noisy_elements(one: TensorRecord, other: TensorRecord) -> NDArray[np.bool_]:
+    """Return for each element of a weight's sample whether its two gradients disagree."""
+    size = len(_vector(one.values))
+    gradient, other_gradient = _vectors(one.gradient, other.gradient, size)
+    if gradient.shape != other_gradient.shape:
+        return np.zeros(size, np.bool_)
+    is_noisy: NDArray[np.bool_] = np.abs(gradient - other_gradient) > NOISY_ELEMENT * np.abs(gradient)
+    return is_noisy | (_length(gradient - other_gradient) > NOISY_TENSOR * _length(gradient))
+
+
 def _norm_distances(expected: Sequence[StepRecord], found: Sequence[StepRecord]) -> Iterator[Distance]:
     for one, other in _step_pairs(expected, found):
-        norms, others = one.machines[0].norms, other.machines[0].norms
+        norms = one.machines[0].norms
+        others = other.machines[0].norms
         name = next((each.name for machine in other.machines for each in machine.tensors if each.sketch), "")
         if len(norms) == len(others):
             for norm, found_norm in zip(_finite(norms), _finite(others), strict=True):
@@ -244,7 +263,8 @@ def _loss_distances(expected: Sequence[StepRecord], found: Sequence[StepRecord])
         if not (losses and others):
             continue
         gaps = np.abs(_finite(losses)[:, None] - _finite(others)[None, :])
-        rows, columns = np.arange(len(losses)), np.arange(len(others))
+        rows = np.arange(len(losses))
+        columns = np.arange(len(others))
         nearest = [*zip(rows, gaps.argmin(1), strict=True), *zip(gaps.argmin(0), columns, strict=True)]
         row, column = max(nearest, key=lambda pair: gaps[pair])
         scale = max(scale, float(np.abs(_finite(losses)).max()))

@@ -175,7 +175,8 @@ class _Check:
         plan = self._plan(role, steps, rounding=noise)
         job = jobs.job(**kept, workers=1)
         outcome = self._start(f"the {role} plain run", plan, lambda: self._runs.plain(job, plan))
-        error, name = outcome.error, f"`{self._report.command}`"
+        error = outcome.error
+        name = f"`{self._report.command}`"
         tail = "".join(f"\n  | {line}" for line in outcome.output.strip().splitlines()[-TAIL_LINES:])
         where = f"its output is in {self._folder}/{plan.number}-{role}.log{tail}"
         if error is not None and error.fix != NOT_JOINED_FIX:
@@ -192,7 +193,8 @@ class _Check:
 
     def _run_shared(self, plain: list[StepRecord]) -> tuple[Job, Outcome | None]:
         """Try the ways until one shares the work. Without one, there is no outcome."""
-        report, steps = self._report, len(plain)
+        report = self._report
+        steps = len(plain)
         reasons = []
         for key, job in self._ways(plain):
             job = jobs.job(job, save_every=steps // 2 + 1 if steps > 2 else steps - 1)

@@ -123,13 +123,15 @@ class Runs:
         is_over = threading.Event()
 
         def watch() -> None:
-            step, since_s = 0, time.monotonic()
+            step = 0
+            since_s = time.monotonic()
             while not is_over.wait(POLL_S):
                 if launcher is not None and launcher.is_ending:
                     launcher.events.put(Event.CTRL_C)  # Further ones skip the saving, which nobody needs.
                     continue
                 if (now := records.count_steps(folder)) != step:
-                    step, since_s = now, time.monotonic()
+                    step = now
+                    since_s = time.monotonic()
                 if time.monotonic() - since_s > self._wait_s and (copies := find_copies()) is not None:
                     what = f"the program has made no {'further ' * bool(step)}update within {self._wait_s:g} s"
                     copies.first.refuse(what, "if it or a joining machine needs longer, raise --wait-s")
