@@ -29,6 +29,9 @@ from paceline.runtime.process.interpreter import THREADS, environment
 HASH_SEED = {"PYTHONHASHSEED": "0"}
 SERVER_VARIABLES = os.environ | HASH_SEED | dict.fromkeys(THREADS, "1")
 
+PRELOADED = ["torch._dynamo"]
+"""What the interpreter imports before its first fork. Every optimizer imports this module."""
+
 
 class WarmPython(ForkedProcess):
     """Runs `python WORDS...`, for a script or `-m MODULE`, with the methods of `subprocess.Popen`.
@@ -92,7 +95,7 @@ def _server():
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-P", __file__, str(theirs.fileno())],
+            [sys.executable, "-P", __file__, str(theirs.fileno()), *PRELOADED],
             env=SERVER_VARIABLES,
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
@@ -101,9 +104,10 @@ def _server():
     return ForkServer(ours), process
 
 
-def _serve(requests):
+def _serve(requests, modules):
     gc.disable()
-    importlib.import_module("torch._dynamo")  # Every optimizer imports it.
+    for name in modules:
+        importlib.import_module(name)
     _, (words, cwd, env, namespace), outputs = fork_server.serve(requests)  # Only the forks return.
     requests.close()
     gc.enable()
@@ -179,4 +183,4 @@ def _run(words):
 
 
 if __name__ == "__main__":
-    _serve(socket.socket(fileno=int(sys.argv[1])))
+    _serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2:])
