@@ -59,7 +59,7 @@ def is_restricted() -> bool:
 def backward_into(outputs: Any, inputs: Sequence[Any], shards: Collection[ParameterShard], **options: Any) -> None:
     """Carry out `backward(inputs=...)`. All ranks call this.
 
-    The shared passes of each module with a listed weight run as usual, while the other weights are frozen.
+    The shared passes of each module with a listed weight run as usual, and the other weights keep their gradients.
 
     Args:
         shards: Those of the whole model.
@@ -76,7 +76,9 @@ def backward_into(outputs: Any, inputs: Sequence[Any], shards: Collection[Parame
     ]
     edges = _edges({id(each): each for each in (*inputs, *weights, *anchors)}.values())
     was_restricted = _is_restricted
-    with _frozen([each for each in shards if id(each.handle) not in listed and each.parameter.requires_grad]):
+    with _keeping_gradients(
+        [each for each in shards if id(each.handle) not in listed and each.parameter.requires_grad]
+    ):
         _is_restricted = True
         try:  # The script's call has passed through paceline's patches already.
             inspect.unwrap(torch.autograd.backward)(outputs, inputs=edges, **options)
@@ -104,18 +106,22 @@ def _edges(inputs: Collection[Any]) -> Any:
 
 
 @contextlib.contextmanager
-def _frozen(shards: Sequence[ParameterShard]) -> Iterator[None]:
-    """Keep gradients from these weights in the block. No queued pass may cross its beginning or its end."""
+def _keeping_gradients(shards: Sequence[ParameterShard]) -> Iterator[None]:
+    """Discard the gradients that these weights get in the block. No queued pass may cross its beginning or its end.
+
+    Freezing them would save work, but an activation checkpoint would then recompute another graph.
+    """
     if not shards:
         yield
         return
     backlog = shards[0].mesh.backlog
     backlog.settle()
+    earlier = [shard.parameter.grad for shard in shards]
     for shard in shards:
-        shard.parameter.requires_grad_(False)
+        shard.parameter.grad = None
     try:
         yield
         backlog.settle()
     finally:
-        for shard in shards:
-            shard.parameter.requires_grad_(True)
+        for shard, gradient in zip(shards, earlier, strict=True):
+            shard.parameter.grad = gradient
