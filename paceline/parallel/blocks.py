@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from fnmatch import fnmatchcase
-from itertools import chain, filterfalse
+from itertools import chain, compress, filterfalse
 from operator import attrgetter, methodcaller
 from typing import Any
 
@@ -13,6 +13,8 @@ from torch import nn
 from paceline.errors import ModelError, nearest
 
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
+
+_hook_tables = attrgetter("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 
 
 def find_block_lists(model: nn.Module, names: str | Sequence[str] | None = ()) -> list[dict[str, nn.Module]]:
@@ -96,3 +98,13 @@ def all_modules(model: nn.Module) -> list[nn.Module]:
         children = chain.from_iterable(map(methodcaller("values"), tables))
         level = dict.fromkeys(filterfalse(found.__contains__, children))
     return list(found)[1:]
+
+
+def describe_hooks(modules: Sequence[nn.Module]) -> Hashable:
+    """Identify these modules' hooks by their code, because some libraries add another copy of one in every step."""
+    tables = list(chain.from_iterable(map(_hook_tables, modules)))
+    return frozenset(
+        (index, getattr(hook, "__code__", type(hook)))
+        for index in compress(range(len(tables)), tables)
+        for hook in tables[index].values()
+    )

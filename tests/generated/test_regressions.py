@@ -3,7 +3,7 @@
 import pytest
 
 from tests.generated.programs import Program
-from tests.generated.verdicts import EQUAL, judge
+from tests.generated.verdicts import EQUAL, SAID_WHY, judge
 
 FIXED = [
     ("turns", 7, "Checkpoint GradientOfWeight"),
@@ -13,6 +13,22 @@ FIXED = [
     ("pipeline", 40, "BackwardIntoSomeWeights AccumulationHook WeightHook"),
     ("pipeline", 37, "BackwardIntoSomeWeights"),
     ("divided", 27, "PenaltyInGlobal"),
+    ("turns", 147, "TwoViews AccumulationHook WeightHook"),
+    ("divided", 147, "TwoViews AccumulationHook WeightHook"),
+    ("pipeline", 147, "TwoViews AccumulationHook WeightHook"),
+    ("turns", 147, "WeightPenalty AccumulationHook WeightHook PassInsideHook"),
+    ("divided", 64, "Checkpoint BackwardIntoSomeWeights"),
+    ("pipeline", 64, "Checkpoint BackwardIntoSomeWeights"),
+    ("pipeline", 6, "BackwardWritesBuffer"),
+    ("pipeline", 29, "CollectedActivations"),
+]
+
+EXPLAINED = [
+    ("pipeline", 63, "ReentrantCheckpoint PenaltyInGlobal", "a tensor from blocks.2 is collected"),
+    ("pipeline", 130, "PenaltyInGlobal AdversarialInputs", "a tensor from blocks.0 is collected"),
+    ("pipeline", 93, "CollectedActivations", "blocks.0"),
+    ("pipeline", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
+    ("turns", 221, "BackwardWritesBuffer", "a backward pass"),
 ]
 
 
@@ -20,3 +36,20 @@ FIXED = [
 def test_the_program_equals_one_process(machines, way, seed, names):
     verdict = judge(machines, Program(seed, tuple(names.split())), way)
     assert verdict.kind == EQUAL, machines.output
+
+
+@pytest.mark.parametrize(("way", "seed", "names", "words"), EXPLAINED)
+def test_the_run_says_why_it_differs(machines, way, seed, names, words):
+    verdict = judge(machines, Program(seed, tuple(names.split())), way)
+    assert verdict.kind == SAID_WHY, machines.output
+    assert words in verdict.detail
+
+
+def test_a_new_path_in_a_pipeline_is_audited_in_the_next_step(machines):
+    """The term starts in step 4 of 6, after the last scheduled audit, and no attribute shows it."""
+    program = Program(56, ("AttachedPenalty",))
+    assert "from step 4, in block" in str(program)
+    assert "switched on by global" in str(program)
+    verdict = judge(machines, program, "pipeline")
+    assert verdict.kind == SAID_WHY, machines.output
+    assert "an audit found" in verdict.detail

@@ -24,14 +24,14 @@ class Path(NamedTuple):
         number: Identifies the functions that it has called, among this machine's passes.
         reads: The values that have steered its code.
         has_time: Whether the time allows an audit of the next pass.
-        has_new_attributes: See `Schedule`.
+        wants_audit: See `Schedule`.
     """
 
     number: int
     has_new_function: bool
     reads: list[int]
     has_time: bool
-    has_new_attributes: bool
+    wants_audit: bool
 
 
 class Audits(Schedule):
@@ -66,7 +66,7 @@ class Audits(Schedule):
             has_new_function=has_new_function,
             reads=observer.reads,
             has_time=self.is_affordable,
-            has_new_attributes=self.has_new_attributes,
+            wants_audit=self.wants_audit,
         )
 
     def is_new(self, by_rank: Sequence[Path], rows: int) -> bool:

@@ -314,9 +314,9 @@ class DividedBatch(WayRunner):
         """Audit a forward pass that has shown something new, and return whether its division still holds."""
         is_real = not self._is_survey and not started.problem
         is_new = is_real and audits.is_new(started.paths, micro_batches.count_rows(site.work.batch))
-        is_changed = is_real and not is_audited and any(each.has_new_attributes for each in started.paths)
+        is_changed = is_real and not is_audited and any(each.wants_audit for each in started.paths)
         if is_changed:
-            audits.on_new_attributes()
+            audits.on_change()
         if started.problem or ((is_new or is_changed) and not is_audited):
             with before.replayed():
                 is_audited = self.bodies.audit(site, parts, is_changed and not is_new, started.problem)

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Hashable
-from itertools import chain, compress
 from operator import attrgetter
 
 import torch
 from torch import nn
 
 from paceline.model import batch_norm
-from paceline.parallel.blocks import all_modules
+from paceline.parallel.blocks import all_modules, describe_hooks
 from paceline.parallel.sharing import huggingface, micro_batches
 from paceline.parallel.sharing.micro_batches import Workload
-
-_hook_tables = attrgetter("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 
 
 class Site:
@@ -57,14 +54,7 @@ class Site:
     @functools.cached_property
     def _module_settings(self) -> Hashable:
         modes = bytes(map(attrgetter("training"), self.modules))
-        tables = list(chain.from_iterable(map(_hook_tables, self.modules[1:])))
-        # Some libraries add another copy of one hook in every step.
-        hooks = frozenset(
-            (index, getattr(hook, "__code__", type(hook)))
-            for index in compress(range(len(tables)), tables)
-            for hook in tables[index].values()
-        )
-        return modes, hooks, huggingface.configured_outputs(self.modules)
+        return modes, describe_hooks(self.modules[1:]), huggingface.configured_outputs(self.modules)
 
     def training_norms(self) -> list[nn.Module]:
         """Return the batch norm layers that use the batch's statistics. Most large models have none to search for."""

@@ -11,7 +11,8 @@ Read the modules in this order:
 4. `schedule.py` orders the tasks, and `stages.py` runs them.
 5. `plain_loop.py` hides all that behind `model(batch)` and `loss.backward()`, and `buffers.py` keeps buffers in step.
 6. Between joined machines, `link_stages.py` takes over the schedule, and `weight_gradients.py` fills its idle time.
-7. `rehearsal.py` lets `../audit/` compare the gradients of micro-batches with those of one batch.
+7. `reviews.py` repeats the checks during training. Its `rehearsal.py` lets `../audit/` compare the gradients of
+   micro-batches with those of one batch.
 """
 
 from paceline.parallel.pipeline.pipeline import Pipeline

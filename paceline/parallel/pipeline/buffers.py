@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from torch import Tensor
 
+from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.pipeline.probe import check_buffers
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.trials import is_updated
+from paceline.parallel.whole import reach
 
 SMALL_ELEMENTS = 2**16
 """Larger buffers, such as causal masks, are too slow to compare for each generated token."""
@@ -22,7 +24,8 @@ class BufferCopies:
     """All ranks of the worker call the methods together. Without buffers to compare, they send nothing."""
 
     def __init__(self, placement: Placement, channel: Channel) -> None:
-        self._placement, self._channel = placement, channel
+        self._placement = placement
+        self._channel = channel
         self._changing: set[str] = set()
         self._persistent = {
             f"{path}.{key}".removeprefix("."): buffer.numel()
@@ -34,6 +37,8 @@ class BufferCopies:
         self._writes = BufferWrites(placement.model, self._persistent)
         self._written: set[str] = set()
         """The buffers to which a pass on this rank has written, if only the values that they had."""
+        self._backward_writes = BufferWrites(placement.model, self._persistent)
+        self._written_in_backward: set[str] = set()
 
     @contextlib.contextmanager
     def planned_pass(self, changed: Collection[str], micro_batches: int) -> Iterator[None]:
@@ -55,24 +60,60 @@ class BufferCopies:
         self._changing.update(changed)
         self._update(changed)
 
+    @contextlib.contextmanager
+    def backward_task(self) -> Iterator[None]:
+        """Surround backward work that only this rank does, and note the buffers to which it writes."""
+        self._backward_writes.take()
+        yield
+        written = self._backward_writes.take()
+        self._written_in_backward.update(written)
+        if written and reach.is_restricted():
+            notice(
+                f"a pipeline runs all of backward(inputs=...), which writes to the buffer {written[0]}. PyTorch skips "
+                "the layers that those inputs do not need, so the buffer may differ from one process"
+            )
+
+    def take_backward_writes(self) -> tuple[str, ...]:
+        """Return those buffers, for the other ranks' `after_step`."""
+        names = tuple(sorted(self._written_in_backward))
+        self._written_in_backward.clear()
+        return names
+
     def after_relayed_pass(self) -> None:
         """Such a pass has no probe, and may be one that collects statistics."""
         self._update(self._changing | self._small)
 
     def expect_any_change(self) -> None:
-        """Update all small buffers after each step, because a backward pass may write to them."""
+        """Update all small buffers after each step, because a pass may write to them through `.data`."""
         self._changing |= self._small
 
-    def after_step(self) -> None:
-        """A step averages changed buffers over the fsdp ranks and the workers."""
-        self._update(self._changing)
+    def after_step(self, backward_writes: Sequence[Collection[str]]) -> None:
+        """Update the buffers that passes change. A step averages those over the fsdp ranks and the workers.
+
+        Args:
+            backward_writes: By stage, the result of `take_backward_writes`.
+        """
+        writers: dict[str, int] = {}
+        for stage, names in enumerate(backward_writes):
+            for name in names:
+                if name in writers:
+                    notice(f"two pipeline stages write to the buffer {name}, so it may differ from one process")
+                writers[name] = stage
+        self._copy(self._owners(self._changing) | writers)
 
     def after_loading(self) -> None:
         self._update(self._persistent)
 
     def _update(self, names: Iterable[str]) -> None:
-        placement, channel = self._placement, self._channel
-        owners = {name: holders[0] for name in sorted(names) if len(holders := placement.holders(name)) == 1}
+        self._copy(self._owners(names))
+
+    def _owners(self, names: Iterable[str]) -> dict[str, int]:
+        return {name: holders[0] for name in sorted(names) if len(holders := self._placement.holders(name)) == 1}
+
+    def _copy(self, owners: Mapping[str, int]) -> None:
+        """Give all stages each buffer's values on the stage that is named for it."""
+        placement = self._placement
+        channel = self._channel
         if not owners:
             return
         buffers = {name: placement.model.get_buffer(name) for name in owners}

@@ -148,7 +148,7 @@ class LinkStageRunner(StageRunner):
 
     def try_to_delay(self, find_snapshot: Callable[[], Snapshot | None]) -> bool:
         """Return whether the remaining backward tasks may stay in the queue. Each rank decides for its own stages."""
-        if self.has_hooks:
+        if any(path.hooks for path in self.paths):
             return False
         edges = [root for _, roots in self._graphs.values() for root in roots]
         nodes = [(get_gradient_edge(each) if isinstance(each, Tensor) else each).node for each in edges]

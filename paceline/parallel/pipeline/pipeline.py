@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
@@ -16,7 +15,6 @@ from torch import Tensor, nn
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
 from paceline.model import trees
-from paceline.parallel.audit.gradients import find_mismatch
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import plain_loop
@@ -24,12 +22,11 @@ from paceline.parallel.pipeline.buffers import BufferCopies
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, StageQueue
 from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import Probe
-from paceline.parallel.pipeline.rehearsal import PipelineRehearsal
+from paceline.parallel.pipeline.reviews import CallReview, StepFindings
 from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_first_cuts
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.sharing import huggingface, micro_batches, randomness
-from paceline.parallel.sharing.audit_schedule import Schedule
 from paceline.parallel.sharing.interception import Invocation
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.messages import Channel, LinkChannel
@@ -108,10 +105,9 @@ class Pipeline(WayRunner):
         self._owned: set[Tensor] = set()
         self._relayed: set[Hashable] = set()
         """The kinds of calls without gradients that cannot run in micro-batches."""
-        self._schedules: dict[Hashable, Schedule] = {}
-        """By kind of call, the audits of its micro-batches."""
-        self._undivided: set[Hashable] = set()
-        """The kinds of calls whose micro-batches have failed an audit."""
+        self._reviews: dict[Hashable, CallReview] = {}
+        self._review_of = WeakKeyDictionary[Workload, CallReview]()
+        self._has_new_path = False
         self._plans: dict[Hashable, dict[bool, Plan]] = {}
         self._checked_kinds = WeakKeyDictionary[Workload, Hashable]()
         """What `check` has found for the pass that comes next. It saves a second walk over the modules."""
@@ -166,6 +162,19 @@ class Pipeline(WayRunner):
     def restore_cuts(self, cuts: tuple[int, ...]) -> bool:
         """Return to the cuts of a checkpoint, and return whether the settings and the memory allow that."""
         return self.assignment.restore_cuts(cuts)
+
+    def take_findings(self) -> StepFindings:
+        """Return what this rank has noticed since the previous step."""
+        findings = StepFindings(self._has_new_path, self.buffers.take_backward_writes())
+        self._has_new_path = False
+        return findings
+
+    def after_step(self, by_rank: Sequence[StepFindings]) -> None:
+        """Act on all ranks' findings."""
+        if any(each.has_new_path for each in by_rank):
+            for review in self._reviews.values():
+                review.follows_new_path = True
+        self.buffers.after_step([by_rank[rank].buffers for rank in self._mesh.ranks("pipeline")])
 
     def take_spans(self) -> list[Span]:
         """Return this rank's latest computations since the previous call."""
@@ -290,9 +299,11 @@ class Pipeline(WayRunner):
             work.batch = trees.map_tensors(lambda each: each if each.requires_grad else each.clone(), work.batch)
         record = self._spans.append if is_training else lambda _: None
         arguments = work, plan, shared.interceptor, self._channel, record, objective
-        return (
-            StageRunner(*arguments) if self.queue is None else LinkStageRunner(self.queue, shared.gradients, *arguments)
-        )
+        queue = self.queue
+        runner = StageRunner(*arguments) if queue is None else LinkStageRunner(queue, shared.gradients, *arguments)
+        runner.graphs = shared.stage_graphs
+        runner.around_backward = self.buffers.backward_task
+        return runner
 
     @contextlib.contextmanager
     def _plain_backward(
@@ -332,6 +343,7 @@ class Pipeline(WayRunner):
             if queue is not None:
                 queue.plan = plan
             yield
+            self._has_new_path |= self._review_of[runner.work].take_paths(runner.paths)
             may_wait &= before is not None and len(runner.stages) > 1
             if not (may_wait and isinstance(runner, LinkStageRunner) and runner.try_to_delay(find_snapshot)):
                 gradients.drain()
@@ -352,9 +364,8 @@ class Pipeline(WayRunner):
         """Return the plan for a pass that runs now."""
         key = self._kind(work, caller)
         plan = self._plan(work, key, is_divided)
-        if torch.is_grad_enabled() and not self._passes_audit(work, key, plan):
-            plan = self._plan(work, key, is_divided)
         if torch.is_grad_enabled():
+            plan = self._review(work, key, plan, is_divided)
             if self.assignment.settle(work, plan) and self.queue is not None and isinstance(self._mesh, LinkMesh):
                 self.assignment.spend_spare_memory(self.queue, self._mesh)
             self.shared.gradients.before_forward()
@@ -368,27 +379,16 @@ class Pipeline(WayRunner):
             work.seed += self.shared.micro_batches_run
         return plan
 
-    def _passes_audit(self, work: Workload, key: Hashable, plan: Plan) -> bool:
-        """Audit the micro-batches' gradients if that is due. After a mismatch, this kind of call is not divided."""
-        shared = self.shared
-        schedule = self._schedules[key]
-        is_split_further = self._parallel.ranks > self._parallel.pipeline  # FSDP would reduce an audit's gradients.
-        if len(work.parts) == 1 or not plan.calls or not plan.is_repeatable or is_split_further:
-            return True
-        is_due = schedule.is_due
-        if is_due:
-            began_s = time.monotonic()
-            with shared.audit_budget.outside_the_step():
-                mismatch = find_mismatch(PipelineRehearsal(shared, work, plan), shared)
-            schedule.on_audit(time.monotonic() - began_s)
-            schedule.remember_attributes(shared.model)
-            if mismatch:
-                self._undivided.add(key)
-                self.buffers.expect_any_change()
-                schedule.report(f"the pipeline must run without micro-batches, which is slower: {mismatch}")
-                return False
-        schedule.on_pass(shared.steps() + 1, is_audited=is_due)
-        return True
+    def _review(self, work: Workload, key: Hashable, plan: Plan, is_divided: bool) -> Plan:
+        """Return the plan for a training pass, after the checks that are due."""
+        review = self._review_of[work] = self._reviews[key]
+        if not plan.calls or self._parallel.ranks > self._parallel.pipeline:  # FSDP would reduce an audit's gradients.
+            return plan
+        if (checked := review.before_pass(work, plan)) is None:
+            self.buffers.expect_any_change()
+            return self._plan(work, key, is_divided)
+        self._plans[key][len(work.parts) > 1] = checked
+        return checked
 
     def _kind(self, work: Workload, caller: object) -> Hashable:
         if isinstance(caller, nn.Module):
@@ -397,9 +397,9 @@ class Pipeline(WayRunner):
 
     def _plan(self, work: Workload, key: Hashable, is_divided: bool) -> Plan:
         """Agree on the workload's micro-batches and seed. Return its plan, probing a new kind of call first."""
-        if key not in self._schedules:
-            self._schedules[key] = Schedule(self.shared.audit_budget)
-        schedule = self._schedules[key]
+        if key not in self._reviews:
+            self._reviews[key] = CallReview(self.shared, self._probe)
+        review = self._reviews[key]
         batched = set(micro_batches.batched_leaves(work.batch))
         usable = [has_parts for has_parts, plan in self._plans.get(key, {}).items() if batched.issuperset(plan.batched)]
         size = micro_batches.count_rows(work.batch)
@@ -407,22 +407,22 @@ class Pipeline(WayRunner):
             size,
             randomness.fingerprint(self._mesh.device),
             usable,
-            schedule.is_affordable,
-            schedule.has_new_attributes,
+            review.is_affordable,
+            torch.is_grad_enabled() and (review.take_new_hooks() or review.wants_audit),
         )
         if self.queue is None:
             calls = self._mesh.all_gather("a pipelined forward pass", own)
         else:  # The first stage starts without waiting, and each of the others checks its own call.
             calls = [self._mesh.broadcast(own, name="a pipelined forward pass"), *[own] * (self._mesh.size - 1)]
         rows, seeds, known, have_time, have_changed = zip(*calls, strict=True)
-        schedule.has_time = have_time[0]
+        review.has_time = have_time[0]
         if have_changed[0]:
-            schedule.on_new_attributes()
+            review.on_change()
         peers = self._mesh.ranks("pipeline")
         if len(sizes := {rows[peer] for peer in peers}) > 1:
             raise ScriptError(f"pipeline stages got batches of {sorted(sizes)} rows", "give all stages the same batch")
         # FSDP ranks gather weights for each micro-batch together, so they need the same number.
-        count = max(1, min(self.micro_batches, *rows)) if is_divided and key not in self._undivided else 1
+        count = max(1, min(self.micro_batches, *rows)) if is_divided and review.allows_parts else 1
         work.parts = micro_batches.divide(size, count)
         work.seed = seeds[peers[0]]
         if not all((count > 1) in each for each in known):

@@ -68,7 +68,11 @@ def run_forward_on_last_stage(
             raise script_graph.second_backward_error("a pipeline")
         pairs, leaves = [(roots[index], script_graph.plain(each)) for index, each in gradients.items() if roots], None
         with summed_gradients(inputs):
-            with shared.gradients.computing(), torch.autocast(channel.device.type, enabled=False):
+            with (
+                shared.gradients.computing(),
+                runner.around_backward(),
+                torch.autocast(channel.device.type, enabled=False),
+            ):
                 script_graph.differentiate([root for root, _ in pairs], [gradient for _, gradient in pairs])
             set_gradients(runner, layout, [leaf.grad for leaf in own])
             del roots[:], own[:], pairs[:]
@@ -89,7 +93,11 @@ def run_forward_on_last_stage(
     graph = attach_to_inputs if inputs else shared.collector.for_call(collected)
     handover = Handover(shared.deliveries, owner, graph)
     if channel.rank == owner:
-        with randomness.preserved(channel.device), (observer := forecast.observer()) or contextlib.nullcontext():
+        with (
+            randomness.preserved(channel.device),
+            shared.stage_graphs.building("the code after the last block"),
+            (observer := forecast.observer()) or contextlib.nullcontext(),
+        ):
             output = runner.replay(runner.work.batch, 0, joined, None)
         roots += trees.tensors(output)
         shared.deliveries.send(summary := learn(Summary.of(output, observer is None or not observer.has_read)))

@@ -11,15 +11,17 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError, PacelineError
+from paceline.log import notice
 from paceline.model import trees
 from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Call, Plan, StageFinished
+from paceline.parallel.script_code import is_script
 from paceline.parallel.sharing import capture_wrappers, huggingface
 from paceline.parallel.sharing.comparison import (
     HALF_TOLERANCE,
@@ -138,6 +140,7 @@ class Probe:
             trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss, self._can_send)
         self._placement.check_built(trial.changes.built)
         trial.check_outputs_released()
+        trial.warn_of_collected_tensors()
         return trial
 
     def _merge(self, flow: Dataflow, batched: list[int], must_share_draws: bool) -> Plan:
@@ -263,6 +266,22 @@ class _Trial:
         for name, reference in self._hooked_outputs:
             if reference() is not None:
                 raise side_channel_error(name)
+
+    def warn_of_collected_tensors(self) -> None:
+        """A hook of the script inside a unit may keep a tensor only to log it, so that is no error."""
+        hooked = {index for index, unit in enumerate(self.flow.units) if _has_script_hook(unit.module)}
+        if hooked and hooked & self.flow.calls_with_live_tensors():
+            gc.collect()
+            for index in sorted(hooked & self.flow.calls_with_live_tensors()):
+                notice(
+                    f"a hook inside {self.flow.units[index].name} keeps a tensor. It runs on only one pipeline stage, "
+                    "once for each micro-batch, so what it collects will differ from one process"
+                )
+
+
+def _has_script_hook(module: nn.Module) -> bool:
+    hooks = [hook for each in module.modules() for hook in each._forward_hooks.values()]
+    return any(is_script(getattr(hook, "__module__", None) or "") for hook in hooks)
 
 
 class _Consensus:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
 from typing import Any, Literal, NamedTuple, NoReturn
 
@@ -23,10 +23,11 @@ from paceline.parallel.pipeline.plan import Call, Plan, StageFinished
 from paceline.parallel.pipeline.probe import changed_path_error
 from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
 from paceline.parallel.sharing import capture_wrappers, huggingface, randomness
-from paceline.parallel.sharing.delays import count_hooks
+from paceline.parallel.sharing.delays import count_hooks, count_nodes
 from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.messages import Channel, LinkChannel, TransferQueue
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
+from paceline.parallel.sharing.stage_graphs import StageGraphs
 
 THREADED_DEVICES = ("cpu",)
 """NCCL overlaps transfers on its own streams, and can deadlock if two threads use its communicators."""
@@ -45,6 +46,20 @@ class Span(NamedTuple):
     end_s: float
 
 
+class Path(NamedTuple):
+    """A fingerprint of the code that a stage has run for one micro-batch. It costs nothing to take.
+
+    Attributes:
+        place: Identifies the runs that usually have the same counts.
+        nodes: The number of autograd nodes that the code has created.
+        hooks: The number of hooks that it has registered.
+    """
+
+    place: Hashable
+    nodes: int
+    hooks: int
+
+
 class StageRunner:
     """Runs the micro-batches of one workload, and keeps their graphs between forward and backward.
 
@@ -54,7 +69,9 @@ class StageRunner:
     Attributes:
         results: On the last stage's rank, each micro-batch's detached loss or unit outputs.
         gradients: On that rank in the plain loop, the gradients of each micro-batch's results, set before backward.
-        has_hooks: Whether the forward pass has registered a hook on this rank.
+        paths: Those that the forward pass has taken on this rank.
+        graphs: Learns which nodes the units have created.
+        around_backward: Surrounds backward work that only this rank does.
     """
 
     def __init__(
@@ -66,12 +83,18 @@ class StageRunner:
         record: Callable[[Span], None],
         objective: Callable[[int, Tensor], Tensor] | None = None,
     ) -> None:
-        self.work, self.plan, self.channel = work, plan, channel
+        self.work = work
+        self.plan = plan
+        self.channel = channel
         self.stages = plan.stages()
         self.results: list[Any] = []
         self.gradients: dict[int, list[Tensor | None]] = {}
-        self.has_hooks = False
-        self._interceptor, self._record, self._objective = interceptor, record, objective
+        self.paths: list[Path] = []
+        self.graphs = StageGraphs()
+        self.around_backward: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self._interceptor = interceptor
+        self._record = record
+        self._objective = objective
         self._graphs: dict[tuple[int, int], tuple[list[Tensor], list[Tensor | GradientEdge]]] = {}
 
     def run(self, order: Order) -> None:
@@ -94,15 +117,18 @@ class StageRunner:
 
     def replay(self, batch: Any, micro_batch: int, known: list[Any], stop: int | None) -> Any:
         """Call the function. Return the unit outputs after `stop` calls, or without `stop` the function's result."""
-        work, result = self.work, None
-        replay = Replay(self.plan.calls, known, stop, self.channel.device)
+        work = self.work
+        result = None
+        replay = Replay(self.plan.calls, known, stop, self.channel.device, self.graphs)
         randomness.seed_torch(work.seed + micro_batch, self.channel.device)
         seed_python(work.seed + (micro_batch if work.is_loss else 0))
         unwrapping = capture_wrappers.removed_afterwards(self._interceptor.modules)
+        nodes = count_nodes()
         hooks = count_hooks()
         with self._interceptor.routed_to(replay), unwrapping, contextlib.suppress(StageFinished):
             result = work.function(batch)
-        self.has_hooks |= count_hooks() != hooks
+        place = len(known), stop, micro_batch == 0  # Under autocast, only the first micro-batch casts the weights.
+        self.paths.append(Path(place, count_nodes() - nodes, count_hooks() - hooks))
         replay.check_complete()
         return result if stop is None else replay.outputs
 
@@ -136,7 +162,11 @@ class StageRunner:
         if pairs := [pair for pair in zip(roots, gradients, strict=True) if pair[1] is not None]:
             used_roots, used_gradients = zip(*pairs, strict=True)
             handler = functools.partial(recompute, self.channel.rank, self.channel.device)
-            with self._interceptor.routed_to(handler), torch.autocast(self.channel.device.type, enabled=False):
+            with (
+                self.around_backward(),
+                self._interceptor.routed_to(handler),
+                torch.autocast(self.channel.device.type, enabled=False),
+            ):
                 torch.autograd.backward(used_roots, used_gradients)
         return [tensor.grad for tensor in inputs]
 
@@ -148,9 +178,14 @@ class Replay:
         outputs: The outputs of all calls so far, reduced to what the calls from `stop` on need.
     """
 
-    def __init__(self, calls: Sequence[Call], known: Sequence[Any], stop: int | None, device: torch.device) -> None:
+    def __init__(
+        self, calls: Sequence[Call], known: Sequence[Any], stop: int | None, device: torch.device, graphs: StageGraphs
+    ) -> None:
         self.outputs: list[Any] = []
-        self._calls, self._known, self._stop = calls, known, stop
+        self._calls = calls
+        self._known = known
+        self._stop = stop
+        self._graphs = graphs
         self._device = device
         self._position = 0
         self._missing = torch.full((), torch.nan, device=device, requires_grad=True)
@@ -169,7 +204,7 @@ class Replay:
             )
         call, is_known = self._calls[index], index < len(self._known)
         huggingface.check_planned_outputs(call.collected)
-        with randomness.unit_stream(self._device):
+        with randomness.unit_stream(self._device), self._graphs.building(call.unit.name):
             output = self._known[index] if is_known else invocation.compute()
         self._position += 1
         if self._stop is not None:

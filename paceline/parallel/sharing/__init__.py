@@ -11,6 +11,6 @@ Read the modules in this order:
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,
    and `lazy_tensor.py` stands for it meanwhile. `script_graph.py` makes it differentiable.
 5. `snapshots.py` and `kept_graphs.py` notice other effects of a pass. `dataflow.py` and `comparison.py` examine trial
-   passes.
+   passes, and `stage_graphs.py` the script's loss.
 6. `randomness.py`, `common_draws.py` and `huggingface.py` keep random streams and caches in step.
 """

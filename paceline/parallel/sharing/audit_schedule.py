@@ -97,19 +97,24 @@ class Schedule:
         return self._budget.allows(self._audit_s)
 
     @property
-    def has_new_attributes(self) -> bool:
-        """Whether this rank wants an audit, because a number or a flag of the module has changed since the last one.
+    def has_changed(self) -> bool:
+        """Whether a number or a flag of the module has changed since the last audit."""
+        return self._attributes.has_changed
+
+    @property
+    def wants_audit(self) -> bool:
+        """Whether this rank wants an audit because of such a change.
 
         The first change is audited whatever that costs. Later ones may come from a counter, in every pass.
         """
-        return (not self._has_changed_before or self.is_affordable) and self._attributes.has_changed
+        return (not self._has_changed_before or self.is_affordable) and self.has_changed
 
     def remember_attributes(self, module: nn.Module) -> None:
         """Note the attributes with which a whole audit has passed."""
         self._attributes = _Attributes(all_modules(module))
 
-    def on_new_attributes(self) -> None:
-        """Make an audit due. All ranks call this if one `has_new_attributes`."""
+    def on_change(self) -> None:
+        """Make an audit due. All ranks call this if one `wants_audit`."""
         self._has_changed_before = True
         self.has_time = True
         self._next_pass = self.passes

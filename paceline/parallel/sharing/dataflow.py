@@ -98,6 +98,10 @@ class Dataflow(ConstantDraws):
         """Return whether any tensor that outer code has computed from a unit's output still exists."""
         return any(source.kind == "output" for sources in list(self._sources.values()) for source in sources)
 
+    def calls_with_live_tensors(self) -> set[int]:
+        """Return the calls from whose inside a tensor still exists."""
+        return {each.call for sources in list(self._sources.values()) for each in sources if each.kind == "internal"}
+
     def sources(self, tensors: Iterable[Tensor]) -> set[Source]:
         return {source for tensor in tensors for source in self._sources.get(_storage(tensor), ())}
 
@@ -138,8 +142,8 @@ class Dataflow(ConstantDraws):
 
 def side_channel_error(name: str) -> ModelError:
     return ModelError(
-        f"a tensor from {name} is collected through a hook, an attribute or a changed argument, as for "
-        "output_attentions, but only one pipeline stage runs that module",
+        f"a tensor from {name} is collected through a hook, an attribute, a variable or a changed argument, as for "
+        "output_attentions, but only one pipeline stage runs that code",
         f"return the tensor from the block and from the model's forward(), or {WITHOUT_STAGES}",
     )
 

@@ -48,6 +48,11 @@ def count_hooks() -> int:
     return RemovableHandle.next_id
 
 
+def count_nodes() -> int:
+    """Return the number that this thread's next autograd node will get."""
+    return int(torch.autograd._get_sequence_nr())
+
+
 class BackwardReads:
     """What the backward pass from some graph nodes will read.
 
@@ -88,7 +93,7 @@ class BackwardReads:
     # The graph --------------------------------------------------------------------------------------------------------
 
     def _walk(self) -> None:
-        for node in _walk_graph(self._nodes):
+        for node in walk_graph(self._nodes):
             kind = type(node)
             if kind.__name__ == "AccumulateGrad":  # The script could read this leaf's gradient.
                 self._uncopyable.add(self._add_tensor(node.variable))
@@ -215,7 +220,7 @@ class BackwardReads:
 def python_parts(roots: list[Any]) -> list[Any]:
     """Return the Python objects that a graph holds: the contexts of custom functions, and what hooks have packed."""
     parts = []
-    for node in _walk_graph(roots):
+    for node in walk_graph(roots):
         if isinstance(node, BackwardCFunction):
             parts.append(node)
         for _, saved in _saved_tensors(node):
@@ -224,7 +229,7 @@ def python_parts(roots: list[Any]) -> list[Any]:
     return parts
 
 
-def _walk_graph(pending: list[Any]) -> Iterator[Any]:
+def walk_graph(pending: list[Any]) -> Iterator[Any]:
     """Yield each node once. The caller may add further roots to `pending` meanwhile."""
     seen = {None}
     while pending:

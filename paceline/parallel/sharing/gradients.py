@@ -24,7 +24,7 @@ from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.sharing.snapshots import Snapshot
 from paceline.parallel.trials import read_clock
-from paceline.parallel.whole.hooks import has_script_hooks, postponed_hooks
+from paceline.parallel.whole.hooks import PostponedHooks, has_script_hooks
 from paceline.parallel.whole.scope import using_shards
 
 logger = logging.getLogger(__name__)
@@ -103,6 +103,9 @@ class SharedGradients(Backlog):
         self.has_common_gradients = self._is_computing = self._is_paused = self.is_timed = False
         self._awaited_task = -1
         self._has_dropped_pass = False
+        self._hooks = PostponedHooks()
+        self._ended_passes: int | None = None
+        """While the hooks wait for the end of the script's backward pass, so do these calls of `after_backward`."""
         self._dispatch_keys = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
         """Those of ordinary code. A wait may lie inside a tensor's operation, where autograd is turned off."""
 
@@ -153,6 +156,38 @@ class SharedGradients(Backlog):
     def passes_left(self) -> int:
         """The passes that are expected after the latest one. It is negative if there have been more."""
         return self.expected_passes - self.passes
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a backward pass that starts now is a part of a shared one, or of a trial."""
+        return self._is_computing or self._is_paused
+
+    @contextlib.contextmanager
+    def with_hooks_at_end(self) -> Iterator[None]:
+        """Surround the script's call of `backward()`, so that each of its gradient hooks runs once in it.
+
+        Several calls of the model, the bodies of a divided batch and a penalty on a weight each add their own term.
+        """
+        if not has_script_hooks(self._postponable):
+            yield
+            return
+        self.settle()  # The hooks must not see earlier passes.
+        outer = self._ended_passes
+        self._ended_passes = 0
+        try:
+            with self._hooks.interrupted(), self._hooks.during(self._postponable):
+                yield
+        finally:
+            ended = self._ended_passes
+            self._ended_passes = outer
+        for _ in range(ended):
+            self._end_backward()
+
+    @property
+    def _postponable(self) -> Sequence[Tensor]:
+        """FSDP and tensor parallelism call the hooks themselves, with gathered gradients."""
+        mesh = self._channel.mesh
+        return self._parameters if mesh.size == mesh.parallel.pipeline else ()
 
     @contextlib.contextmanager
     def backward_pass(
@@ -260,12 +295,10 @@ class SharedGradients(Backlog):
     @contextlib.contextmanager
     def _summed(self, inputs: Sequence[Tensor], sends_early: bool) -> Iterator[None]:
         """Run a whole backward pass now, and sum its gradients."""
-        mesh = self._channel.mesh
         of_inputs = new_sum(self._channel, "gradients of inputs")
-        is_unsharded = mesh.size == mesh.parallel.pipeline
         self._known = None
         self._find_parameters()  # FSDP may have replaced them since the forward pass.
-        with postponed_hooks(self._parameters if is_unsharded else ()):
+        with self._hooks.during(self._postponable):
             with of_inputs.collecting(dict(enumerate(inputs))), self.computing(sends_early):
                 yield
                 self._drain()
@@ -457,5 +490,8 @@ class SharedGradients(Backlog):
             torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
 
     def _end_backward(self) -> None:
+        if self._ended_passes is not None:
+            self._ended_passes += 1
+            return
         for callback in self.after_backward:
             callback()

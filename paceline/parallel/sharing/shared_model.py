@@ -33,6 +33,7 @@ from paceline.parallel.sharing.own_inputs import OwnInputs
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.sharing.script_graph import Collector
 from paceline.parallel.sharing.snapshots import Snapshots
+from paceline.parallel.sharing.stage_graphs import StageGraphs
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.whole import reach
 from paceline.parallel.whole.scope import using_shards
@@ -118,6 +119,7 @@ class SharedModel:
         self.snapshots = Snapshots()
         self.forecasts = Forecasts()
         self.collector = Collector()
+        self.stage_graphs = StageGraphs()
         self.open_passes: weakref.WeakSet[Any] = weakref.WeakSet()
         self.steps: Callable[[], int] = lambda: 0
         self.own_inputs = OwnInputs(self.channel, lambda: self.steps())
@@ -192,9 +194,17 @@ class SharedModel:
         micro_batches.continue_backward(batch, work.batch)
         return loss
 
+    def script_backward(self, roots: Any) -> contextlib.AbstractContextManager[None]:
+        """Return the scope for a call of `backward()` on these tensors, which may also be one of paceline's own."""
+        if self.gradients.is_busy or self.mesh.size == 1:
+            return contextlib.nullcontext()
+        self.stage_graphs.check(roots)
+        return self.gradients.with_hooks_at_end()
+
     def finish_gradients(self) -> None:
         """Make the gradients complete, and bitwise identical on all their holders. A second call does nothing."""
         self.gradients.finish()
+        self.stage_graphs.clear()
         if isinstance(self.channel, LinkChannel):
             self.deliveries.receive_all()
 

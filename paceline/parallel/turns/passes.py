@@ -25,6 +25,7 @@ from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing import micro_batches, outputs, randomness, script_graph
+from paceline.parallel.sharing.delays import count_nodes
 from paceline.parallel.sharing.gradients import BackwardQueue, Delay
 from paceline.parallel.sharing.interception import Resumable, Steps, run
 from paceline.parallel.sharing.kept_graphs import KeptGraphs
@@ -60,6 +61,7 @@ class History:
         has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
             checkpoint repeats them.
         backward_passes: Those that this machine has computed.
+        graph_sizes: The numbers of autograd nodes in its forward passes. A new one means a new path through the code.
         has_raised: Whether a forward pass has. The machines then wait for each report, so that all can raise.
     """
 
@@ -68,6 +70,7 @@ class History:
     number: int = 0
     has_plain_backward: bool = False
     backward_passes: int = 0
+    graph_sizes: set[int] = field(default_factory=set)
     has_raised: bool = False
     kept_graphs: KeptGraphs = field(default_factory=KeptGraphs)
 
@@ -93,6 +96,7 @@ class Turn:
         size: See `size_of`.
         batch: Learns what the pass does, if a library has offered its batch.
         tensors: Those of the output, if this machine has computed it.
+        has_new_path: Whether it has then taken a path through the code that no earlier pass there has.
         is_freed: Whether a backward pass has freed its graph.
     """
 
@@ -110,6 +114,7 @@ class Turn:
     batch: CarefulBatch | None
     effects: int = Effects.NONE
     tensors: list[Tensor] | None = None
+    has_new_path: bool = False
     is_freed: bool = False
 
     def learn(self, report: Report) -> Report:
@@ -332,6 +337,7 @@ class PassesInTurn(WayRunner):
         kept_graphs = turn.history.kept_graphs
         with using_shards(), self._gradients.timed():
             before = _Surroundings(turn.before, arguments)
+            first_node = count_nodes()
             with (
                 shared.interceptor.computing(),
                 randomness.undone_draws(self._mesh.device) as has_drawn,
@@ -340,6 +346,9 @@ class PassesInTurn(WayRunner):
                 observer or contextlib.nullcontext(),
             ):
                 box = yield arguments
+            graph_size = count_nodes() - first_node
+            turn.has_new_path = graph_size not in turn.history.graph_sizes
+            turn.history.graph_sizes.add(graph_size)
             turn.may_queue &= not kept_graphs.has_hooks
             effects, buffers = turn.before.effects()
             effects = max(effects, before.effects(given))
@@ -416,7 +425,8 @@ class PassesInTurn(WayRunner):
         shared = self._shared
         device = self._mesh.device
         turn.history.backward_passes += 1
-        is_checked = turn.effects or turn.history.backward_passes.bit_count() == 1  # at growing intervals
+        is_due = turn.history.backward_passes.bit_count() == 1  # at growing intervals
+        is_checked = turn.effects or turn.has_new_path or is_due
         before = shared.snapshots.current(turn.module) if is_checked else None
         with (
             shared.interceptor.computing(),

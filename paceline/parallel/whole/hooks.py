@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+
+from paceline.parallel.whole.scope import using_shards
 
 _hook_tables = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 
@@ -18,42 +21,93 @@ class ScriptHook:
     """Wraps a hook that the script has registered on a parameter, so that it can be postponed."""
 
     def __init__(self, hook: Callable[[Tensor], Any]) -> None:
-        self.hook, self.is_postponed = hook, False
+        self.hook = hook
+        self.is_postponed = False
 
     def __call__(self, tensor: Tensor) -> Any:
         return None if self.is_postponed else self.hook(tensor)
 
+    def along(self, hook: Callable[[Tensor], Any]) -> Callable[[Tensor], Any]:
+        """Return `hook` in a form that is skipped while this one is postponed."""
 
-@contextlib.contextmanager
-def postponed_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
-    """Call the script's hooks once, on the sum of the gradients that these parameters receive in the block."""
-    tables = [(each, _own(each._backward_hooks), _own(each._post_accumulate_grad_hooks)) for each in parameters]
-    hooked = [(each, each.grad, before, after) for each, before, after in tables if before or after]
-    hooks = [hook for _, _, before, after in hooked for hook in before + after]
-    for parameter, *_ in hooked:
-        parameter.grad = None
-    for hook in hooks:
-        hook.is_postponed = True
-    unfinished = {parameter: earlier for parameter, earlier, *_ in hooked}
-    try:
+        @functools.wraps(hook)
+        def unless_postponed(tensor: Tensor) -> Any:
+            return None if self.is_postponed else hook(tensor)
+
+        return unless_postponed
+
+
+class _Hooked(NamedTuple):
+    """A parameter with its gradient so far, and with the hooks that run before and after an accumulation."""
+
+    parameter: Tensor
+    earlier: Tensor | None
+    before: list[ScriptHook]
+    after: list[ScriptHook]
+
+
+class PostponedHooks:
+    """Calls the script's hooks once, on the sum of the gradients that the parameters receive in a block."""
+
+    def __init__(self) -> None:
+        self._hooked: list[_Hooked] = []
+
+    @contextlib.contextmanager
+    def during(self, parameters: Sequence[Tensor]) -> Iterator[None]:
+        """Surround some of a backward pass. Inside another such block, the hooks wait for that one's end."""
+        if self._hooked:
+            yield
+            return
+        self._postpone(parameters)
+        try:
+            yield
+            self._call()
+        finally:  # An exception must not lose the gradients of earlier passes.
+            for each in self._release():
+                each.parameter.grad = each.earlier
+
+    @contextlib.contextmanager
+    def interrupted(self) -> Iterator[None]:
+        """Surround a backward pass that the script starts inside another. Each calls the hooks, as in one process."""
+        parameters = [each.parameter for each in self._hooked]
+        self._call()
         try:
             yield
         finally:
-            for hook in hooks:
+            self._postpone(parameters)
+
+    def _postpone(self, parameters: Sequence[Tensor]) -> None:
+        for parameter in parameters:
+            before, after = map(_own, _hook_tables(parameter))
+            if before or after:
+                self._hooked.append(_Hooked(parameter, parameter.grad, before, after))
+                parameter.grad = None
+            for hook in before + after:
+                hook.is_postponed = True
+
+    def _release(self) -> list[_Hooked]:
+        hooked = self._hooked
+        self._hooked = []
+        for each in hooked:
+            for hook in each.before + each.after:
                 hook.is_postponed = False
-        with torch.no_grad():
-            for parameter, earlier, before, after in hooked:
-                if (gradient := parameter.grad) is None:
-                    continue
-                for hook in before:
-                    gradient = gradient if (changed := hook(gradient)) is None else changed
-                parameter.grad = gradient if earlier is None else earlier.add_(gradient)
-                del unfinished[parameter]
-                for hook in after:
-                    hook(parameter)
-    finally:  # An exception must not lose the gradients of earlier passes.
-        for parameter, earlier in unfinished.items():
-            parameter.grad = earlier
+        return hooked
+
+    @torch.no_grad()
+    @using_shards()
+    def _call(self) -> None:
+        hooked = self._release()
+        terms = [each.parameter.grad for each in hooked]
+        for each in hooked:  # A hook may read another parameter's gradient, or raise.
+            each.parameter.grad = each.earlier
+        for (parameter, _, before, after), gradient in zip(hooked, terms, strict=True):
+            if gradient is None:
+                continue
+            for hook in before:
+                gradient = gradient if (changed := hook(gradient)) is None else changed
+            parameter.grad = gradient if parameter.grad is None else parameter.grad.add_(gradient)
+            for hook in after:
+                hook(parameter)
 
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:

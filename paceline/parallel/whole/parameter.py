@@ -73,14 +73,16 @@ class Binding:
     """
 
     def __init__(self, shard: ParameterShard, gradients: Gradients) -> None:
-        self.shard, self._gradients = shard, gradients
+        self.shard = shard
+        self._gradients = gradients
         self.is_open = self.is_gradient_edited = False
         self.values = SplitValues(shard.name, shard, shard.parameter)
         handle, self.script_class = shard.handle, type(shard.handle)
         vars(shard.parameter).update(vars(handle) | vars(shard.parameter))
         after_accumulation = handle._post_accumulate_grad_hooks or {}
-        for hook in (handle._backward_hooks or {}).values():
-            self.hook_shard(hook)
+        before_accumulation = handle._backward_hooks or {}
+        for key, hook in before_accumulation.items():
+            _, before_accumulation[key] = self.hook_shard(hook)
         for hook in after_accumulation.values():
             if not is_own_hook(hook):
                 self.hook_accumulation(hook)
@@ -248,11 +250,15 @@ class Binding:
         with plainly():
             return _Differentiable.apply(Tensor.requires_grad_(shard.handle), self.values)
 
-    def hook_shard(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
-        """Call a gradient hook of the script for the gradients that the model's own layers compute."""
+    def hook_shard(self, hook: Callable[[Tensor], Any]) -> tuple[RemovableHandle, Callable[[Tensor], Any]]:
+        """Call a gradient hook of the script for the gradients that the model's own layers compute.
+
+        Returns:
+            Its handle, and the hook for the script's object, which gets the gradients of other uses.
+        """
         self.shard.mesh.backlog.drain()  # The hook must not see earlier passes.
-        on_gradient = functools.partial(self._gradients.on_whole_gradient, self.shard, hook)
-        return _register(self.shard.parameter, Tensor.register_hook, ScriptHook(on_gradient))
+        on_gradient = ScriptHook(functools.partial(self._gradients.on_whole_gradient, self.shard, hook))
+        return _register(self.shard.parameter, Tensor.register_hook, on_gradient), on_gradient.along(hook)
 
     def hook_accumulation(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         """Call a hook of the script whenever the shard's gradient has grown."""
@@ -398,8 +404,8 @@ class WholeParameter(nn.Parameter):
         return self
 
     def register_hook(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
-        handle = self.binding.hook_shard(hook)
-        own: Any = _register(self, Tensor.register_hook, hook).hooks_dict_ref()
+        handle, for_other_uses = self.binding.hook_shard(hook)
+        own: Any = _register(self, Tensor.register_hook, for_other_uses).hooks_dict_ref()
         own[handle.id] = own.pop(next(reversed(own)))
         handle.extra_dict_ref = (weakref.ref(own),)
         return handle

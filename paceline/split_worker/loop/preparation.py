@@ -33,7 +33,7 @@ from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.sparse_gradients import SparseGradients
 from paceline.train.optim.wrappers import PreparedOptimizer
-from paceline.train.patches import clipping, forward_hooks, loss_scaling
+from paceline.train.patches import backward_passes, clipping, forward_hooks, loss_scaling
 from paceline.train.preparation import Preparation
 
 UNPATCHED = (
@@ -113,6 +113,7 @@ class SplitPreparation(Preparation):
         exchange.attach(split)
         if split.shared is not None:
             split.shared.steps = lambda: stepper.count
+            cleanup.enter_context(backward_passes.surrounding(split.shared.script_backward))
         if (adaptive := split.adaptive) is not None:
             cleanup.callback(adaptive.frozen.close)
             while stepper.frozen_models:

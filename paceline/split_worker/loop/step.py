@@ -19,6 +19,7 @@ from paceline.exchange.interfaces import Contribution
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline, Span
+from paceline.parallel.pipeline.reviews import StepFindings
 from paceline.parallel.split_model import SplitModel
 from paceline.parallel.turns.black_box import LibraryPass
 from paceline.parallel.turns.evaluation import EvaluationInTurns
@@ -47,6 +48,7 @@ class StepReport(msgspec.Struct, array_like=True):
         times: The times of this step, if the machines are reviewing their way.
         memory: A follower's memory use, if it is due for the log.
         random_hashes: Hashes of the random generators after the previous step, if they are compared.
+        findings: What the rank's pipeline stages have noticed.
     """
 
     inputs: int
@@ -57,6 +59,7 @@ class StepReport(msgspec.Struct, array_like=True):
     times: Any
     memory: dict[str, Any] | None
     random_hashes: dict[str, str]
+    findings: StepFindings
 
 
 class SplitGradientCheck(LocalGradientCheck):
@@ -122,7 +125,7 @@ class SplitStepper(Stepper):
         self._record_timeline(self.split.pipeline)
         super().step(optimizer_index, any(skips))
         if self.split.pipeline is not None:
-            self.split.pipeline.buffers.after_step()
+            self.split.pipeline.after_step([each.findings for each in reports])
         if self.is_accumulating:
             whole.forget_gradients()
         if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
@@ -135,6 +138,7 @@ class SplitStepper(Stepper):
     def _share_reports(self, optimizer_index: int, skipped: bool, inspection: Inspection | None) -> list[StepReport]:
         """Send this rank's report to the others, and return those of all ranks."""
         adaptive = self.split.adaptive
+        pipeline = self.split.pipeline
         ends_step = optimizer_index == len(self.windows) - 1 and self.is_due
         own = StepReport(
             inputs=self._in_flight.model_calls.inputs,
@@ -145,6 +149,7 @@ class SplitStepper(Stepper):
             times=adaptive.take_times() if adaptive is not None and ends_step else None,
             memory=None if self.split.mesh.is_leader else self._memory.sample(self._context.meter.devices),
             random_hashes=self._random_hashes,
+            findings=StepFindings() if pipeline is None else pipeline.take_findings(),
         )
         self._random_hashes = {}
         place = f"step() of optimizer {optimizer_index}" if optimizer_index else "optimizer.step()"

@@ -68,7 +68,7 @@ def _on_demand(*_: object) -> AbstractContextManager[None]:
 
 
 def _patched_backward(plain: Callable[..., None]) -> Callable[..., None]:
-    scaled = loss_scaling.scaled_backward(guards.offering_to_stand_ins(plain))
+    scaled = loss_scaling.scaled_backward(backward_passes.surrounded(guards.offering_to_stand_ins(plain)))
     patched = backward_passes.observed(guards.rejecting_shards(scaled))
 
     @functools.wraps(plain)
