@@ -28,6 +28,7 @@ EXPLAINED = [
     ("pipeline", 130, "PenaltyInGlobal AdversarialInputs", "a tensor from blocks.0 is collected"),
     ("pipeline", 93, "CollectedActivations", "blocks.0"),
     ("pipeline", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
+    ("divided", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
     ("turns", 221, "BackwardWritesBuffer", "a backward pass"),
 ]
 

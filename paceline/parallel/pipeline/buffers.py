@@ -14,7 +14,6 @@ from paceline.parallel.pipeline.probe import check_buffers
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.trials import is_updated
-from paceline.parallel.whole import reach
 
 SMALL_ELEMENTS = 2**16
 """Larger buffers, such as causal masks, are too slow to compare for each generated token."""
@@ -65,13 +64,7 @@ class BufferCopies:
         """Surround backward work that only this rank does, and note the buffers to which it writes."""
         self._backward_writes.take()
         yield
-        written = self._backward_writes.take()
-        self._written_in_backward.update(written)
-        if written and reach.is_restricted():
-            notice(
-                f"a pipeline runs all of backward(inputs=...), which writes to the buffer {written[0]}. PyTorch skips "
-                "the layers that those inputs do not need, so the buffer may differ from one process"
-            )
+        self._written_in_backward.update(self._backward_writes.take())
 
     def take_backward_writes(self) -> tuple[str, ...]:
         """Return those buffers, for the other ranks' `after_step`."""

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.weak import WeakIdKeyDictionary
 
+from paceline.log import notice
+from paceline.model.dirty_tracking import BufferWrites
 from paceline.parallel.shards import ParameterShard
 
 _anchors = WeakIdKeyDictionary()
@@ -69,16 +71,12 @@ def backward_into(outputs: Any, inputs: Sequence[Any], shards: Collection[Parame
     wanted = [each for each in shards if id(each.handle) in listed]
     weights = [weight for each in wanted for weight in (each.handle, each.parameter)]
     listed.update(map(id, weights))
-    anchors = [
-        leaf
-        for module, leaf in _anchors.items()
-        if module is _NO_MODULE or not listed.isdisjoint(map(id, module.parameters()))
-    ]
+    modules = [each for each in _anchors if each is _NO_MODULE or not listed.isdisjoint(map(id, each.parameters()))]
+    anchors = [_anchors[each] for each in modules]
     edges = _edges({id(each): each for each in (*inputs, *weights, *anchors)}.values())
     was_restricted = _is_restricted
-    with _keeping_gradients(
-        [each for each in shards if id(each.handle) not in listed and each.parameter.requires_grad]
-    ):
+    others = [each for each in shards if id(each.handle) not in listed and each.parameter.requires_grad]
+    with _warning_of_writes(modules if others else []), _keeping_gradients(others):
         _is_restricted = True
         try:  # The script's call has passed through paceline's patches already.
             inspect.unwrap(torch.autograd.backward)(outputs, inputs=edges, **options)
@@ -125,3 +123,15 @@ def _keeping_gradients(shards: Sequence[ParameterShard]) -> Iterator[None]:
     finally:
         for shard, gradient in zip(shards, earlier, strict=True):
             shard.parameter.grad = gradient
+
+
+@contextlib.contextmanager
+def _warning_of_writes(modules: Sequence[nn.Module]) -> Iterator[None]:
+    """A shared pass runs its whole backward pass, including the layers that autograd would skip."""
+    watches = [BufferWrites(module, [name for name, _ in module.named_buffers()]) for module in modules]
+    yield
+    if written := [name for each in watches for name in each.take()]:
+        notice(
+            f"machines run a call's whole backward pass under backward(inputs=...), and it writes to the buffer "
+            f"{written[0]}, which may therefore differ from one process"
+        )
