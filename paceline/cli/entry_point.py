@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Sequence
 from typing import Any
 
-from cyclopts import CycloptsError
+from cyclopts import CycloptsError, UnusedCliTokensError
 from rich.console import Console
 from rich.text import Text
 
@@ -77,7 +77,10 @@ def run(argv: Sequence[str]) -> int:
     except CycloptsError as error:
         command = " ".join(["paceline", *(error.command_chain or ())])
         shows = "shows its options" if error.command_chain else "lists the commands"
-        _print_error(JobError(str(error), f"{command} --help {shows}"))
+        fix = f"{command} --help {shows}"
+        if command == "paceline check" and isinstance(error, UnusedCliTokensError):
+            fix = f"put `--` before a command, as in `paceline check --machines 2 -- python train.py`; {fix}"
+        _print_error(JobError(str(error), fix))
         return 2
     except KeyboardInterrupt as interrupted:
         kept = f"; {interrupted}" if interrupted.args else ""

@@ -67,6 +67,8 @@ def statuses(report):
 )
 def test_a_right_run_agrees_in_a_forced_way(check, folder, words, way):
     report = check(f"--steps 5 {words}")
+    (resumed,) = folder.glob("runs/*/4-resumed.log")
+    assert "--- machine 1 ---" in resumed.read_text()
     assert statuses(report) == AGREEMENT
     assert report["way"] == way
     assert any("Dropout was off" in note for note in report["notes"]) == ("dropout" in words)
@@ -214,6 +216,10 @@ def test_a_weight_whose_gradient_is_only_noise_is_not_compared(second_gradient, 
     plain = run(1e-11, 1e-6)
     comparison = Comparison(plain, run(second_gradient, 1e-6))
     assert comparison.weights(plain, run(1.02e-11, 1.02e-6)).status == status
+
+
+def test_a_command_without_the_two_dashes_gets_a_hint(check):
+    assert "put `--` before a command" in check("--machines 2 python train.py", 2)
 
 
 def test_a_report_has_no_secrets(monkeypatch):

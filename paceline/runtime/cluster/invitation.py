@@ -131,8 +131,9 @@ def find(where: str = "") -> Invitation:
         text = getpass.getpass("Invitation from `paceline invite` on the serving machine (input is hidden): ")
     if not text:
         what = f"no invitation to {host_port or 'a run'}"
+        fix = f"set {VARIABLE} to the output of `paceline invite` on the serving machine, or {TORCHRUN_HINT}"
         raise AuthError(
-            what, f"set {VARIABLE} to the output of `paceline invite` on the serving machine, or {TORCHRUN_HINT}"
+            what, f"{fix}. To run a script in one process, use `paceline run --workers 1 -- python train.py`"
         )
     if os.path.isfile(text):
         text = read_private(Path(text), "the invitation")

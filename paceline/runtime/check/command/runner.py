@@ -167,7 +167,8 @@ class _Check:
 
         with self._showing(title, progress):
             outcome = start()
-        (self._folder / f"{plan.number}-{plan.role}.log").write_text(outcome.output)
+        name = "resumed" if plan.done_steps else plan.role
+        (self._folder / f"{plan.number}-{name}.log").write_text(outcome.output)
         return outcome
 
     def _run_plainly(self, role: str, steps: int, noise: float = 0.0) -> list[StepRecord]:
@@ -180,7 +181,7 @@ class _Check:
         tail = "".join(f"\n  | {line}" for line in outcome.output.strip().splitlines()[-TAIL_LINES:])
         where = f"its output is in {self._folder}/{plan.number}-{role}.log{tail}"
         if error is not None and error.fix != NOT_JOINED_FIX:
-            advice = "make it run without paceline first" if error.fix.startswith("see ") else error.fix
+            advice = "correct that error first" if error.fix.startswith("see ") else error.fix
             raise ScriptError(f"in the {role} plain run, {error.what}", f"{advice}; {where}")
         if not outcome.steps:
             fix = "give a command that trains, and no checkpoint of a finished run to resume"
@@ -251,6 +252,7 @@ class _Check:
         findings = [each(expected, outcome.steps) for each in (compared.gradients, compared.losses, compared.weights)]
         if different := [each for each in findings if each.status == "differs"]:
             cause = f"the checkpoint of step {done} lacks some of the program's state, such as a counter or an iterator"
+            cause += ". Derive it from the step, or save it with worker.keep"
             return replace(min(different, key=lambda each: each.step or 0), cause=cause)
         if findings[0].status != "agrees":
             return findings[0]

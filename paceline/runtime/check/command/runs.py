@@ -151,5 +151,15 @@ def _outcome(plan: CheckPlan, error: PacelineError | None, logs: Path) -> Outcom
     is_complete = bool(steps) and steps[-1].step >= plan.last_step
     if is_complete or (error is not None and error.what == ENDED):
         error = None
-    output = "".join(path.read_text(errors="replace") for path in sorted(logs.glob("program-*.log")))
-    return Outcome(steps, error, output)
+    return Outcome(steps, error, _take_output(logs))
+
+
+def _take_output(logs: Path) -> str:
+    """Return the copies' output, and delete it, because a resumed run would append to the same files."""
+    paths = sorted(logs.glob("program-*.log"))
+    texts = [path.read_text(errors="replace") for path in paths]
+    for path in paths:
+        path.unlink()
+    if len(texts) > 1:
+        texts = [f"--- machine {index} ---\n{text}" for index, text in enumerate(texts)]
+    return "".join(texts)
