@@ -30,7 +30,7 @@ FIX = "sort the lists of files, and seed all random generators alike"
 
 NOT_SHARED = (
     "the machines give different inputs to a call that trains nothing, such as a validation, so they do not share its "
-    f"work, and each gets the output for its own inputs. Faster: {FIX}"
+    f"work, and each gets its own output. Faster: {FIX}"
 )
 
 MIXED = f"the stages give different inputs to a call with a cache, so its output may differ from one process; {FIX}"
