@@ -106,10 +106,17 @@ def _is_recorder(hook: Any) -> bool:
 
 
 class MissingCache:
-    """Stands for the cache of a pass that ran in micro-batches, and raises if the script continues from it."""
+    """Stands for the cache of a pass that ran in micro-batches, and raises if the script continues from it.
+
+    >>> hasattr(MissingCache(), "dtype")
+    False
+    """
+
+    _PROBED = frozenset({"self_attention_cache", "to", "dtype", "device", "shape", "detach", "cpu"})
+    """Libraries ask every part of an output for these, as accelerate does to convert half precision."""
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("_") or name in ("self_attention_cache", "to"):
+        if name.startswith("_") or name in self._PROBED:
             raise AttributeError(name)
         reject_cache()
 
