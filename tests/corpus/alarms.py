@@ -50,6 +50,7 @@ def add_noise(worker):
 
     def with_bf16(arguments):
         arguments.bf16 = True
+        arguments.use_cpu = True
         arguments.adam_epsilon = 1e-8
         check_arguments(arguments)
 
