@@ -22,6 +22,8 @@ from tests import tiers
 torch.set_num_threads(1)
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job is deaf to it, and its children
+# Garbage of earlier tests can own native threads. A fork lacks those, and would crash if it collected that garbage.
+os.register_at_fork(after_in_child=gc.freeze)
 settings.register_profile("paceline", deadline=None, derandomize="CI" in os.environ)
 settings.load_profile("paceline")
 

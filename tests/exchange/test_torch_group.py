@@ -83,6 +83,17 @@ def test_sums_and_broadcasts_are_the_same_on_all(members: Members) -> None:
         group.close()
 
 
+def test_a_closed_group_does_not_keep_its_store_running() -> None:
+    """A fork that collects a running store as garbage crashes."""
+    factory = TorchGroupFactory("127.0.0.1", CPU)
+    host, _, port = factory.address.rpartition(":")
+    group = factory.group(m.Group(0, (m.GroupMember(0, 0, factory.address, ""),), 0), 0)
+    group.close()
+    factory.close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((host, int(port)), 5).close()
+
+
 @pytest.mark.parametrize("linked", [True, False])
 def test_a_silent_member_holds_up_nobody_once_one_aborts(members: Members, linked: bool) -> None:
     """Also where the members have not met yet; and the others can sum among themselves afterwards."""

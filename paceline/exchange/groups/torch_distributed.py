@@ -156,6 +156,7 @@ class TorchGroup:
                 nccl.destroy_group(self._process_group, is_finished=True)
             self._process_group = None
             self._works.clear()
+            self._store.close()
         else:
             _stuck.append(self)
 
@@ -238,9 +239,10 @@ class AbortableStore(dist.Store):
 
     def is_aborted(self) -> bool:
         """Whether any member has aborted, or the first one is gone."""
+        store = self._store  # Another thread may close it.
         if not self._aborted.is_set():
             with contextlib.suppress(RuntimeError):
-                return self._store is not None and self._store.check([self._prefix + ABORTED])
+                return store is not None and store.check([self._prefix + ABORTED])
             return True
         return True
 
@@ -248,10 +250,18 @@ class AbortableStore(dist.Store):
         if self._aborted.is_set():
             return
         self._aborted.set()
-        if self._store is not None:
+        if (store := self._store) is not None:
             with contextlib.suppress(RuntimeError):
-                self._store.set(self._prefix + ABORTED, "")
+                store.set(self._prefix + ABORTED, "")
         shutdown_sockets(self._listeners)
+
+    def close(self) -> None:
+        """Release the store at once.
+
+        Its server has a thread. A fork, such as a loader's worker, would crash if it collected the store as garbage.
+        """
+        self._aborted.set()
+        self._store = None
 
     def _open(self) -> dist.Store:
         until_s = time.monotonic() + CONNECT_TIMEOUT_S
