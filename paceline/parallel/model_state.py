@@ -69,8 +69,8 @@ class ModelState:
         self._setters: list[Callable[[], object]] = []
         self._copies: dict[int, tuple[Any, Any]] = {}
         """By id, the tensors and arrays whose values belong to this state, each with a copy."""
-        self._variables: list[tuple[Callable[[], Any], Any]] = []
-        """Each global or enclosing variable, as a function that reads it, with its value."""
+        self._variables: list[tuple[str, Callable[[], Any], Any]] = []
+        """Each global or enclosing variable's name, a function that reads it, and its value."""
         self._generators: list[tuple[Any, Any]] = []
         self._flat: tuple[list[Any], list[Any], list[int]] | None = None
         """Live views of the containers, the items that they should have, and their lengths."""
@@ -176,7 +176,7 @@ class ModelState:
 
     def changed_values(self) -> list[Any]:
         """Return what attributes, containers and variables have received since, or [None] if they only lost items."""
-        found = [now for read, value in self._variables if not _is_same(now := read(), value)]
+        found = [now for _, read, value in self._variables if not _is_same(now := read(), value)]
         found += [each for each, state in self._generators if generator_state(each) != state]
         if self._flat is None:  # A large model has thousands of containers, and each pass compares them.
             live = [each.values() if isinstance(each, dict) else each for each, _ in self._containers]
@@ -225,6 +225,15 @@ class ModelState:
             for key, value in vars(module).items()
             if isinstance(value, float) and value != before.get(key) and not math.isnan(value)
         ]
+
+    def read_numbers(self) -> dict[tuple[str, int], float]:
+        """Return the present numbers and scalar tensors in attributes, dicts and variables, by name and place."""
+        buffers = {id(each._buffers) for each in self.modules}
+        containers = (*(live for live, _ in self._containers), *self._empty)
+        tables = [each for each in containers if isinstance(each, dict) and id(each) not in buffers]
+        values = {(str(key), id(table)): value for table in tables for key, value in dict.items(table)}
+        values |= {(name, id(read)): read() for name, read, _ in self._variables}
+        return {place: float(value) for place, value in values.items() if _is_number(value)}
 
     def _writable(self) -> Iterable[Any]:
         return {id(each): each for each in (*self._buffers.values(), *self._arrays)}.values()
@@ -313,7 +322,7 @@ class ModelState:
                 elif not (name.startswith("__") or _is_autograd_function(owner)):
                     found.append(value)
                     self._setters.append(functools.partial(_reassign, owner, name, value))
-                    self._variables.append((functools.partial(members.get, name), value))
+                    self._variables.append((name, functools.partial(members.get, name), value))
         return found
 
     def _keep(self, container: Any) -> Iterable[Any]:
@@ -351,13 +360,13 @@ class ModelState:
         scope = function.__globals__
         named = {name: scope[name] for name in global_names(function.__code__) if name in scope}
         self._setters.append(functools.partial(scope.update, named))
-        self._variables += [(functools.partial(scope.get, name), value) for name, value in named.items()]
+        self._variables += [(name, functools.partial(scope.get, name), value) for name, value in named.items()]
         values = [*named.values(), function.__defaults__]
-        for cell in function.__closure__ or ():
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # The variable has no value yet.
                 values.append(cell.cell_contents)
                 self._setters.append(functools.partial(CellType.__setattr__, cell, "cell_contents", values[-1]))
-                self._variables.append((functools.partial(getattr, cell, "cell_contents", None), values[-1]))
+                self._variables.append((name, functools.partial(getattr, cell, "cell_contents", None), values[-1]))
         return values
 
 
@@ -380,6 +389,12 @@ def _is_small_array(value: Any) -> bool:
     kind = type(value)
     is_array = kind is np.ndarray or (kind is Tensor and not value.requires_grad and not value.is_nested)
     return is_array and math.prod(value.shape) <= SMALL_ELEMENTS
+
+
+def _is_number(value: Any) -> bool:
+    if type(value) is Tensor:
+        return is_plain(value) and value.numel() == 1 and not (value.is_meta or value.is_complex())
+    return type(value) is float or (type(value) is int and value.bit_length() < 64)
 
 
 def _is_autograd_function(owner: object) -> bool:

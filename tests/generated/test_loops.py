@@ -184,3 +184,26 @@ def test_a_kept_loss_does_not_hold_the_outputs_of_its_pass(machines, way, keep):
         growth, values = report.result
         assert growth < 3 * bytes_of_logits
         assert values == pytest.approx(expected, abs=1e-11)
+
+
+# Counters -------------------------------------------------------------------------------------------------------------
+
+
+def count_from_the_third_step(prepare):
+    """Neither the graph nor an attribute on the first stage shows the change."""
+    model, optimizer = prepared(prepare)
+    layer = model[0][-1][0]
+    layer.calls = 0
+
+    def count(module, _inputs):
+        module.calls += step >= 2
+
+    layer.register_forward_pre_hook(count)
+    for step in range(5):  # noqa: B007
+        train_step(model, optimizer)
+    return True
+
+
+def test_a_counter_that_starts_late_on_the_last_stage_causes_a_warning(machines):
+    leader, _ = run(machines, "pipeline", count_from_the_third_step)
+    assert any("forward() updates `calls` in every call" in line for line in leader.messages), machines.output

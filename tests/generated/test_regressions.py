@@ -19,6 +19,7 @@ FIXED = [
     ("turns", 147, "WeightPenalty AccumulationHook WeightHook PassInsideHook"),
     ("divided", 64, "Checkpoint BackwardIntoSomeWeights"),
     ("pipeline", 64, "Checkpoint BackwardIntoSomeWeights"),
+    ("changing", 289, "CountedCalls"),
     ("pipeline", 6, "BackwardWritesBuffer"),
     ("pipeline", 29, "CollectedActivations"),
 ]
@@ -29,6 +30,8 @@ EXPLAINED = [
     ("pipeline", 93, "CollectedActivations", "blocks.0"),
     ("pipeline", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
     ("divided", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
+    ("changing", 116, "BackwardWritesBuffer GradientOfWeight", "torch.autograd.grad()"),
+    ("changing", 148, "GradientPenalty ClampedGradient", "ChangeGradient.backward gets its gradient in two parts"),
     ("turns", 221, "BackwardWritesBuffer", "a backward pass"),
 ]
 

@@ -242,3 +242,103 @@ def test_a_machine_that_is_too_small_for_any_stage_is_not_used(memory, way):
     ways, said = on_machines(training(lambda: layers(width=64), width=64), memory=memory)
     assert (ways[-1].kind, ways[-1].ranks) == (way.kind, way.ranks)
     assert "stays idle" in said
+
+
+class Counting(nn.Linear):
+    """Its counter changes the result only after a warm-up, which no trial sees."""
+
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x) * (0.5 if self.calls > 6 else 1)
+
+
+def test_a_counter_in_forward_rules_out_a_pipeline():
+    ways, said = on_machines(training(lambda: layers(Counting(6, 6))), [PIPELINE])
+    assert ways[-1] == Way("alone")
+    assert "machine 1 stays idle, because forward() updates `calls` in every call" in said
+
+
+def test_a_model_that_needs_a_pipeline_gets_a_warning_about_its_counter():
+    class Harmless(nn.Linear):
+        calls = 0
+
+        def forward(self, x):
+            self.calls += 1
+            return super().forward(x)
+
+    def build():
+        return nn.Sequential(*(Harmless(256, 256) for _ in range(8)))
+
+    ways, said = on_machines(training(build, width=256), memory=(7 * 10**6, 7 * 10**6))
+    assert ways[-1].cuts
+    assert "forward() updates `calls` in every call, and a pipeline runs parts of it several times" in said
+
+
+class Remembering(nn.Linear):
+    """Takes a scale from its first batch, and overwrites a number in every call."""
+
+    def __init__(self):
+        super().__init__(6, 6)
+        self.scale, self.sizes, self.last_rows = None, [], 0
+
+    def forward(self, x):
+        self.last_rows = len(x)
+        if self.scale is None:
+            self.scale = x.detach().std(0)
+            self.sizes.append(len(x))
+        return super().forward(x / self.scale) / sum(self.sizes)
+
+
+def test_what_a_stage_has_stored_in_attributes_outlasts_the_pipeline():
+    whole_batches = Way("pipeline", (0, 1), cuts=(2,))
+    ways, said = on_machines(training(lambda: layers(Remembering()), twice, start=2), [whole_batches])
+    assert (ways[1], ways[-1]) == (whole_batches, Way("alone"))
+    assert "in every call" not in said
+
+
+def test_a_number_stays_behind_with_the_cache_that_it_describes():
+    class Caching(nn.Linear):
+        cached_rows = 0
+
+        def forward(self, x):
+            if len(x) > self.cached_rows:
+                self.cached_rows, self.positions = len(x), range(len(x))
+            return super().forward(x) + torch.tensor(self.positions)[:, None]
+
+    whole_batches = Way("pipeline", (0, 1), cuts=(2,))
+    ways, _ = on_machines(training(lambda: layers(Caching(6, 6)), twice, start=2), [whole_batches])
+    assert (ways[1], ways[-1]) == (whole_batches, Way("alone"))
+
+
+def test_turns_with_a_penalty_warn_of_a_hook_once_and_then_compute_whole_passes():
+    class Clipping(nn.Linear):
+        limit = float("inf")
+
+        def forward(self, x):
+            output = super().forward(x)
+            if output.requires_grad:
+                output.register_hook(lambda gradient: gradient.clamp(-Clipping.limit, Clipping.limit))
+            return output
+
+    def penalize(model, x):
+        loss = model(x).square().mean()
+        (gradient,) = torch.autograd.grad(loss, model[0].weight, create_graph=True)
+        (loss + gradient.square().sum()).backward()
+        Clipping.limit = 0.001
+
+    def build():
+        Clipping.limit = float("inf")
+        return layers(Clipping(6, 6))
+
+    turns = Way("turns", (0, 1), shares=(1, 1))
+    ways, said = on_machines(training(build, penalize, start=2), [turns])
+    assert ways[1] == turns
+    assert "a gradient hook gets its gradient in two parts" in said
+
+
+@pytest.mark.parametrize("way", [DIVIDED, PIPELINE, Way("turns", (0, 1), shares=(1, 1))], ids=lambda way: way.kind)
+def test_a_penalty_on_ordinary_layers_causes_no_warning(way):
+    _, said = on_machines(training(layers, weight_penalty, start=2), [way])
+    assert "may differ" not in said

@@ -16,6 +16,7 @@ from paceline.parallel.automatic import memory_limits, prediction, real_steps, s
 from paceline.parallel.automatic.announcer import Announcer
 from paceline.parallel.automatic.arrangement import Arrangement
 from paceline.parallel.automatic.kinds import KINDS
+from paceline.parallel.automatic.kinds.base import Drawback
 from paceline.parallel.automatic.links import measure_links
 from paceline.parallel.automatic.measurement import with_links
 from paceline.parallel.automatic.memory_watch import MemoryWatch
@@ -436,6 +437,11 @@ class Chooser:
                 return found[0]
             try:
                 cost = self._try(found[0].way, work, caller)
+            except Drawback as drawback:
+                if mesh.broadcast(prediction.predict(profile, Way("alone")).load > 1, name="the leader's memory"):
+                    return found[0]
+                profile.obstacles[found[0].way.kind] = drawback.what
+                continue
             except ModelError as error:
                 if not (is_out_of_memory(error) and memory_limits.halve_rows(profile, found[0].way)):
                     profile.obstacles[kind.obstacle(found[0].way)] = error.what

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,8 +20,10 @@ from paceline.model import trees
 from paceline.model.random_states import numpy_state
 from paceline.parallel.divided.divided_batch import Draws
 from paceline.parallel.sharing import randomness, script_graph
+from paceline.parallel.sharing.delays import count_hooks
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, with_values
 from paceline.parallel.sharing.shared_model import Call, SharedModel
+from paceline.parallel.whole import reach
 from paceline.parallel.whole.scope import using_shards
 
 DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
@@ -78,8 +80,11 @@ class Recomputations:
         """Carry out `torch.autograd.grad` with `allow_unused`, for inputs that include the model's parameters."""
         self.terms = dict.fromkeys(each for each in inputs if isinstance(each, nn.Parameter))
         terms = self.terms
+        # Autograd visits every shared pass, because its graph does not show which of them have used these weights.
+        watched = [self.shared.model] if self.shared.open_passes else []
         try:
-            found = self.shared.collector.grad(outputs, inputs, **options)
+            with reach.warning_of_writes(watched, "torch.autograd.grad()"):
+                found = self.shared.collector.grad(outputs, inputs, **options)
         finally:
             self.terms = {}
         with torch.set_grad_enabled(options["create_graph"]):
@@ -94,6 +99,7 @@ class _SharedPass:
         self._owner, self._shared = owner, shared
         self._call: Call | None = call
         self._snapshot, self._versions = shared.snapshots.current(call.module), _versions(call.arguments)
+        self._stage_attributes = shared.moves.attributes
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
         self._step, self._inputs = shared.steps(), len(trees.differentiable(call.arguments))
         self._positions: list[int] = []
@@ -134,9 +140,11 @@ class _SharedPass:
             gates = trees.map_tensors(Tensor.clone, call.arguments if creates_graph else trees.detach(call.arguments))
             arguments = trees.map_tensors(Tensor.clone, gates)
             inputs = trees.differentiable(arguments)
-            roots = list(
-                map(self._recompute(call, trees.map_tensors(Tensor.clone, arguments), reason).__getitem__, given)
-            )
+            earlier_hooks = count_hooks()
+            outputs = self._recompute(call, trees.map_tensors(Tensor.clone, arguments), reason)
+        roots = [outputs[index] for index in given]
+        if creates_graph:
+            script_graph.warn_of_two_graphs(roots, inputs, has_hooks=count_hooks() != earlier_hooks)
         with using_shards(), self._shared.interceptor.computing(), torch._C.DisableTorchFunctionSubclass():
             if reason == REPEATS_BACKWARD:
                 for each in inputs:
@@ -172,7 +180,7 @@ class _SharedPass:
         ):
             try:
                 draws = self._draws(self._snapshot.replayed) if self._draws else contextlib.nullcontext()
-                with self._snapshot.replayed(), draws:
+                with self._in_earlier_state(), draws:
                     before = _random_states(device, self._draws is None)
                     tensors = trees.tensors(call.function(arguments))
                     is_repeated = _random_states(device, self._draws is None) == before
@@ -181,6 +189,14 @@ class _SharedPass:
         if not is_repeated:
             raise _error(reason, "it draws random numbers, as dropout does")
         return tensors
+
+    @contextlib.contextmanager
+    def _in_earlier_state(self) -> Iterator[None]:
+        """Each stage of a pipeline knows only the attributes that its own modules had before the pass."""
+        with self._snapshot.replayed(undoes_changes=self._stage_attributes is not None):
+            if self._stage_attributes is not None:
+                self._stage_attributes.spread()
+            yield
 
 
 class _Switch(torch.autograd.Function):

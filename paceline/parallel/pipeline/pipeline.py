@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
+from paceline.log import notice
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
@@ -40,6 +41,11 @@ MAX_SPANS = 4096
 
 LOSS = "loss"
 """The topic on which joined machines get the loss of `worker.backward`."""
+
+COUNTER = (
+    "forward() updates `{}` in every call, and a pipeline runs parts of it several times or on one stage only. That "
+    "number, and whatever uses it, may differ from one process; update it in the training loop"
+)
 
 
 class Pipeline(WayRunner):
@@ -211,9 +217,9 @@ class Pipeline(WayRunner):
         else:
             self.find_plan(work, caller)
 
-    def find_plan(self, work: Workload, caller: object) -> None:
+    def find_plan(self, work: Workload, caller: object) -> Plan:
         """Raise ModelError unless the current stages and micro-batches keep the result."""
-        self._plan(work, self._kind(work, caller), caller not in self._placement.units)
+        return self._plan(work, self._kind(work, caller), caller not in self._placement.units)
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         """By default, this follows the 1F1B schedule."""
@@ -343,7 +349,10 @@ class Pipeline(WayRunner):
             if queue is not None:
                 queue.plan = plan
             yield
-            self._has_new_path |= self._review_of[runner.work].take_paths(runner.paths)
+            review = self._review_of[runner.work]
+            self._has_new_path |= review.take_paths(runner.paths)
+            # Only the first rank's attributes count before a pass, and a later stage may have changed its own.
+            self._has_new_path |= self._channel.rank > 0 and review.wants_audit
             may_wait &= before is not None and len(runner.stages) > 1
             if not (may_wait and isinstance(runner, LinkStageRunner) and runner.try_to_delay(find_snapshot)):
                 gradients.drain()
@@ -372,6 +381,9 @@ class Pipeline(WayRunner):
             if self.queue is not None and not self.shared.gradients.passes:
                 is_overlapped = len(plan.stages()) > 1  # A single stage never waits.
                 self._owned = set(self._placement.parameters(replicated=False).values() if is_overlapped else ())
+        if plan.counter:
+            notice(COUNTER.format(plan.counter))
+        self.shared.moves.before_staged_pass()
         self.shared.micro_batches_run += len(work.parts)
         if plan.is_random:
             randomness.draw_seed()

@@ -91,6 +91,8 @@ class Plan:
     has_self_contained_end: bool = False
     """Whether the code after the last unit only computes the returned value, so that one rank alone can run it."""
     changed_buffers: tuple[str, ...] = ()
+    counter: str = ""
+    """An attribute or variable that every run of `forward` changes further. A pipeline makes several in a pass."""
 
     def stages(self) -> list[Stage]:
         stages: list[Stage] = []

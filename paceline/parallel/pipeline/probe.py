@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import math
 import re
@@ -19,6 +20,7 @@ from paceline.log import notice
 from paceline.model import trees
 from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
+from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Call, Plan, StageFinished
 from paceline.parallel.script_code import is_script
@@ -50,6 +52,11 @@ EMPTY_TENSOR = re.compile(r"tensor \w \(0\)|size 0\b|\[0\]")
 
 SAMPLE_ROWS = 2
 """The size of a trial micro-batch in the plain loop."""
+
+NOISE = 0.25
+"""With nondeterministic kernels, a number that a pass only overwrites may vary by this share of its first change."""
+
+Numbers = dict[tuple[str, int], float]
 
 
 class Probe:
@@ -86,7 +93,10 @@ class Probe:
 
     def _plan(self, work: Workload, batched: list[int], reset: Callable[[], None]) -> Plan:
         samples = _choose_samples(work, batched)
-        whole = self._run(work, batched, slice(samples[0].start, samples[-1].stop))
+        all_rows = slice(samples[0].start, samples[-1].stop)
+        state = ModelState(self._placement.model, [work.function])
+        numbers = state.read_numbers()
+        whole = self._run(work, batched, all_rows)
         plan = self._merge(whole.flow, batched, must_share_draws=len(samples) > 1 and not work.is_loss)
         if not plan.calls:
             return plan
@@ -95,6 +105,7 @@ class Probe:
         traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changes.buffers))
         plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
         plan.changed_buffers = tuple({name: None for _, names in traces for name in names})
+        plan.counter = self._find_counter(state, numbers, functools.partial(self._run, work, batched, all_rows))
         if len(samples) > 1:  # The micro-batches start from the same state as the whole batch.
             reset()
         parts = []
@@ -119,6 +130,21 @@ class Probe:
                 for index, call in enumerate(plan.calls):
                     _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
         return plan
+
+    def _find_counter(self, state: ModelState, before: Numbers, repeat: Callable[[], object]) -> str:
+        """Name a number that the latest trial has changed, and that the same rows change once more."""
+        mesh = self._channel.mesh
+        first = state.read_numbers()
+        steps = {place: abs(value - before.get(place, 0.0)) for place, value in first.items()}
+        steps = {place: step for place, step in steps.items() if step > 0}
+        if not any(mesh.all_gather("pipeline counters", bool(steps))):
+            return ""
+        repeat()
+        self._consensus.check()
+        second = state.read_numbers()
+        further = [each for each, step in steps.items() if abs(second.get(each, math.nan) - first[each]) > NOISE * step]
+        by_rank = mesh.all_gather("pipeline counters", [name for name, _ in further])
+        return min((name for names in by_rank for name in names), default="")
 
     def _run(self, work: Workload, batched: list[int], rows: slice, stop: int | None = None) -> _Trial:
         # In the plain loop, a number drawn once per batch would be drawn once per micro-batch. Make that visible.

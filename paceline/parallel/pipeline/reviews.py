@@ -28,7 +28,7 @@ class StepFindings(NamedTuple):
     """What one rank has noticed during a step.
 
     Attributes:
-        has_new_path: Whether a stage has taken a path that no check has covered.
+        has_new_path: Whether a stage has taken a path, or has attributes, that no check has covered.
         buffers: The buffers to which the backward passes of its stages have written.
     """
 

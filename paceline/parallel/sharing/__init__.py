@@ -5,7 +5,8 @@ Read the modules in this order:
 1. `shared_model.py` has the interface of a way. `interception.py` brings it the script's `calls.py`, and
    `micro_batches.py` describes their batches. `checkpoints.py` recognizes recomputations, and `own_inputs.py` the calls
    whose inputs differ by rank.
-2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`.
+2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`. `moves.py` and
+   `stage_attributes.py` change that.
 3. `gradients.py` lets `backward()` leave work for later, where `delays.py` and `known_code.py` allow it.
    `gradient_sums.py` adds the ranks' terms. Joined machines do that with `link_sum.py` and `buckets.py`.
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,

@@ -1,4 +1,4 @@
-"""Bring weights, gradients and buffers to the ranks that a new placement gives them to."""
+"""Bring weights, gradients, buffers and attributes to the ranks that a new placement gives them to."""
 
 from __future__ import annotations
 
@@ -7,28 +7,39 @@ from collections.abc import Callable, Mapping
 from torch import Tensor
 
 from paceline.parallel.quantized import set_values
-from paceline.parallel.sharing.messages import Channel
+from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.placement import Placement
+from paceline.parallel.sharing.stage_attributes import StageAttributes
 
 
 class Moves:
     """Changes the placement of a shared model. Its methods are collective.
 
     Attributes:
+        attributes: Those that a pipeline's passes may have changed since the previous move.
         on_released: Is called when this rank has emptied parameters, whose memory must then be freed.
         on_moved: Is called when tensors have moved to other ranks. Optimizer state stays where it was.
     """
 
     def __init__(self, placement: Placement, channel: Channel) -> None:
+        self.attributes: StageAttributes | None = None
         self.on_released: Callable[[], None] = lambda: None
         self.on_moved: Callable[[], None] = lambda: None
         self._placement = placement
         self._channel = channel
 
+    def before_staged_pass(self) -> None:
+        """Begin to follow the attributes. Only joined machines move a model that they have trained."""
+        if self.attributes is None and isinstance(self._channel, LinkChannel):
+            self.attributes = StageAttributes(self._placement, self._channel)
+
     def move(self, reassign: Callable[[], object]) -> None:
         """Call `reassign`, which changes the placement, and bring the tensors to their new holders."""
         placement = self._placement
         channel = self._channel
+        if self.attributes is not None:
+            self.attributes.spread()
+            self.attributes = None
         named = {**dict(placement.model.named_parameters()), **dict(placement.model.named_buffers())}
         before = {name: placement.holders(name) for name in named}
         reassign()

@@ -12,7 +12,10 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ScriptError
+from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.sharing.delays import walk_graph
+from paceline.parallel.sharing.known_code import is_known_function
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, with_values
 from paceline.parallel.whole import reach
 
@@ -31,13 +34,14 @@ class CollectedCall(NamedTuple):
         way: Its name in errors.
         backward: Gets the gradients by their outputs' indices, and whether the script keeps the graph.
         on_large_gradient: Is called if the script differentiates more than scalars.
-        replay: Computes the call on this machine, and returns its output's tensors with their real graph.
+        replay: Computes the call on this machine, and returns its output's tensors with their real graph. It gets
+            the script's `create_graph`.
     """
 
     way: str
     backward: Callable[[dict[int, Tensor], bool], object]
     on_large_gradient: Callable[[], object]
-    replay: Callable[[], Sequence[Tensor]] | None = None
+    replay: Callable[[bool], Sequence[Tensor]] | None = None
 
 
 Collected = dict[int, tuple[CollectedCall, dict[int, Tensor]]]
@@ -84,7 +88,7 @@ class Collector:
             assert call.replay is not None
             with torch.set_grad_enabled(options["create_graph"]):
                 given = list(map(with_values, gradients.values()))
-            roots = list(map(call.replay().__getitem__, gradients))
+            roots = list(map(call.replay(options["create_graph"]).__getitem__, gradients))
             with torch.set_grad_enabled(options["create_graph"]):
                 terms = reach.grad(roots, inputs, **options | {"grad_outputs": given})
                 found = [a if b is None else b if a is None else a + b for a, b in zip(found, terms, strict=True)]
@@ -147,6 +151,28 @@ def differentiate(
 ) -> None:
     pairs = [(root, each) for root, each in zip(roots, gradients, strict=True) if root is not None and each is not None]
     torch.autograd.backward([root for root, _ in pairs], [plain(gradient) for _, gradient in pairs], keeps_graph)
+
+
+def warn_of_two_graphs(outputs: Sequence[Tensor], inputs: Sequence[Tensor], has_hooks: bool) -> bool:
+    """Warn if `create_graph=True` may change the result of a pass that the machines have repeated, and return whether.
+
+    A later `backward()` sends one part of each gradient through the shared pass, and the rest through the repeated one.
+    PyTorch's own formulas are linear, so the parts add up. A hook or a custom function may clip them, for example.
+
+    Args:
+        outputs: Those of the repeated pass, whose graph ends at its `inputs`.
+        has_hooks: Whether that pass has registered any.
+    """
+    outside = set(walk_graph([each.grad_fn for each in inputs]))
+    nodes = [node for node in walk_graph([each.grad_fn for each in outputs]) if node not in outside]
+    functions = [node._forward_cls for node in nodes if hasattr(node, "_forward_cls")]
+    names = [f"{each.__name__}.backward" for each in functions if not is_known_function(each)]
+    if name := "a gradient hook" if has_hooks else min(names, default=""):
+        notice(
+            f"after the first create_graph=True, {name} gets its gradient in two parts. Unless it is linear, this "
+            "step's update may differ from one process. Later steps are right"
+        )
+    return bool(name)
 
 
 def second_backward_error(way: str) -> ScriptError:

@@ -124,9 +124,13 @@ class Snapshot:
         return {each for each in self._state.modules if not others or others.isdisjoint(each.modules())}
 
     @contextlib.contextmanager
-    def replayed(self) -> Iterator[None]:
-        """Compute a forward pass again, with the attributes and buffers that the model had."""
-        with contextlib.nullcontext() if self.is_current else self._state.replayed():
+    def replayed(self, undoes_changes: bool = False) -> Iterator[None]:
+        """Compute a forward pass again, with the attributes and buffers that the model had.
+
+        Args:
+            undoes_changes: Undo the block's changes even if the model is still in that state.
+        """
+        with contextlib.nullcontext() if self.is_current and not undoes_changes else self._state.replayed():
             yield
 
 

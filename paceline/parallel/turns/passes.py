@@ -160,6 +160,7 @@ class PassesInTurn(WayRunner):
         self._gradients = shared.gradients
         self._histories = defaultdict[Hashable, History](lambda: History(DelayAudit(shared)))
         self._numbers = itertools.count(1)
+        self._has_stopped_sharing = False
 
     def activate(self) -> None:
         self._gradients.queue = self.queue
@@ -180,7 +181,7 @@ class PassesInTurn(WayRunner):
         is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(False) is not None
         if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
             return self.whole(call)
-        if self._shared.own_inputs.differ(call):
+        if self._has_stopped_sharing or self._shared.own_inputs.differ(call):
             return self.whole(call)
         steps = self._take_turn(call.forward, call.module, call.module, call.arguments, True)
         return Resumable(steps, _boxing(call.forward))
@@ -193,6 +194,8 @@ class PassesInTurn(WayRunner):
 
     def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
         """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
+        if self._has_stopped_sharing:
+            return function(batch)
         steps = self._take_turn(function, None, caller, ((batch,), {}), may_queue)
         with self._mesh.sharing_exceptions("a forward pass"):
             loss: Tensor = run(Resumable(steps, _boxing(function)))
@@ -203,6 +206,10 @@ class PassesInTurn(WayRunner):
             return self._shared.whole_backward(work, scale)
         torch.autograd.backward(scale(loss := self.loss(work.function, work.batch, caller, may_queue=True)))
         return loss.detach()
+
+    def _stop_sharing(self) -> None:
+        """Let every machine compute the later passes, because the script needs their own graphs."""
+        self._has_stopped_sharing = True
 
     # Forward ----------------------------------------------------------------------------------------------------------
 
@@ -309,6 +316,7 @@ class PassesInTurn(WayRunner):
             size=size,
             batch=self.black_box.careful,
         )
+        turn.replay.on_inexact = self._stop_sharing
         if turn.batch is not None:
             turn.batch.on_forward(size)
         shared.open_passes.add(turn)

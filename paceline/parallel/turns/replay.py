@@ -11,7 +11,8 @@ from torch import Tensor
 
 from paceline.errors import ModelError
 from paceline.model import trees
-from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing import randomness, script_graph
+from paceline.parallel.sharing.delays import count_hooks
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.sharing.snapshots import Snapshot
 from paceline.parallel.whole.scope import using_shards
@@ -21,28 +22,37 @@ class Replay:
     """Create it just before the pass. It keeps the arguments without copying them, until `release`.
 
     The machine that has computed the pass replays it too, because `backward()` will need its own graph later.
+
+    Attributes:
+        on_inexact: Is called if the replay and that graph together may not give the gradients of one process.
     """
 
     def __init__(self, shared: SharedModel, function: Callable[..., Any], arguments: Any, snapshot: Snapshot) -> None:
         device = shared.mesh.device
+        self.on_inexact: Callable[[], object] = lambda: None
         self._shared, self._snapshot = shared, snapshot
         self._call: tuple[Callable[..., Any], Any, Any] | None = function, arguments, randomness.current_state(device)
         self._versions = _versions(arguments)
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
         self._tensors: list[Tensor] | None = None
+        self._has_hooks = False
         self._obstacle = ""
 
     def release(self, obstacle: str) -> None:
         """Drop the arguments. `obstacle` says why the pass cannot be replayed any more."""
         self._call, self._tensors, self._obstacle = None, None, obstacle
 
-    def __call__(self) -> list[Tensor]:
+    def __call__(self, creates_graph: bool) -> list[Tensor]:
         """Return the tensors of the output. Raises ModelError if they would not be the same as before."""
         if self._tensors is None:
+            hooks = count_hooks()
             tensors, is_same_everywhere = self._compute(lambda arguments: arguments)
             if not is_same_everywhere:
                 raise _error("the machines' devices draw different random numbers in it")
             self._tensors = tensors
+            self._has_hooks = count_hooks() != hooks
+        if creates_graph and script_graph.warn_of_two_graphs(self._tensors, (), self._has_hooks):
+            self.on_inexact()
         return self._tensors
 
     @property

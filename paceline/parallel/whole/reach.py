@@ -76,7 +76,7 @@ def backward_into(outputs: Any, inputs: Sequence[Any], shards: Collection[Parame
     edges = _edges({id(each): each for each in (*inputs, *weights, *anchors)}.values())
     was_restricted = _is_restricted
     others = [each for each in shards if id(each.handle) not in listed and each.parameter.requires_grad]
-    with _warning_of_writes(modules if others else []), _keeping_gradients(others):
+    with warning_of_writes(modules if others else [], "backward(inputs=...)"), _keeping_gradients(others):
         _is_restricted = True
         try:  # The script's call has passed through paceline's patches already.
             inspect.unwrap(torch.autograd.backward)(outputs, inputs=edges, **options)
@@ -126,12 +126,12 @@ def _keeping_gradients(shards: Sequence[ParameterShard]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _warning_of_writes(modules: Sequence[nn.Module]) -> Iterator[None]:
+def warning_of_writes(modules: Sequence[nn.Module], call: str) -> Iterator[None]:
     """A shared pass runs its whole backward pass, including the layers that autograd would skip."""
     watches = [BufferWrites(module, [name for name, _ in module.named_buffers()]) for module in modules]
     yield
     if written := [name for each in watches for name in each.take()]:
         notice(
-            f"machines run a call's whole backward pass under backward(inputs=...), and it writes to the buffer "
-            f"{written[0]}, which may therefore differ from one process"
+            f"machines run a call's whole backward pass under {call}, and it writes to the buffer {written[0]}, "
+            "which may therefore differ from one process"
         )

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.parallel.automatic import peak_memory
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
@@ -26,6 +27,10 @@ Group = tuple[int, ...]
 """The ranks of the leader and of its fastest partners."""
 
 Runner = TypeVar("Runner", bound=WayRunner)
+
+
+class Drawback(ModelError):
+    """A way has passed its trial, but may change the result. Its kind is used only if the leader lacks the memory."""
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,15 @@ from paceline.costs import pipeline
 from paceline.costs.units import Count, Seconds
 from paceline.errors import ModelError
 from paceline.parallel.automatic import peak_memory, timing
-from paceline.parallel.automatic.kinds.base import MIN_GAIN, Group, Setting, WayKind, as_flag, recompute_options
+from paceline.parallel.automatic.kinds.base import (
+    MIN_GAIN,
+    Drawback,
+    Group,
+    Setting,
+    WayKind,
+    as_flag,
+    recompute_options,
+)
 from paceline.parallel.automatic.links import order_stages
 from paceline.parallel.automatic.ways import FIRST, LAST, Layer, Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.coupling import find_coupling
@@ -214,7 +222,9 @@ class Pipelined(WayKind[Pipeline]):
             _check_blocks(shared, work)
         self.place(shared, way)
         self.configure(runner, way)
-        runner.find_plan(work, caller)
+        counter = runner.find_plan(work, caller).counter
+        if counter and way.cuts:  # A single stage is chosen only if the leader is far too slow or too small.
+            raise Drawback(f"forward() updates `{counter}` in every call")
 
     def obstacle(self, way: Way) -> str:
         return "micro-batches" if way.micro_batches > 1 else "pipeline"
