@@ -207,3 +207,70 @@ def count_from_the_third_step(prepare):
 def test_a_counter_that_starts_late_on_the_last_stage_causes_a_warning(machines):
     leader, _ = run(machines, "pipeline", count_from_the_third_step)
     assert any("forward() updates `calls` in every call" in line for line in leader.messages), machines.output
+
+
+# Evaluation after a change --------------------------------------------------------------------------------------------
+
+
+class Centring(nn.Module):
+    """Mixes the rows once it is switched on. A list hides the switch from the comparison of attributes."""
+
+    def __init__(self):
+        super().__init__()
+        self.is_on = False
+        self.hidden_switch = []
+
+    def forward(self, values):
+        return values - values.mean(0) if self.is_on or self.hidden_switch else values
+
+
+def evaluate_after_a_switch(prepare, is_hidden):
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(8, 8), Centring(), nn.Tanh()) for _ in range(3))).double()
+    model, optimizer = prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    inputs = torch.randn(8, 8).double()
+
+    def evaluate():
+        with torch.no_grad():
+            return model(inputs).square().mean().item()
+
+    for _ in range(9):  # The next scheduled audits are far away.
+        train_step(model, optimizer)
+        evaluate()
+    if is_hidden:
+        model[2][1].hidden_switch.append(True)
+        optimizer.param_groups[0]["lr"] = 0.0
+        for _ in range(2):
+            train_step(model, optimizer)
+    else:
+        model[2][1].is_on = True
+    return evaluate()
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_a_pipeline_evaluates_whole_batches_once_the_model_mixes_rows(machines, is_hidden):
+    expected = evaluate_after_a_switch(plainly, is_hidden)
+    for report in run(machines, "pipeline", evaluate_after_a_switch, is_hidden=is_hidden):
+        assert report.result == pytest.approx(expected, abs=1e-11)
+
+
+def write_to_a_buffer_once(prepare):
+    def record(module, inputs):
+        if switch:
+            module.total += inputs[0].detach().max()
+
+    switch = []
+    model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(3))).double()
+    model[2].register_buffer("total", torch.zeros(()))
+    model[2].register_forward_pre_hook(record)
+    model, optimizer = prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    for step in range(7):
+        switch[:] = [True] * (step == 5)  # No audit is due in that step.
+        train_step(model, optimizer)
+    return model[2].total.item()
+
+
+def test_a_late_write_to_a_buffer_in_micro_batches_causes_a_warning_and_reaches_all_stages(machines):
+    leader, last = run(machines, "pipeline", write_to_a_buffer_once)
+    assert any("begun to write to the buffer 2.total" in line for line in last.messages), machines.output
+    assert leader.result == last.result != 0

@@ -20,6 +20,7 @@ FIXED = [
     ("divided", 64, "Checkpoint BackwardIntoSomeWeights"),
     ("pipeline", 64, "Checkpoint BackwardIntoSomeWeights"),
     ("changing", 289, "CountedCalls"),
+    ("changing", 564, "RunningMean OwnTeacher"),
     ("pipeline", 6, "BackwardWritesBuffer"),
     ("pipeline", 29, "CollectedActivations"),
 ]

@@ -10,6 +10,7 @@ from torch import Tensor
 from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import check_buffers
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.placement import Placement
@@ -37,21 +38,27 @@ class BufferCopies:
         self._written: set[str] = set()
         """The buffers to which a pass on this rank has written, if only the values that they had."""
         self._backward_writes = BufferWrites(placement.model, self._persistent)
-        self._written_in_backward: set[str] = set()
+        self._unforeseen: set[str] = set()
+        """The buffers to which this rank has written in this step, without the other ranks knowing."""
 
     @contextlib.contextmanager
-    def planned_pass(self, changed: Collection[str], micro_batches: int) -> Iterator[None]:
+    def planned_pass(self, plan: Plan, micro_batches: int) -> Iterator[None]:
         """Surround a pass, and then update the buffers that the probe has seen this kind of pass change.
 
         Raises ModelError if the pass repeats an update that the probe could not see. A quantization observer, for
         example, changes nothing until the weights move or the script switches it on.
         """
+        changed = plan.changed_buffers
         self._writes.take()
         before = {
             name: each.clone() for name in sorted(self._written) if (each := self._writes.buffer(name)) is not None
         }
         yield
-        self._written.update(self._writes.take())
+        first_written = [name for name in self._writes.take() if name not in self._written]
+        self._written.update(first_written)
+        if plan.has_run:
+            self._on_late_writes([name for name in first_written if name not in changed], micro_batches)
+        plan.has_run = True
         # A layer that all stages hold may come after the last block, where it runs once.
         own = [name for name in before if name not in changed and len(self._placement.holders(name)) == 1]
         updated = [name for name in own if is_updated(self._writes.buffer(name), before[name])]
@@ -59,17 +66,28 @@ class BufferCopies:
         self._changing.update(changed)
         self._update(changed)
 
+    def _on_late_writes(self, names: Iterable[str], micro_batches: int) -> None:
+        """Nothing has kept these buffers' earlier values, so it is unknown whether the pass has changed them."""
+        for name in names:
+            if len(self._placement.holders(name)) == 1:
+                self._unforeseen.add(name)
+                if micro_batches > 1:
+                    notice(
+                        f"a forward pass has begun to write to the buffer {name}, once for each of the pipeline's "
+                        "micro-batches, so it may differ from one process"
+                    )
+
     @contextlib.contextmanager
     def backward_task(self) -> Iterator[None]:
         """Surround backward work that only this rank does, and note the buffers to which it writes."""
         self._backward_writes.take()
         yield
-        self._written_in_backward.update(self._backward_writes.take())
+        self._unforeseen.update(self._backward_writes.take())
 
-    def take_backward_writes(self) -> tuple[str, ...]:
+    def take_unforeseen_writes(self) -> tuple[str, ...]:
         """Return those buffers, for the other ranks' `after_step`."""
-        names = tuple(sorted(self._written_in_backward))
-        self._written_in_backward.clear()
+        names = tuple(sorted(self._unforeseen))
+        self._unforeseen.clear()
         return names
 
     def after_relayed_pass(self) -> None:
@@ -80,14 +98,14 @@ class BufferCopies:
         """Update all small buffers after each step, because a pass may write to them through `.data`."""
         self._changing |= self._small
 
-    def after_step(self, backward_writes: Sequence[Collection[str]]) -> None:
+    def after_step(self, unforeseen: Sequence[Collection[str]]) -> None:
         """Update the buffers that passes change. A step averages those over the fsdp ranks and the workers.
 
         Args:
-            backward_writes: By stage, the result of `take_backward_writes`.
+            unforeseen: By stage, the result of `take_unforeseen_writes`.
         """
         writers: dict[str, int] = {}
-        for stage, names in enumerate(backward_writes):
+        for stage, names in enumerate(unforeseen):
             for name in names:
                 if name in writers:
                     notice(f"two pipeline stages write to the buffer {name}, so it may differ from one process")

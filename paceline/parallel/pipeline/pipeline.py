@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
@@ -171,7 +172,7 @@ class Pipeline(WayRunner):
 
     def take_findings(self) -> StepFindings:
         """Return what this rank has noticed since the previous step."""
-        findings = StepFindings(self._has_new_path, self.buffers.take_backward_writes())
+        findings = StepFindings(self._has_new_path, self.buffers.take_unforeseen_writes())
         self._has_new_path = False
         return findings
 
@@ -239,7 +240,7 @@ class Pipeline(WayRunner):
         runner = self._runner(work, plan, objective)
         channel = self._channel
         source = plan.stages()[-1].rank
-        with gradients.timed(), self.buffers.planned_pass(plan.changed_buffers, len(work.parts)):
+        with gradients.timed(), self.buffers.planned_pass(plan, len(work.parts)):
             before = self._snapshot(self.shared.model)
             with self._backward_pass(runner, self.shared.model, before, trees.differentiable(work.batch)):
                 runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
@@ -282,7 +283,7 @@ class Pipeline(WayRunner):
         runner = self._runner(work, plan)
         before = self._snapshot(module) if call.is_training else None
         backward = functools.partial(self._plain_backward, runner, module, before)
-        with shared.gradients.timed(call.is_training), self.buffers.planned_pass(plan.changed_buffers, len(work.parts)):
+        with shared.gradients.timed(call.is_training), self.buffers.planned_pass(plan, len(work.parts)):
             if not plan.has_self_contained_end:
                 return plain_loop.run_forward(runner, call.arguments, backward)
             forecast = shared.forecasts.of(id(plan), module, before or object())
@@ -381,6 +382,8 @@ class Pipeline(WayRunner):
             if self.queue is not None and not self.shared.gradients.passes:
                 is_overlapped = len(plan.stages()) > 1  # A single stage never waits.
                 self._owned = set(self._placement.parameters(replicated=False).values() if is_overlapped else ())
+        elif len(work.parts) > 1:
+            plan = self._plans[key][True] = self._reviews[key].before_evaluation(work, plan)
         if plan.counter:
             notice(COUNTER.format(plan.counter))
         self.shared.moves.before_staged_pass()
@@ -398,6 +401,8 @@ class Pipeline(WayRunner):
             return plan
         if (checked := review.before_pass(work, plan)) is None:
             self.buffers.expect_any_change()
+            for other in set(self._reviews.values()) - {review}:  # An evaluation runs the same code, for example.
+                other.on_change()
             return self._plan(work, key, is_divided)
         self._plans[key][len(work.parts) > 1] = checked
         return checked
@@ -420,7 +425,7 @@ class Pipeline(WayRunner):
             randomness.fingerprint(self._mesh.device),
             usable,
             review.is_affordable,
-            torch.is_grad_enabled() and (review.take_new_hooks() or review.wants_audit),
+            review.take_new_hooks() or review.wants_audit,
         )
         if self.queue is None:
             calls = self._mesh.all_gather("a pipelined forward pass", own)
@@ -438,8 +443,11 @@ class Pipeline(WayRunner):
         work.parts = micro_batches.divide(size, count)
         work.seed = seeds[peers[0]]
         if not all((count > 1) in each for each in known):
+            began_s = time.monotonic()
             with self.shared.gradients.paused():
                 plan = self._probe_call(work)
+            if not torch.is_grad_enabled():  # Its audits repeat the probe, and must find that much time in the budget.
+                review.on_audit(time.monotonic() - began_s, is_scheduled=False)
             self._plans.setdefault(key, {})[count > 1] = plan
         return self._plans[key][count > 1]
 

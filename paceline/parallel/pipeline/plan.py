@@ -93,6 +93,8 @@ class Plan:
     changed_buffers: tuple[str, ...] = ()
     counter: str = ""
     """An attribute or variable that every run of `forward` changes further. A pipeline makes several in a pass."""
+    has_run: bool = field(default=False, compare=False)
+    """Whether a real pass has followed the trials."""
 
     def stages(self) -> list[Stage]:
         stages: list[Stage] = []

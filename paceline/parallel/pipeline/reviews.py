@@ -29,7 +29,7 @@ class StepFindings(NamedTuple):
 
     Attributes:
         has_new_path: Whether a stage has taken a path, or has attributes, that no check has covered.
-        buffers: The buffers to which the backward passes of its stages have written.
+        buffers: The buffers to which its stages have written, although no trial has shown that.
     """
 
     has_new_path: bool = False
@@ -83,6 +83,27 @@ class CallReview(Schedule):
                 self.allows_parts = False
                 self.report(f"the pipeline must run without micro-batches, which is slower: {mismatch}")
                 return None
+        self.on_pass(shared.steps() + 1, is_audited=is_due)
+        return plan
+
+    def before_evaluation(self, work: Workload, plan: Plan) -> Plan:
+        """Like `before_pass`, without gradients. Raises ModelError if micro-batches now change the output."""
+        shared = self._shared
+        is_due = self.is_due
+        if is_due:
+            began_s = time.monotonic()
+            try:
+                if plan.has_run:  # Otherwise, it has just been probed.
+                    with shared.audit_budget.outside_the_step(), shared.gradients.paused():
+                        new = self._probe.plan(work)
+                    plan = plan if new == plan else new
+            except ModelError as error:
+                if self.has_unaudited:
+                    notice(f"earlier calls without gradients may differ from one process, because now {error.what}")
+                raise
+            self.on_audit(time.monotonic() - began_s)
+            self.remember_attributes(shared.model)
+            self.follows_new_path = False
         self.on_pass(shared.steps() + 1, is_audited=is_due)
         return plan
 
