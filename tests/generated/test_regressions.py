@@ -21,6 +21,8 @@ FIXED = [
     ("pipeline", 64, "Checkpoint BackwardIntoSomeWeights"),
     ("changing", 289, "CountedCalls"),
     ("changing", 564, "RunningMean OwnTeacher"),
+    ("changing", 684, "WeightHook BackwardTwice"),
+    ("changing", 684, "AccumulationHook WeightPenalty BackwardTwice"),
     ("pipeline", 6, "BackwardWritesBuffer"),
     ("pipeline", 29, "CollectedActivations"),
 ]

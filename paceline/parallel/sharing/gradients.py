@@ -70,6 +70,7 @@ class SharedGradients(Backlog):
 
     Attributes:
         after_backward: Functions that every rank calls when the script's backward pass has ended.
+        hooks: Postpones the script's gradient hooks.
         may_wait: Whether `backward()` may return before its gradients are complete.
         expected_passes: The backward passes between two sums. It is a guess, on which only the speed depends.
         passes: The backward passes since the last sum.
@@ -103,7 +104,7 @@ class SharedGradients(Backlog):
         self.has_common_gradients = self._is_computing = self._is_paused = self.is_timed = False
         self._awaited_task = -1
         self._has_dropped_pass = False
-        self._hooks = PostponedHooks()
+        self.hooks = PostponedHooks()
         self._ended_passes: int | None = None
         """While the hooks wait for the end of the script's backward pass, so do these calls of `after_backward`."""
         self._dispatch_keys = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
@@ -175,7 +176,7 @@ class SharedGradients(Backlog):
         outer = self._ended_passes
         self._ended_passes = 0
         try:
-            with self._hooks.interrupted(), self._hooks.during(self._postponable):
+            with self.hooks.interrupted(), self.hooks.during(self._postponable):
                 yield
         finally:
             ended = self._ended_passes
@@ -298,7 +299,7 @@ class SharedGradients(Backlog):
         of_inputs = new_sum(self._channel, "gradients of inputs")
         self._known = None
         self._find_parameters()  # FSDP may have replaced them since the forward pass.
-        with self._hooks.during(self._postponable):
+        with self.hooks.during(self._postponable):
             with of_inputs.collecting(dict(enumerate(inputs))), self.computing(sends_early):
                 yield
                 self._drain()

@@ -10,6 +10,7 @@ from paceline.parallel.quantized import set_values
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.sharing.stage_attributes import StageAttributes
+from paceline.parallel.whole.hooks import PostponedHooks
 
 
 class Moves:
@@ -21,12 +22,13 @@ class Moves:
         on_moved: Is called when tensors have moved to other ranks. Optimizer state stays where it was.
     """
 
-    def __init__(self, placement: Placement, channel: Channel) -> None:
+    def __init__(self, placement: Placement, channel: Channel, hooks: PostponedHooks) -> None:
         self.attributes: StageAttributes | None = None
         self.on_released: Callable[[], None] = lambda: None
         self.on_moved: Callable[[], None] = lambda: None
         self._placement = placement
         self._channel = channel
+        self._hooks = hooks
 
     def before_staged_pass(self) -> None:
         """Begin to follow the attributes. Only joined machines move a model that they have trained."""
@@ -45,21 +47,24 @@ class Moves:
         reassign()
         gained = {name: sorted({*placement.holders(name)} - {*before[name]}) for name in named}
         own = {name: each for name, each in named.items() if gained[name] and before[name][0] == channel.rank}
-        gradients = {name: each.grad for name, each in own.items()}
+        earlier = self._hooks.earlier  # Inside the script's backward(), a hooked weight's gradient has two parts.
+        gradients = {name: (each.grad, earlier.get(each)) for name, each in own.items()}
         devices = {n: x.device for n, x in own.items()}
         outgoing = self._release(own)  # The old and the new stage may not fit together.
         moved = [(name, outgoing.get(name, each), before[name][0]) for name, each in named.items() if gained[name]]
         for (name, tensor, source), known in zip(moved, placement.spares.compare("moving blocks", moved), strict=True):
-            gradient = gradients.pop(name, None)
+            parts = gradients.pop(name, None)
             for target in gained[name]:
                 if channel.rank == source:
-                    channel.send((None if target in known else tensor.to(devices[name]), gradient), target)
+                    channel.send((None if target in known else tensor.to(devices[name]), parts), target)
                 elif channel.rank == target:
-                    values, gradient = channel.receive(source)
+                    values, (gradient, earlier_gradient) = channel.receive(source)
                     if values is None:
                         values = placement.spares.copy(name, tensor.dtype, channel.device)
                     set_values(placement.model, name, tensor, values)
                     tensor.grad = gradient
+                    if tensor in earlier:
+                        earlier[tensor] = earlier_gradient
         self.on_moved()
 
     def _release(self, wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -115,7 +115,7 @@ class SharedModel:
         self.gradients = mesh.backlog = SharedGradients(
             self.placement, self.channel, new_sum(self.channel, "gradients")
         )
-        self.moves = Moves(self.placement, self.channel)
+        self.moves = Moves(self.placement, self.channel, self.gradients.hooks)
         self.snapshots = Snapshots()
         self.forecasts = Forecasts()
         self.collector = Collector()

@@ -38,18 +38,22 @@ class ScriptHook:
 
 
 class _Hooked(NamedTuple):
-    """A parameter with its gradient so far, and with the hooks that run before and after an accumulation."""
+    """A parameter with the hooks that run before and after an accumulation."""
 
     parameter: Tensor
-    earlier: Tensor | None
     before: list[ScriptHook]
     after: list[ScriptHook]
 
 
 class PostponedHooks:
-    """Calls the script's hooks once, on the sum of the gradients that the parameters receive in a block."""
+    """Calls the script's hooks once, on the sum of the gradients that the parameters receive in a block.
+
+    Attributes:
+        earlier: During the block, the gradients that the hooked parameters had before it.
+    """
 
     def __init__(self) -> None:
+        self.earlier: dict[Tensor, Tensor | None] = {}
         self._hooked: list[_Hooked] = []
 
     @contextlib.contextmanager
@@ -63,8 +67,7 @@ class PostponedHooks:
             yield
             self._call()
         finally:  # An exception must not lose the gradients of earlier passes.
-            for each in self._release():
-                each.parameter.grad = each.earlier
+            self._release()
 
     @contextlib.contextmanager
     def interrupted(self) -> Iterator[None]:
@@ -80,15 +83,18 @@ class PostponedHooks:
         for parameter in parameters:
             before, after = map(_own, _hook_tables(parameter))
             if before or after:
-                self._hooked.append(_Hooked(parameter, parameter.grad, before, after))
+                self._hooked.append(_Hooked(parameter, before, after))
+                self.earlier[parameter] = parameter.grad
                 parameter.grad = None
             for hook in before + after:
                 hook.is_postponed = True
 
     def _release(self) -> list[_Hooked]:
+        """Let the hooks run again, and give the parameters their earlier gradients."""
         hooked = self._hooked
         self._hooked = []
         for each in hooked:
+            each.parameter.grad = self.earlier.pop(each.parameter)
             for hook in each.before + each.after:
                 hook.is_postponed = False
         return hooked
@@ -96,11 +102,9 @@ class PostponedHooks:
     @torch.no_grad()
     @using_shards()
     def _call(self) -> None:
-        hooked = self._release()
-        terms = [each.parameter.grad for each in hooked]
-        for each in hooked:  # A hook may read another parameter's gradient, or raise.
-            each.parameter.grad = each.earlier
-        for (parameter, _, before, after), gradient in zip(hooked, terms, strict=True):
+        terms = [each.parameter.grad for each in self._hooked]
+        hooked = self._release()  # A hook may read another parameter's gradient, or raise.
+        for (parameter, before, after), gradient in zip(hooked, terms, strict=True):
             if gradient is None:
                 continue
             for hook in before:
