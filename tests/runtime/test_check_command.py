@@ -106,6 +106,7 @@ def test_a_fault_that_an_audit_corrects_is_reported(check, monkeypatch, without_
 def test_a_loop_that_cannot_save_is_still_compared(check):
     report = check("--steps 3 -- python train.py unprepared")
     assert statuses(report) == AGREEMENT | {"resume": "not checked"}
+    assert any("saves no checkpoints: without a loader" in line for line in report["warnings"])
 
 
 def test_state_that_a_resume_loses_is_a_difference(check):

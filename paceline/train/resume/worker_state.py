@@ -119,7 +119,8 @@ class WorkerState:
         self._saves = saves
         self.is_optional = False
         """Whether the checkpoints are automatic, so that a script that does not allow them trains without."""
-        self._has_refused = False
+        self.refusal = ""
+        """Why it does so."""
         self._capture_began_s = 0.0
         self.position: Any = None
         """The loop position at which this worker enters the run."""
@@ -363,8 +364,8 @@ class WorkerState:
             self._refuse(OWN_DATA.format(rank=self._rank))
 
     def _refuse(self, reason: str) -> None:
-        if not self._has_refused:
-            self._has_refused = True
+        if not self.refusal:
+            self.refusal = reason
             self._client.refuse_checkpoints(reason)
 
     def _state_dict(self, position: Any) -> dict[str, Any]:
@@ -384,7 +385,7 @@ class WorkerState:
 
     def submit(self, state: EncodedState) -> None:
         """Offer a snapshot for the due checkpoint. A later one may replace it."""
-        if (due := self._due) is None or self._has_refused:
+        if (due := self._due) is None or self.refusal:
             return
         stages = self._exchange.save_stages(due.number)
         model, edits = self._client.retry(self._exchange.snapshot) if stages is None else (None, 0.0)

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from paceline import __version__
 from paceline.errors import PacelineError
+from paceline.log import notice
 from paceline.runtime.check.command.outside_effects import before_outside_effect
 from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, seed_loaders, surround
 from paceline.runtime.check.command.records import MachineRecord, StepRecord, TensorRecord
@@ -145,7 +146,9 @@ class SharedRecorder(Recorder):
 
         mesh = self._split.mesh
         folder = Path(self._plan.run_folder)
-        if mesh.is_leader and any(self._worker.job.saves) and not self._plan.done_steps:
+        if refusal := self._worker._context.state.refusal:  # The server announces that only of automatic checkpoints.
+            notice(f"this run saves no checkpoints: {refusal}")
+        elif mesh.is_leader and any(self._worker.job.saves) and not self._plan.done_steps:
             until_s = time.monotonic() + CHECKPOINT_S
             while not checkpoint_folder.any_saved(folder) and time.monotonic() < until_s:
                 time.sleep(POLL_S)
