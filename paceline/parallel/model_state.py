@@ -233,7 +233,8 @@ class ModelState:
         tables = [each for each in containers if isinstance(each, dict) and id(each) not in buffers]
         values = {(str(key), id(table)): value for table in tables for key, value in dict.items(table)}
         values |= {(name, id(read)): read() for name, read, _ in self._variables}
-        return {place: float(value) for place, value in values.items() if _is_number(value)}
+        with torch.no_grad():  # PyTorch would otherwise warn of converting a tensor that has a graph.
+            return {place: float(value) for place, value in values.items() if _is_number(value)}
 
     def _writable(self) -> Iterable[Any]:
         return {id(each): each for each in (*self._buffers.values(), *self._arrays)}.values()

@@ -276,3 +276,17 @@ def test_cudnn_never_gets_a_dropout_state_for_no_dropout():
     with Operators() as operators, Dataflow({}, 0.5):
         torch._cudnn_init_dropout_state(0.5, True, 7, dtype=torch.uint8, device=CPU)
     assert operators.random == [(0.5, True, 7)]
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_penalty_with_a_graph_is_read_without_a_warning():
+    model = nn.Linear(1, 1)
+    state = ModelState(model)
+    model.penalty = model.weight.sum() * 0 + 3
+    warned_always = torch.is_warn_always_enabled()
+    torch.set_warn_always(True)  # PyTorch otherwise warns only once in a process.
+    try:
+        numbers = state.read_numbers()
+    finally:
+        torch.set_warn_always(warned_always)
+    assert numbers["penalty", id(vars(model))] == 3
