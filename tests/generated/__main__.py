@@ -9,7 +9,7 @@ import torch
 
 from tests.generated.machines import WAYS, Machines
 from tests.generated.programs import FEATURES, Program, generate, in_one_process
-from tests.generated.verdicts import KINDS, judge, reduce
+from tests.generated.verdicts import HUNG, KINDS, judge, reduce
 
 
 def show(machines, program, way):
@@ -30,6 +30,8 @@ def search(machines, seeds, way, options):
         verdict = judge(machines, program, way)
         counts[verdict.kind] += 1
         failures += verdict.is_failure
+        if verdict.kind == HUNG:  # A race may not repeat, and the next run overwrites the stacks.
+            print(machines.output, flush=True)
         if verdict.is_failure and options.reduce:
             program, verdict = reduce(machines, program, way, verdict)
         if verdict.is_failure or options.verbose:
