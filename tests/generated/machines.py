@@ -202,6 +202,9 @@ def _serve_requests(role, pipe, output):
             messages.lines.clear()
             report = role(pipe, *request)
             pipe.send(report._replace(messages=tuple(messages.lines)))
+            # A run's objects outlive it. After hundreds of runs, the probe's collections would look like a hang.
+            gc.collect()
+            gc.freeze()
 
 
 def _server(pipe, spec):
