@@ -11,7 +11,7 @@ from benchmarks import report, summaries
 from benchmarks.paced import jobs
 from benchmarks.paced.comparison import compare
 from benchmarks.paced.model import PacedModel
-from benchmarks.paced.runs import Measurement, printed_speedup
+from benchmarks.paced.runs import Measurement, final_sum, printed_speedup
 
 
 @pytest.mark.parametrize("name", [name for name, scenario in jobs.SCENARIOS.items() if scenario.job.step_s])
@@ -64,3 +64,26 @@ def test_measurements_reach_both_tables(tmp_path: Path) -> None:
     report.store("paced", rows, results=tmp_path)
     assert "4,4`" in report.stored_section("paced", tmp_path)
     assert "| `deep` | 4 s | **2.00×** (one run) | **1.50×** (one run) |" in summaries.table("gpu_pace", tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("changes", "last"),
+    [
+        ([], "exact"),
+        (["now takes 8 bits", "now\n  takes 2 bits"], "2 bits"),
+        (["now takes 4 bits", "is exact now"], "exact"),
+    ],
+)
+def test_the_last_sum_of_auto_is_read(changes: list[str], last: str) -> None:
+    assert final_sum("\n".join(f"auto: the gradient sum {change}" for change in changes)) == last
+
+
+def test_compressed_sides_are_compared_only_by_their_steady_steps() -> None:
+    def runs(step_s: float, loss: float) -> list[Measurement]:
+        return [Measurement([9, step_s, step_s], 1, 30, loss, 2, [], "auto: the gradient sum now takes 4 bits")]
+
+    name = "diffusers_flux1_qlora_100mbit"
+    measured = {"plain": runs(4, 1), "bf16": runs(3, 2), "powersgd": runs(1, 3), "paceline": runs(2, 4)}
+    rows = list(compare(name, jobs.SCENARIOS[name], measured))
+    assert [(row["ratio"], row["passed"]) for row in rows] == [(2, True), (1.5, None), (0.5, None)]
+    assert "`--codec auto` was 4 bits in 1 of 1 runs" in rows[0]["how"]

@@ -1,4 +1,7 @@
-"""Run one scenario of `python -m benchmarks paced`, and print every step's time and paceline's output."""
+"""Run one scenario of the benchmarks `paced` and `paced_compressed`, and print every step's time and paceline's output.
+
+The scenarios whose names end in `mbit` belong to `paced_compressed`, and run paceline with `--codec auto`.
+"""
 
 from __future__ import annotations
 
@@ -9,32 +12,35 @@ from pathlib import Path
 from benchmarks.harness import interleave
 from benchmarks.paced.comparison import compare
 from benchmarks.paced.jobs import SCENARIOS, Scenario
-from benchmarks.paced.runs import SIDES, Measurement, measure
+from benchmarks.paced.runs import DDP_SIDES, SIDES, Measurement, final_sum, measure
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.paced", description=__doc__)
     parser.add_argument("scenario", choices=SCENARIOS)
-    parser.add_argument("--sides", default=",".join(SIDES), help="some of %(default)s")
+    parser.add_argument("--sides", help=f"some of {','.join(SIDES)}; by default, those of the scenario's benchmark")
     parser.add_argument("--steps", type=int, help="the number of steps on every side")
     parser.add_argument("--flags", default="", help='more flags for `paceline run`, such as "--turns 1,1"')
     parser.add_argument("--bucket-mb", type=int, nargs="+", help="bucket sizes for DDP, which are tried in turn")
     parser.add_argument("--repeats", type=int, default=1, help="the number of runs of each side")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the logs and run folders here")
     options = parser.parse_args()
-    options.sides = options.sides.split(",")
+    options.sides = options.sides.split(",") if options.sides else SCENARIOS[options.scenario].sides
     if not set(options.sides) <= SIDES.keys():
         parser.error(f"--sides takes some of {','.join(SIDES)}")
     return options
 
 
 def run_and_print(options: argparse.Namespace, scenario: Scenario, side: str) -> Measurement:
-    print(f"DDP with buckets of {scenario.bucket_mb} MB" if side == "ddp" else SIDES[side], flush=True)
+    buckets = f", buckets of {scenario.bucket_mb} MB" if side in DDP_SIDES else ""
+    print(SIDES[side] + buckets, flush=True)
     run = measure(options.scenario, scenario, side, options.flags, options.keep)
     if side == "paceline":
         for line in run.output.splitlines():
             print(f"  | {line}")
         print(f"  ways: {', then '.join(run.ways) or 'as given'}")
+        if scenario.compressed and "--codec" not in options.flags:
+            print(f"  last sum of --codec auto: {final_sum(run.output)}")
     ending_s = run.command_s - run.start_s - sum(run.steps_s)
     print("  steps:", *(f"{step_s:.3f}" for step_s in run.steps_s))
     print(f"  steady step {run.steady_step_s:.3f} s, command {run.command_s:.1f} s")
@@ -52,7 +58,7 @@ def main() -> None:
         scenario = scenario._replace(bucket_mb=bucket_mb)
         cases = {side: functools.partial(run_and_print, options, scenario, side) for side in options.sides}
         runs = interleave(cases, options.repeats)
-        if runs.keys() == SIDES.keys():
+        if runs.keys() >= set(scenario.sides):
             for row in compare(options.scenario, scenario, runs):
                 verdict = (
                     f" (target {row['target']:g}, {'met' if row['passed'] else 'missed'})" if row["target"] else ""

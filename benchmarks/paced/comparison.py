@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterator
 
 from benchmarks.harness import interleave, row
-from benchmarks.paced.jobs import SCENARIOS, Scenario
-from benchmarks.paced.runs import SIDES, Measurement, measure, printed_speedup
+from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_RANK, SCENARIOS, Scenario
+from benchmarks.paced.runs import SIDES, Measurement, final_sum, measure, printed_speedup
 from benchmarks.report import Row
 
 OUTSIDE_STEPS_TARGET = 1.4
@@ -18,14 +18,30 @@ RESULT_TOLERANCE = {"float32": 0.001, "bfloat16": 0.02}
 
 
 def paced(long: bool = False) -> Iterator[Row]:
-    """Trainer jobs at a GPU's pace on two machines, against one process and DDP. It takes about 50 minutes."""
+    """Trainer jobs at a GPU's pace on two machines, against one process and DDP. It takes about 50 minutes.
+
+    The sums are exact here. `paced_compressed` has the jobs with `--codec auto`.
+    """
+    return _run_scenarios(long, compressed=False)
+
+
+def paced_compressed(long: bool = False) -> Iterator[Row]:
+    """The jobs of `paced` with `--codec auto` on slow links, against one process and DDP's bf16 and PowerSGD hooks.
+
+    It takes about 40 minutes.
+    """
+    return _run_scenarios(long, compressed=True)
+
+
+def _run_scenarios(long: bool, compressed: bool) -> Iterator[Row]:
     for name, scenario in SCENARIOS.items():
-        cases = {side: functools.partial(measure, name, scenario, side) for side in SIDES}
-        yield from compare(name, scenario, interleave(cases, 5 if long else 3))
+        if scenario.compressed == compressed:
+            cases = {side: functools.partial(measure, name, scenario, side) for side in scenario.sides}
+            yield from compare(name, scenario, interleave(cases, 5 if long else 3))
 
 
 def compare(name: str, scenario: Scenario, runs: dict[str, list[Measurement]]) -> Iterator[Row]:
-    """Yield a scenario's rows. `runs` has equally many measurements for each of `SIDES`."""
+    """Yield a scenario's rows. `runs` has equally many measurements for each of its sides."""
     how = _method(scenario, runs["paceline"])
     at_least = functools.partial(row, how=how, higher_is_better=True)
     at_most = functools.partial(row, how=how, higher_is_better=False)
@@ -34,10 +50,15 @@ def compare(name: str, scenario: Scenario, runs: dict[str, list[Measurement]]) -
         percents = [100 * error for error in errors], [100 * tolerance] * len(errors)
         return at_most(f"`{name}`, {label} / {100 * tolerance:g}%", percents, 1, "%", cases=("found", "tolerance"))
 
-    steps_s = {side: [run.steady_step_s for run in runs[side]] for side in SIDES}
-    for side, target in ("plain", scenario.plain_target), ("ddp", scenario.ddp_target):
+    steps_s = {side: [run.steady_step_s for run in runs[side]] for side in scenario.sides}
+    paceline_s = steps_s.pop("paceline")
+    for side, baseline_s in steps_s.items():
         label = f"`{name}`, a step: {SIDES[side]} / paceline"
-        yield at_least(label, (steps_s[side], steps_s["paceline"]), target, cases=(SIDES[side], "paceline"))
+        target = scenario.plain_target if side == "plain" else scenario.ddp_target
+        yield at_least(label, (baseline_s, paceline_s), target, cases=(SIDES[side], "paceline"))
+    if scenario.compressed:
+        # The sides differ in their uncompressed first steps and in their results, so only steady steps are compared.
+        return
 
     outside_s = [run.outside_steps_s for run in runs["paceline"]], [run.outside_steps_s for run in runs["ddp"]]
     label = f"`{name}`, outside the steps: paceline / DDP"
@@ -78,6 +99,12 @@ def _method(scenario: Scenario, runs: list[Measurement]) -> str:
     if scenario.second_speed != 1:
         facts.append(f"the second machine has {scenario.second_speed:g} of the first one's speed")
     facts += [str(scenario.link), f"DDP has buckets of {scenario.bucket_mb} MB"]
+    if scenario.compressed:
+        facts.append(
+            f"PowerSGD has rank {POWERSGD_RANK}, and first takes {POWERSGD_EXACT_STEPS} more steps uncompressed"
+        )
+        for gradient_sum, count in Counter(final_sum(run.output) for run in runs).items():
+            facts.append(f"the last sum of `--codec auto` was {gradient_sum} in {count} of {len(runs)} runs")
     for way, count in Counter(run.ways[-1] for run in runs if run.ways).items():
         facts.append(f"paceline ended with `{way}` in {count} of {len(runs)} runs")
     if silent := sum(printed_speedup(run.output) is None for run in runs):

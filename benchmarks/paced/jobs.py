@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 LEAST_LAYER_S = 0.0035
 """The time that a host needs to launch one layer's kernels, forward and backward. Fewer rows do not shorten it: litgpt
 reports 97, 99 and 102 ms for passes of phi-1.5 over 1, 2 and 4 rows on an A100."""
+POWERSGD_RANK = 1
+"""PyTorch's default, which sends the fewest bytes."""
+POWERSGD_EXACT_STEPS = 2
+"""PyTorch lets PowerSGD start no earlier than after this many uncompressed steps."""
 
 
 class Job(NamedTuple):
@@ -73,6 +78,7 @@ class Link(NamedTuple):
 
 LAN = Link(1e9, 0.0005)
 INTERNET = Link(100e6, 0.02)
+SLOW_INTERNET = Link(20e6, 0.02)
 
 
 class Scenario(NamedTuple):
@@ -87,6 +93,7 @@ class Scenario(NamedTuple):
         link: The network between the machines.
         second_speed: The speed of the second machine's GPU, as a multiple of the first one's.
         baseline_steps: A shorter length for one process and DDP, which have no choice to settle on.
+        compressed: Whether paceline runs with `--codec auto`, and DDP with each of its compressing hooks.
     """
 
     job: Job
@@ -97,12 +104,20 @@ class Scenario(NamedTuple):
     link: Link = LAN
     second_speed: float = 1.0
     baseline_steps: int | None = None
+    compressed: bool = False
+
+    @property
+    def sides(self) -> list[str]:
+        """The keys of `runs.SIDES` that the benchmark compares."""
+        return ["plain", "bf16", "powersgd", "paceline"] if self.compressed else ["plain", "ddp", "paceline"]
 
     @property
     def common_steps(self) -> int:
         """The number of steps that all sides take. Their results are compared at the last of these."""
         return self.baseline_steps or self.steps
 
+
+_compressed = functools.partial(Scenario, link=INTERNET, baseline_steps=3, compressed=True)
 
 SCENARIOS = {
     "deep": Scenario(DEEP, steps=16, bucket_mb=25, ddp_target=0.95),
@@ -112,4 +127,8 @@ SCENARIOS = {
     "litgpt_half_speed": Scenario(LITGPT, steps=18, bucket_mb=1, ddp_target=1.2, second_speed=0.5, baseline_steps=8),
     "unsloth_8b_alpaca": Scenario(UNSLOTH, steps=8, bucket_mb=25, plain_target=1.45, link=INTERNET, baseline_steps=3),
     "peft_3b_lora": Scenario(PEFT, steps=60, bucket_mb=1, plain_target=0.95),
+    "diffusers_flux1_qlora_100mbit": _compressed(FLUX, steps=16, bucket_mb=4, plain_target=1.8),
+    "unsloth_8b_alpaca_100mbit": _compressed(UNSLOTH, steps=12, bucket_mb=25, plain_target=1.65),
+    "litgpt_8b_lora_100mbit": _compressed(LITGPT, steps=20, bucket_mb=4, plain_target=1.4),
+    "diffusers_flux1_qlora_20mbit": _compressed(FLUX, steps=16, bucket_mb=4, plain_target=1.6, link=SLOW_INTERNET),
 }

@@ -18,6 +18,7 @@ import peft
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
+from benchmarks.paced.ddp_hooks import HOOKS
 from benchmarks.paced.jobs import SCENARIOS, Job
 from benchmarks.paced.model import VOCABULARY, PacedModel
 
@@ -36,6 +37,17 @@ class StepTimer(TrainerCallback):
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         self.times_s.append(time.monotonic())
+
+
+class HookInstaller(TrainerCallback):
+    """Registers one of `HOOKS` once the trainer has wrapped its model in DDP."""
+
+    def __init__(self, trainer: Trainer, hook: str) -> None:
+        self.trainer = trainer
+        self.hook = hook
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        HOOKS[self.hook](self.trainer.model_wrapped)
 
 
 def build_model(job: Job, speed: float = 1.0) -> torch.nn.Module:
@@ -58,6 +70,7 @@ def main() -> None:
     parser.add_argument("scenario", choices=SCENARIOS)
     for flag in "--steps", "--logging-steps", "--rows", "--passes", "--bucket-mb":
         parser.add_argument(flag, type=int, required=True)
+    parser.add_argument("--ddp-hook", choices=HOOKS)
     options = parser.parse_args()
     job = SCENARIOS[options.scenario].job
 
@@ -84,6 +97,8 @@ def main() -> None:
     )
     timer = StepTimer()
     trainer = Trainer(model, arguments, train_dataset=dataset, callbacks=[timer])
+    if options.ddp_hook:
+        trainer.add_callback(HookInstaller(trainer, options.ddp_hook))
     trainer.train()
 
     logged = trainer.state.log_history[0]

@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import Unavailable
-from benchmarks.paced.jobs import Scenario
+from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, Scenario
 from benchmarks.pooled.runs import ENVIRONMENT, KEEP_FREED_MEMORY, LIMIT_S, LONG_BURST_S, ROOT, CommandFailed
 from paceline.comm.emulation import namespaces
 from tests.support.raw_events import stream
 from tests.support.terminals import Terminal
 
-SIDES = {"plain": "one process", "ddp": "DDP", "paceline": "paceline"}
+DDP_SIDES = {"ddp": "DDP", "bf16": "DDP with the bf16 hook", "powersgd": "DDP with PowerSGD"}
+SIDES = {"plain": "one process", **DDP_SIDES, "paceline": "paceline"}
 MACHINES = 2
 PORT = 7000
 RUN_FOLDER = "machine-0/runs/paced"
@@ -69,6 +70,12 @@ def printed_speedup(output: str) -> float | None:
     return 1 / factor if direction == "slower" else factor
 
 
+def final_sum(output: str) -> str:
+    """Return the gradient sum that `--codec auto` announced last, such as "4 bits". It is exact until it changes."""
+    changes = re.findall(r"auto: the gradient sum (?:now takes (\d+ bits?)|is (exact) now)", " ".join(output.split()))
+    return "".join(changes[-1]) if changes else "exact"
+
+
 def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Path | None = None) -> Measurement:
     """Run one side of a scenario. Each call has its own network and folder, so several can run at once.
 
@@ -109,16 +116,18 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
         began_s = time.monotonic()
         if side == "plain":
             terminals = [start(0, program)]
-        elif side == "ddp":
+        elif side in DDP_SIDES:
             terminals = [start(rank, program, **_ddp_variables(rank)) for rank in range(MACHINES)]
         else:
             settings = f"--machines {MACHINES} --threads 1 --name paced --listen {namespaces.address(0)}:{PORT}"
+            if scenario.compressed and "--codec" not in flags:
+                settings += " --codec auto"
             invitation = folder / RUN_FOLDER / "invitation"
             leader = start(0, f"python -m paceline run {settings} {flags} -- {program}")
             leader.wait_for(invitation.exists)
             terminals = [leader, start(1, "python -m paceline join --yes", PACELINE_INVITATION=str(invitation))]
         # Gloo sometimes aborts while the interpreter exits, when the report is already written.
-        _wait_for_exit(terminals, good_codes={0, -signal.SIGABRT} if side == "ddp" else {0})
+        _wait_for_exit(terminals, good_codes={0, -signal.SIGABRT} if side in DDP_SIDES else {0})
         command_s = time.monotonic() - began_s
 
         report = json.loads((folder / "machine-0.json").read_text())
@@ -137,7 +146,7 @@ def _program(name: str, scenario: Scenario, side: str) -> str:
     """Return the program's command. DDP's ranks divide the passes of a step, or else the rows of each pass."""
     rows = scenario.job.rows
     passes = scenario.job.passes
-    if side == "ddp":
+    if side in DDP_SIDES:
         if passes % MACHINES == 0:
             passes //= MACHINES
         elif rows % MACHINES == 0:
@@ -145,9 +154,12 @@ def _program(name: str, scenario: Scenario, side: str) -> str:
         else:
             raise Unavailable(f"DDP cannot divide {passes} passes of {rows} rows among {MACHINES} machines.")
     steps = scenario.steps if side == "paceline" else scenario.common_steps
+    if side == "powersgd":
+        steps += POWERSGD_EXACT_STEPS
+    hook = f" --ddp-hook {side}" if side in ("bf16", "powersgd") else ""
     return (
         f"python -m benchmarks.paced.program {name} --steps {steps} --logging-steps {scenario.common_steps} "
-        f"--rows {rows} --passes {passes} --bucket-mb {scenario.bucket_mb}"
+        f"--rows {rows} --passes {passes} --bucket-mb {scenario.bucket_mb}{hook}"
     )
 
 
