@@ -4,16 +4,19 @@ from paceline.codecs.compatibility import check
 from paceline.codecs.core import REGISTRY, Codec, Form, Plain, label, parse, share
 from paceline.codecs.half import Half
 from paceline.codecs.low_rank import PowerSGD
-from paceline.codecs.quantization import Int4, Int8, Sign
+from paceline.codecs.quantization import EightBit, Int2, Int4, Int8, Int16, Sign
 from paceline.codecs.sparsification import RandK, SparseTwoBit, TopK
 
 __all__ = [
     "REGISTRY",
     "Codec",
+    "EightBit",
     "Form",
     "Half",
+    "Int2",
     "Int4",
     "Int8",
+    "Int16",
     "Plain",
     "PowerSGD",
     "RandK",

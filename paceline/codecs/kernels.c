@@ -7,6 +7,9 @@
 #define BLOCK 65536
 #define SAMPLE 1024
 #define GROUP 32
+#define MAX_SIZE 1024  // of the values that share a scale
+#define TWO_BIT_SIZE 128
+#define TWO_BIT_ROUNDS 2
 #define NEAR (1 << 17)  // as a difference of float bit patterns: less than 2%
 
 static inline int32_t magnitude(float value) {
@@ -17,38 +20,59 @@ static inline int32_t magnitude(float value) {
 
 static const float nothing[BLOCK];
 
-void quantize(const float *values, const float *error, float *left, int64_t n, int64_t size, float levels,
-              float tiny, float *scales, int8_t *steps) {
+// Copy `count` values with their error into a block on the stack, after which `values` may be overwritten.
+static inline void load(const float *values, const float *error, int64_t count, float *restrict block) {
+    for (int64_t i = 0; i < count; i++) block[i] = values[i] + error[i];
+}
+
+// Round each `size` values to integers of 16, 8 or 4 bits with one scale. `left` may be `values` itself.
+void quantize(const float *values, const float *error, float *left, int64_t n, int64_t size, int64_t bits,
+              float levels, float tiny, float *scales, int8_t *packed) {
+    float block[MAX_SIZE];
+    int32_t steps[MAX_SIZE + 1];
     for (int64_t at = 0; at < n; at += size) {
         int64_t count = n - at < size ? n - at : size;
-        float *restrict rest = left + at;
-        int8_t *restrict out = steps + at;
-        const float *restrict given = values + at, *restrict kept = error ? error + at : nothing;
-        int32_t bits = 0;
+        load(values + at, error ? error + at : nothing, count, block);
+        int32_t largest = 0;
         for (int64_t i = 0; i < count; i++) {
-            rest[i] = given[i] + kept[i];
-            int32_t here = magnitude(rest[i]);
-            bits = here > bits ? here : bits;
+            int32_t here = magnitude(block[i]);
+            largest = here > largest ? here : largest;
         }
         float most;
-        memcpy(&most, &bits, 4);
-        float scale = most > tiny ? most / levels : 0, inverse = most > tiny ? levels / most : 0;
+        memcpy(&most, &largest, 4);
+        // A NaN fails these comparisons, and so becomes the scale.
+        float scale = most <= tiny ? 0 : most / levels;
+        float inverse = most <= tiny ? 0 : levels / most;
+        float *restrict rest = left + at;
         for (int64_t i = 0; i < count; i++) {
-            float whole = (rest[i] * inverse + 12582912.0f) - 12582912.0f;  // 1.5 * 2^23: rounds to even
-            out[i] = (int8_t)(int32_t)whole;
-            rest[i] -= whole * scale;
+            float whole = (block[i] * inverse + 12582912.0f) - 12582912.0f;  // 1.5 * 2^23: rounds to even
+            steps[i] = (int32_t)whole;
+            rest[i] = block[i] - whole * scale;
         }
-        scales[at / size] = scale;
+        *scales++ = scale;
+        steps[count] = 0;
+        int8_t *restrict out = packed + at * bits / 8;
+        if (bits == 16)
+            for (int64_t i = 0; i < count; i++) ((int16_t *)out)[i] = (int16_t)steps[i];
+        else if (bits == 8)
+            for (int64_t i = 0; i < count; i++) out[i] = (int8_t)steps[i];
+        else
+            for (int64_t i = 0; i < (count + 1) / 2; i++)
+                out[i] = (int8_t)((steps[2 * i] & 15) | (steps[2 * i + 1] & 15) << 4);
     }
 }
 
-// Expand n numbers of 8 or 4 bits, and multiply each `size` of them by one scale.
-void dequantize(const int8_t *restrict steps, const float *restrict scales, float *restrict values, int64_t n,
-                int64_t size, int64_t bits) {
+// Expand n numbers of 16, 8 or 4 bits, and multiply each `size` of them by one scale.
+static void expand(const int8_t *restrict steps, const float *restrict scales, float *restrict values, int64_t n,
+                   int64_t size, int64_t bits) {
     for (int64_t at = 0; at < n; at += size) {
         int64_t count = n - at < size ? n - at : size;
         const int8_t *in = steps + at * bits / 8;
         float *out = values + at, scale = *scales++;
+        if (bits == 16) {
+            for (int64_t i = 0; i < count; i++) out[i] = ((const int16_t *)in)[i] * scale;
+            continue;
+        }
         if (bits == 8) {
             for (int64_t i = 0; i < count; i++) out[i] = in[i] * scale;
             continue;
@@ -59,6 +83,107 @@ void dequantize(const int8_t *restrict steps, const float *restrict scales, floa
         }
         if (count % 2) out[count - 1] = (((in[count / 2] & 15) ^ 8) - 8) * scale;
     }
+}
+
+// A vector of floats, with which sums are vectorized although the compiler may not reorder them.
+typedef float Floats __attribute__((vector_size(32), aligned(4)));
+typedef int32_t Masks __attribute__((vector_size(32), aligned(4)));
+#define LANES 8
+
+static inline float total_of(Floats v) { return ((v[0] + v[4]) + (v[2] + v[6])) + ((v[1] + v[5]) + (v[3] + v[7])); }
+
+// Round to the nearest bfloat16, and return its 16 bits.
+static inline uint16_t to_bfloat16(float value) {
+    uint32_t bits;
+    memcpy(&bits, &value, 4);
+    return value != value ? 0x7fc0 : (uint16_t)((bits + 0x7fff + (bits >> 16 & 1)) >> 16);
+}
+
+static inline float from_bfloat16(uint16_t half) {
+    uint32_t bits = (uint32_t)half << 16;
+    float value;
+    memcpy(&value, &bits, 4);
+    return value;
+}
+
+// Find the two magnitudes of a block, as `Int2.magnitudes` does. Zeros fill the `sizes` of a short block.
+static inline void two_means(const float *sizes, int64_t count, float *low, float *high) {
+    const Floats *vectors = (const Floats *)sizes;
+    Floats squares = {0};
+    for (int i = 0; i < TWO_BIT_SIZE / LANES; i++) squares += vectors[i] * vectors[i];
+    float threshold = __builtin_sqrtf(total_of(squares) / count);
+    for (int round = 0; round < TWO_BIT_ROUNDS; round++) {
+        Floats below = {0}, above = {0};
+        Masks counts = {0};
+        for (int i = 0; i < TWO_BIT_SIZE / LANES; i++) {
+            Masks is_above = vectors[i] > threshold;
+            above += (Floats)((Masks)vectors[i] & is_above);
+            below += (Floats)((Masks)vectors[i] & ~is_above);
+            counts -= is_above;
+        }
+        float large = total_of(__builtin_convertvector(counts, Floats));
+        *low = total_of(below) / (count - large > 1 ? count - large : 1);
+        *high = large ? total_of(above) / large : *low;
+        threshold = (*low + *high) / 2;
+    }
+}
+
+// Round each value to its sign and one of its block's two magnitudes. `left` may be `values` itself.
+void quantize_two_bits(const float *values, const float *error, float *left, int64_t n, float tiny,
+                       uint16_t *magnitudes, uint8_t *packed) {
+    float block[TWO_BIT_SIZE], sizes[TWO_BIT_SIZE];
+    uint8_t codes[TWO_BIT_SIZE];
+    uint32_t words[TWO_BIT_SIZE / 4];
+    for (int64_t at = 0; at < n; at += TWO_BIT_SIZE) {
+        int64_t count = n - at < TWO_BIT_SIZE ? n - at : TWO_BIT_SIZE;
+        if (count < TWO_BIT_SIZE) memset(block, 0, sizeof block);
+        load(values + at, error ? error + at : nothing, count, block);
+        for (int i = 0; i < TWO_BIT_SIZE; i++) sizes[i] = __builtin_fabsf(block[i]);
+        float low, high;
+        two_means(sizes, count, &low, &high);
+        low = from_bfloat16(*magnitudes++ = to_bfloat16(low <= tiny ? 0 : low));
+        high = from_bfloat16(*magnitudes++ = to_bfloat16(high <= tiny ? 0 : high));
+        float threshold = (low + high) / 2;
+        for (int i = 0; i < TWO_BIT_SIZE; i++) {
+            int32_t is_high = sizes[i] > threshold, is_negative = block[i] < 0;
+            float size = is_high ? high : low;
+            codes[i] = (uint8_t)(is_high | is_negative << 1);
+            block[i] -= is_negative ? -size : size;
+        }
+        memcpy(left + at, block, count * sizeof(float));
+        memcpy(words, codes, sizeof words);
+        uint8_t *restrict out = packed + at / 4;
+        for (int64_t i = 0; i < (count + 3) / 4; i++)
+            out[i] = (uint8_t)(words[i] | words[i] >> 6 | words[i] >> 12 | words[i] >> 18);
+    }
+}
+
+static void expand_two_bits(const uint8_t *restrict packed, const uint16_t *restrict magnitudes,
+                            float *restrict values, int64_t n) {
+    uint8_t codes[TWO_BIT_SIZE];
+    uint32_t words[TWO_BIT_SIZE / 4] = {0};
+    for (int64_t at = 0; at < n; at += TWO_BIT_SIZE) {
+        int64_t count = n - at < TWO_BIT_SIZE ? n - at : TWO_BIT_SIZE;
+        float low = from_bfloat16(*magnitudes++);
+        float high = from_bfloat16(*magnitudes++);
+        for (int64_t i = 0; i < (count + 3) / 4; i++) {
+            uint32_t byte = packed[at / 4 + i];
+            words[i] = byte | byte << 6 | byte << 12 | byte << 18;
+        }
+        memcpy(codes, words, sizeof codes);
+        for (int64_t i = 0; i < count; i++) {
+            float size = codes[i] & 1 ? high : low;
+            values[at + i] = codes[i] & 2 ? -size : size;
+        }
+    }
+}
+
+// Decode the output of `quantize`, or with 2 bits that of `quantize_two_bits`.
+void dequantize(const void *packed, const void *scales, float *values, int64_t n, int64_t size, int64_t bits) {
+    if (bits == 2)
+        expand_two_bits(packed, scales, values, n);
+    else
+        expand(packed, scales, values, n, size, bits);
 }
 
 // A sort key of magnitude and index. Ties go to the lower index.

@@ -22,6 +22,10 @@ SOURCE = Path(__file__).with_name("kernels.c")
 FLAGS = ("-O3", "-march=native", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", "-fPIC", "-shared")
 COMPILE_TIMEOUT_S = 60
 
+MAX_SIZE = 1024
+TWO_BIT_SIZE = 128
+"""The block sizes that the C source is compiled for."""
+
 SLOW = "compression is several times slower than it could be"
 
 
@@ -67,26 +71,40 @@ def _cache_key() -> str:
 
 
 def quantize(
-    values: Tensor,
-    error: Tensor | None,
-    left: Tensor,
-    size: int,
-    levels: int,
-    tiny: float,
-    scales: Tensor,
-    steps: Tensor,
-) -> bool:
-    """Quantize `values + error` into integer `steps`, with one of `scales` per `size` elements, and write the residual
-    to `left`. Return False, without writing anything, if no kernel applies."""
+    values: Tensor, error: Tensor | None, left: Tensor, size: int, bits: int, levels: int, tiny: float
+) -> list[Tensor] | None:
+    """Round `values + error` to integers up to `levels`, and write the residual to `left`.
+
+    Returns:
+        One scale for each `size` elements, and the integers packed into 16, 8 or 4 `bits`. None if no kernel applies.
+    """
+    if not _is_supported(values, left) or size > MAX_SIZE or (compiled := library()) is None:
+        return None
+    payload = _empty_payload(left.numel(), size, bits)
+    sizes = map(ctypes.c_int64, (left.numel(), size, bits))
+    limits = map(ctypes.c_float, (levels, tiny))
+    compiled.quantize(*_pointers(values, error, left), *sizes, *limits, *_pointers(*payload))
+    return payload
+
+
+def quantize_two_bits(values: Tensor, error: Tensor | None, left: Tensor, tiny: float) -> list[Tensor] | None:
+    """Do the work of `Int2.encode`, and return its payload. Return None if no kernel applies."""
     if not _is_supported(values, left) or (compiled := library()) is None:
-        return False
-    numbers = (ctypes.c_int64(left.numel()), ctypes.c_int64(size), ctypes.c_float(levels), ctypes.c_float(tiny))
-    compiled.quantize(*_pointers(values, error, left), *numbers, *_pointers(scales, steps))
-    return True
+        return None
+    payload = _empty_payload(left.numel(), TWO_BIT_SIZE, 2)
+    numbers = ctypes.c_int64(left.numel()), ctypes.c_float(tiny)
+    compiled.quantize_two_bits(*_pointers(values, error, left), *numbers, *_pointers(*payload))
+    return payload
+
+
+def _empty_payload(numel: int, size: int, bits: int) -> list[Tensor]:
+    scales = torch.empty(-(-numel // size), dtype=torch.float32, device="cpu")
+    packed = torch.empty((numel * bits + 7) // 8, dtype=torch.uint8, device="cpu")
+    return [scales, packed]
 
 
 def dequantize(payload: Tensor, numel: int, size: int, bits: int) -> Tensor | None:
-    """Decode a payload of one scale for each `size` elements, followed by `numel` numbers of 8 or 4 `bits`. Return
+    """Decode four bytes of scale for each `size` elements, followed by `numel` numbers of 16, 8, 4 or 2 `bits`. Return
     None if there is no kernel for it."""
     scale_bytes = 4 * -(-numel // size)
     is_whole = payload.nbytes == scale_bytes + (numel * bits + 7) // 8

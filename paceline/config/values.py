@@ -23,7 +23,10 @@ SYNONYMS = {
         "server": "servers", "ps": "servers", "parameter-server": "servers", "parameter-servers": "servers",
         "ddp": "allreduce", "hogwild": "shared", "shared-memory": "shared",
     },
-    "codec": {"fp16": "half", "float16": "half", "bf16": "half:bf16", "bfloat16": "half:bf16", "off": "none"},
+    "codec": {
+        "fp16": "half", "float16": "half", "bf16": "half:bf16", "bfloat16": "half:bf16", "off": "none",
+        "16bit": "int16", "4bit": "int4", "2bit": "int2", "1bit": "sign",
+    },
     "tls": {"true": "on", "yes": "on", "false": "off", "no": "off"},
     "merge": {"average": "mean", "avg": "mean"},
     "overlap": {"off": "none", "false": "none"},

@@ -3,22 +3,51 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Literal
 
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Ratio, Seconds, Share, checked
 from paceline.errors import JobError
 
-Codec = Literal["none", "fp16", "bf16", "int8", "int4", "sign", "ternary"]
+Codec = Literal["none", "fp16", "bf16", "int16", "int8", "8bit", "int4", "int2", "sign", "ternary"]
 
-BITS: dict[str, float] = {"none": 32, "fp16": 16, "bf16": 16, "int8": 8, "int4": 4, "sign": 1, "ternary": 2}
+BITS: dict[str, float] = {
+    "none": 32, "fp16": 16, "bf16": 16, "int16": 16, "int8": 8, "8bit": 8, "int4": 4, "int2": 2, "sign": 1,
+    "ternary": 2,
+}  # fmt: skip
 
-BLOCKS: dict[str, int] = {"int8": 256, "int4": 64, "sign": 1024, "ternary": 1024}
+BLOCKS: dict[str, int] = {
+    "int16": 1024, "int8": 256, "8bit": 256, "int4": 64, "int2": 128, "sign": 1024, "ternary": 1024,
+}  # fmt: skip
 """Elements per quantization scale, as in `paceline.codecs`."""
+
+AUTO_CODECS: tuple[Codec, ...] = ("none", "int16", "8bit", "int4", "int2")
+"""The choices of `codec = "auto"`, from the most bits to the fewest. Signs lose too much of what a run learns."""
+
+TOLERANCE, TOLERANCE_S = 0.05, 0.01
+"""A link counts as hidden if fewer bits would save less than this share of a step, or less than this time."""
+
+HINT_SAVING = 0.2
+"""An exact run mentions compression if that would save more than this share of a step."""
+
+FEEDBACK_BYTES = 4
+"""The memory of a sum's error feedback for each element: two bfloat16 residuals, until the optimizer has stepped."""
+
+
+def most_bits(step_s_by_codec: Mapping[str, float]) -> str:
+    """Return the first codec whose step is about as fast as the fastest one. This is the rule of `codec = "auto"`.
+
+    >>> most_bits({"none": 2.7, "int16": 2.0, "8bit": 1.82, "int4": 1.8})
+    '8bit'
+    """
+    fastest_s = min(step_s_by_codec.values())
+    limit_s = fastest_s + max(TOLERANCE * fastest_s, TOLERANCE_S)
+    return next(codec for codec, step_s in step_s_by_codec.items() if step_s <= limit_s)
 
 
 @checked
 def dense(elements: Count, codec: Codec = "fp16", block: Count | None = None) -> Bytes:
-    """Bytes of elements of so many bits each; those of 8 bits or fewer have a 32-bit scale for every block. Sources:
+    """Bytes of elements of so many bits each; integers and signs have a 32-bit scale for every block. Sources:
     Seide et al. 2014 (1 bit), Wen et al. 2017, arXiv 1705.07878 (ternary), Dettmers 2016, arXiv 1511.04561 (8 bits).
 
     `block` is the number of elements that share a scale: by default the codec's own, and 0 for no scales.

@@ -117,7 +117,7 @@ def test_quantization_error_is_at_most_half_a_step(codec: Quantized) -> None:
     values = random(1, 40 * codec.size)
     arrived, _ = sent(codec, values)
     most = values.view(-1, codec.size).abs().amax(1, keepdim=True)
-    assert ((arrived - values).view(-1, codec.size).abs() <= most / codec.levels / 2 * 1.0001).all()
+    assert ((arrived - values).view(-1, codec.size).abs() <= most / codec.levels / 2 + most * 2**-22).all()
 
 
 def test_sparse_sends_the_largest_of_each_block_at_two_magnitudes_and_decays_its_error() -> None:
@@ -169,7 +169,7 @@ def test_a_missing_or_failing_compiler_gets_one_notice(
     assert reason in line
 
 
-@pytest.mark.parametrize("kind", ["int8", "int4", "topk:1%", "topk:0.1%,fp16", "topk:50%"])
+@pytest.mark.parametrize("kind", ["int16", "int8", "int4", "topk:1%", "topk:0.1%,fp16", "topk:50%"])
 @pytest.mark.parametrize("numel", [1, 31, 5_000, BLOCK, 3 * BLOCK + 77])
 def test_compiled_codecs_do_what_torch_operations_do(monkeypatch: pytest.MonkeyPatch, kind: str, numel: int) -> None:
     assert (kernels.library() is None) == (shutil.which("cc") is None)

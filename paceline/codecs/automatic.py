@@ -1,0 +1,129 @@
+"""Choose the codec of a gradient sum from the times of real steps, for `codec = "auto"`.
+
+It uses no clock, link or tensor. All members give it the same times, so they all switch at the same step.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from paceline.costs.codecs import BITS, HINT_SAVING, most_bits
+from paceline.costs.units import Seconds
+
+EARLY_STEPS = 2
+"""Each of the first steps decides alone, because an exact sum may take many times as long as the computing."""
+
+WINDOW_STEPS = 3
+"""Later choices follow the median of so many steps with one codec."""
+
+MARGIN = 1.2
+"""More bits must stay hidden on a link that is this much slower, so that the choice does not go back and forth."""
+
+CODING_S_PER_BYTE = 1e-9
+"""A CPU's time to encode one byte of gradients, and to decode it twice."""
+
+
+class SumTimes(NamedTuple):
+    """One member's view of a step.
+
+    Attributes:
+        compute_s: The time of the step without its waits for other members.
+        overlap_s: The part of that time in which the member could send its terms, during the last backward pass.
+        link_s_per_byte: The time for which the slowest link to this member was busy, for each byte that the members
+            send as terms. It is 0 if nothing has arrived.
+        sums: The number of gradient sums in the step.
+    """
+
+    compute_s: float
+    overlap_s: float
+    link_s_per_byte: float
+    sums: float = 1.0
+
+
+class AutoCodec:
+    """Takes the most bits that hide the link. The first step is exact, and measures the link.
+
+    Args:
+        sent_bytes: By codec, the size of one member's compressed gradient. The order is that of `AUTO_CODECS`.
+
+    Attributes:
+        codec: The codec for the next step.
+        step_s_by_codec: The latest prediction of a step under each codec.
+    """
+
+    def __init__(self, sent_bytes: Mapping[str, float]) -> None:
+        self.sent_bytes = sent_bytes
+        self.codec = "none"
+        self.step_s_by_codec: dict[str, float] = {}
+        self.steps = 0
+        self._recent = deque[Sequence[SumTimes]](maxlen=WINDOW_STEPS)
+
+    def propose(self, by_member: Sequence[SumTimes]) -> str:
+        """Record a step, and return the codec that suits the steps so far. `switch` makes it take effect."""
+        self.steps += 1
+        if self.steps == 1:
+            # The first step may not have sent early, so it shows only that a sum outlasts all of the computing.
+            by_member = [each._replace(overlap_s=each.compute_s) for each in by_member]
+        elif self.steps > EARLY_STEPS:
+            self._recent.append(by_member)
+            if len(self._recent) < WINDOW_STEPS:
+                return self.codec
+            by_member = [SumTimes(*map(median, zip(*own, strict=True))) for own in zip(*self._recent, strict=True)]
+        self.step_s_by_codec = self.predict(by_member)
+        best = most_bits(self.step_s_by_codec)
+        if BITS[best] <= BITS[self.codec]:
+            return best
+        cautious = most_bits(self.predict(by_member, slowdown=MARGIN))
+        return cautious if BITS[cautious] > BITS[self.codec] else self.codec
+
+    def switch(self, codec: str) -> None:
+        """Use this codec from the next step on, and judge it by new steps."""
+        self.codec = codec
+        self._recent.clear()
+
+    def predict(self, by_member: Sequence[SumTimes], slowdown: float = 1.0) -> dict[str, float]:
+        """Return the time of a step under each codec, on a link that takes `slowdown` times as long as it did."""
+        s_per_byte = slowdown * max(each.link_s_per_byte for each in by_member)
+        sums = max(each.sums for each in by_member)
+        exact_bytes = self.sent_bytes["none"]
+        found = {}
+        for codec, nbytes in self.sent_bytes.items():
+            terms_s = sums * nbytes * s_per_byte
+            step_s = max(each.compute_s + max(0.0, terms_s - each.overlap_s) for each in by_member)
+            if len(by_member) > 2:  # The sums of the slices travel after the backward pass.
+                step_s += terms_s
+            if nbytes < exact_bytes:
+                step_s += sums * exact_bytes * CODING_S_PER_BYTE
+            found[codec] = step_s
+        return found
+
+
+def describe(codec: str) -> str:
+    """Name the precision of a sum.
+
+    >>> describe("int4"), describe("none")
+    ('4 bits', 'exact values')
+    """
+    return "exact values" if codec == "none" else f"{BITS[codec]:g} bits"
+
+
+def switch_line(codec: str, step_s_by_codec: Mapping[str, float]) -> str:
+    """Announce that `auto` has changed to this codec."""
+    if codec == "none":
+        return "auto: the gradient sum is exact now, because the link hides it"
+    step_s = Seconds(step_s_by_codec[codec])
+    exact_s = Seconds(step_s_by_codec["none"])
+    return f"auto: the gradient sum now takes {describe(codec)}, for steps of about {step_s} instead of {exact_s}"
+
+
+def hint_line(codec: str, step_s: float, exact_s: float) -> str:
+    """Tell an exact run what compression would gain. Return "" unless it saves more than `HINT_SAVING` of a step."""
+    if codec == "none" or step_s >= (1 - HINT_SAVING) * exact_s:
+        return ""
+    return (
+        f"the link limits this run: --codec auto should make it {exact_s / step_s:.1f} times as fast, with steps of "
+        f"{Seconds(step_s)}. It would send {describe(codec)} for each value, which changes the result slightly"
+    )

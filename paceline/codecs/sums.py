@@ -1,0 +1,91 @@
+"""Compress the terms of a gradient sum, a bucket at a time, on the gradients' device and without waiting for it.
+
+Every member decodes every payload, its own included, and adds the decoded values. Decoding is bitwise identical on all
+devices, so the members get the same sum although their encoders may round differently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from paceline.codecs.core import Codec, Form, parse
+from paceline.codecs.half import DTYPES, Half
+from paceline.codecs.quantization import Blockwise
+
+RESIDUAL_DTYPE = torch.bfloat16
+"""It has the range of float32, and rounds a residual by far less than a codec rounds the gradient."""
+
+
+def can_sum(codec: Codec) -> bool:
+    """Return whether a codec can compress a gradient sum. Sparse and low-rank terms would grow when they are added."""
+    return isinstance(codec, Blockwise | Half)
+
+
+def compresses(codec: Codec, tensor: Tensor) -> bool:
+    """Return whether a codec applies to a gradient. Short vectors, such as biases, and complex values stay exact."""
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    return codec.form(tensor.shape, dtype, tensor.numel()) is not None
+
+
+def padded(codec: Codec, numel: int) -> int:
+    """Return the elements that a tensor takes in a bucket. It fills its last block, so that no scale spans two."""
+    return numel + -numel % codec.size if isinstance(codec, Blockwise) else numel
+
+
+def sent_bytes(codec: str, tensors: Iterable[Tensor]) -> int:
+    """Return the size of these tensors' gradients under the codec with this name, which may be "none"."""
+    parsed = parse(codec)
+    return sum(
+        parsed.nbytes(Form(padded(parsed, each.numel()))) if compresses(parsed, each) else each.numel() * each.itemsize
+        for each in tensors
+    )
+
+
+def join(codec: Codec, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None]) -> Tensor:
+    """Return a new float32 bucket, which holds each flat tensor plus its residual, if it has one."""
+    values = _concatenate(codec, tensors).float()
+    if any(each is not None for each in residuals):
+        filled = [
+            torch.zeros_like(tensor, dtype=RESIDUAL_DTYPE) if residual is None else residual
+            for tensor, residual in zip(tensors, residuals, strict=True)
+        ]
+        values.add_(_concatenate(codec, filled))
+    return values
+
+
+def _concatenate(codec: Codec, tensors: Sequence[Tensor]) -> Tensor:
+    gaps = [padded(codec, len(each)) - len(each) for each in tensors]
+    zeros = tensors[0].new_zeros(max(gaps))
+    parts = []
+    for tensor, gap in zip(tensors, gaps, strict=True):
+        parts += [tensor, zeros[:gap]] if gap else [tensor]
+    return torch.cat(parts)
+
+
+def split(codec: Codec, bucket: Tensor, lengths: Sequence[int]) -> list[Tensor]:
+    """Invert `join`: return views of the tensors with these lengths, without their padding."""
+    parts = bucket.split([padded(codec, length) for length in lengths])
+    return [part if len(part) == length else part[:length] for part, length in zip(parts, lengths, strict=True)]
+
+
+def encode(codec: Codec, values: Tensor) -> Tensor:
+    """Compress a flat float32 bucket, and overwrite it with its residual.
+
+    Returns:
+        The payload, as bytes on the same device. It keeps any NaN or overflow, while the residual is 0 there.
+    """
+    if isinstance(codec, Half):  # Its own `encode` clamps, which would hide an overflow from a loss scaler.
+        parts = [values.to(DTYPES[codec.dtype])]
+        values.sub_(parts[0])
+    else:
+        parts, _ = codec.encode(values, None, values, Form(len(values)), None)
+    values.nan_to_num_(0.0, 0.0, 0.0)
+    return torch.cat([part.view(torch.uint8) for part in parts])
+
+
+def decode(codec: Codec, payload: Tensor, numel: int) -> Tensor:
+    """Return the `numel` float32 values of a payload from `encode`, on the payload's device."""
+    return codec.decode(payload, Form(numel))
