@@ -148,9 +148,9 @@ class Job:
     process gets a network namespace, which needs root and iproute2. Without them, only the bandwidth of each connection
     is limited. With `machines`, it applies to the links between them, and needs no root."""
     codec: str = "none"
-    """Compression for gradients and model deltas: "half", "int8", "int4", "sign", "topk:1%", "randk:1%", "sparse"
-    or "powersgd:4". "auto" uses "int8" if the link to the servers is slow enough to gain from it. Between `machines`,
-    "int8" compresses activations and their gradients."""
+    """Compression for gradients and model deltas. "auto" takes the most bits that hide the link, from exact down to 2.
+    "16bit", "8bit", "4bit", "2bit" and "1bit" fix the bits. Parameter servers also take "topk:1%", "randk:1%", "sparse"
+    and "powersgd:4". Between `machines` that may form a pipeline, "int8" compresses only its activations."""
     codec_down: str = "none"
     """Compression for the weight updates that servers send back. Workers then compute with approximate weights; saved
     weights are exact."""
@@ -310,6 +310,13 @@ class Job:
     def chooses_split(self) -> bool:
         """Whether the machines choose how to share the model's work. Several workers need equal pipelines."""
         return self.is_pooled and self.parallel.automatic
+
+    @property
+    def sum_codec(self) -> str:
+        """The codec of the gradient sum among the machines of a run's only worker. It may be "none" or "auto"."""
+        may_form_pipeline = not (self.parallel.shares or self.parallel.turns)
+        is_for_activations = self.codec == "int8" and may_form_pipeline
+        return self.codec if self.is_pooled and not is_for_activations else "none"
 
     @property
     def is_open(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from paceline.codecs.core import REGISTRY, parse
+from paceline.codecs.sums import can_sum
 from paceline.comm.collectives import gossip_graphs
 from paceline.config import backends
 from paceline.errors import JobError
@@ -18,6 +19,9 @@ def check(job: Any) -> None:
     if not down.exact:
         what = f'codec_down = "{job.codec_down}": its decoding is not bitwise identical on all machines'
         raise JobError(what, 'use "int8" or "int4"')
+    if job.is_pooled and job.codec not in ("none", "auto") and not can_sum(codec):
+        what = f'codec = "{job.codec}" with machines = {job.machines}: it cannot compress a sum of gradients'
+        raise JobError(what, 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"')
     if isinstance(job.exchange, backends.Gossip) and job.codec not in ("none", "auto"):
         what = f'codec = "{job.codec}" with via = "{job.via}"'
         if codec.rough or not codec.exact:

@@ -186,6 +186,55 @@ void dequantize(const void *packed, const void *scales, float *values, int64_t n
         expand(packed, scales, values, n, size, bits);
 }
 
+// The terms of a gradient sum pass through a buffer of this many values, which stays in the CPU's first cache.
+#define PIECE 2048
+
+static inline int64_t filled(int64_t count, int64_t size) { return (count + size - 1) / size * size; }
+
+// Compress `count` tensors of float32 or bfloat16 with their residuals, each of which may be NULL, in one pass over the
+// memory. Every tensor fills its last block with zeros, also in `left`, which receives the new residuals.
+void encode_terms(const void **terms, const uint16_t **residuals, const int64_t *lengths, int64_t count,
+                  int64_t is_bfloat16, int64_t size, int64_t bits, float levels, float tiny, float *scales,
+                  int8_t *packed, uint16_t *restrict left) {
+    float piece[PIECE];
+    for (int64_t tensor = 0; tensor < count; tensor++)
+        for (int64_t at = 0; at < lengths[tensor]; at += PIECE) {
+            int64_t n = lengths[tensor] - at < PIECE ? lengths[tensor] - at : PIECE, padded = filled(n, size);
+            if (is_bfloat16)
+                for (int64_t i = 0; i < n; i++) piece[i] = from_bfloat16(((const uint16_t *)terms[tensor])[at + i]);
+            else
+                memcpy(piece, (const float *)terms[tensor] + at, n * sizeof(float));
+            const uint16_t *residual = residuals[tensor];
+            if (residual)
+                for (int64_t i = 0; i < n; i++) piece[i] += from_bfloat16(residual[at + i]);
+            memset(piece + n, 0, (padded - n) * sizeof(float));
+            if (bits == 2)
+                quantize_two_bits(piece, NULL, piece, padded, tiny, (uint16_t *)scales, (uint8_t *)packed);
+            else
+                quantize(piece, NULL, piece, padded, size, bits, levels, tiny, scales, packed);
+            for (int64_t i = 0; i < padded; i++) left[i] = magnitude(piece[i]) < 0x7f800000 ? to_bfloat16(piece[i]) : 0;
+            scales += padded / size;
+            packed += padded * bits / 8;
+            left += padded;
+        }
+}
+
+// Overwrite tensors with the decoded values of `encode_terms`.
+void decode_terms(void **terms, const int64_t *lengths, int64_t count, int64_t is_bfloat16, int64_t size, int64_t bits,
+                  const float *scales, const int8_t *packed) {
+    float piece[PIECE];
+    for (int64_t tensor = 0; tensor < count; tensor++)
+        for (int64_t at = 0; at < lengths[tensor]; at += PIECE) {
+            int64_t n = lengths[tensor] - at < PIECE ? lengths[tensor] - at : PIECE, padded = filled(n, size);
+            dequantize(packed, scales, is_bfloat16 ? piece : (float *)terms[tensor] + at, n, size, bits);
+            uint16_t *restrict halves = (uint16_t *)terms[tensor] + at;
+            if (is_bfloat16)
+                for (int64_t i = 0; i < n; i++) halves[i] = to_bfloat16(piece[i]);
+            scales += padded / size;
+            packed += padded * bits / 8;
+        }
+}
+
 // A sort key of magnitude and index. Ties go to the lower index.
 static inline int64_t key(float value, int64_t place) {
     return (int64_t)magnitude(value) << 16 | (BLOCK - 1 - place);

@@ -11,6 +11,7 @@ import platform
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
@@ -113,6 +114,46 @@ def dequantize(payload: Tensor, numel: int, size: int, bits: int) -> Tensor | No
     values = torch.empty(numel, dtype=torch.float32, device="cpu")
     compiled.dequantize(*_pointers(payload[scale_bytes:], payload, values), *map(ctypes.c_int64, (numel, size, bits)))
     return values
+
+
+def takes_terms(terms: Sequence[Tensor]) -> bool:
+    """Return whether `encode_terms` and `decode_terms` apply to these tensors, which have one dtype and device."""
+    is_supported = terms[0].is_cpu and terms[0].dtype in (torch.float32, torch.bfloat16)
+    return is_supported and all(map(Tensor.is_contiguous, terms)) and library() is not None
+
+
+def encode_terms(
+    terms: Sequence[Tensor],
+    residuals: Sequence[Tensor | None],
+    size: int,
+    bits: int,
+    levels: int,
+    tiny: float,
+    payload: Tensor,
+    left: Tensor,
+) -> None:
+    """Compress tensors with their contiguous bfloat16 residuals into `payload`, and write the new ones to `left`."""
+    compiled = library()
+    assert compiled is not None
+    limits = map(ctypes.c_float, (levels, tiny))
+    outputs = _pointers(payload, payload[4 * len(left) // size :], left)
+    compiled.encode_terms(_table(terms), _table(residuals), *_layout(terms, size, bits), *limits, *outputs)
+
+
+def decode_terms(payload: Tensor, blocks: int, size: int, bits: int, terms: Sequence[Tensor]) -> None:
+    """Overwrite tensors with a payload from `encode_terms`, which has so many `blocks`."""
+    compiled = library()
+    assert compiled is not None
+    compiled.decode_terms(_table(terms), *_layout(terms, size, bits), *_pointers(payload, payload[4 * blocks :]))
+
+
+def _table(tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_void_p]:
+    return (ctypes.c_void_p * len(tensors))(*(None if each is None else each.data_ptr() for each in tensors))
+
+
+def _layout(terms: Sequence[Tensor], size: int, bits: int) -> list[object]:
+    lengths = (ctypes.c_int64 * len(terms))(*map(Tensor.numel, terms))
+    return [lengths, *map(ctypes.c_int64, (len(terms), terms[0].dtype is torch.bfloat16, size, bits))]
 
 
 def top_k(

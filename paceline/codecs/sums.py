@@ -11,9 +11,11 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
+from paceline.codecs import kernels
 from paceline.codecs.core import Codec, Form, parse
 from paceline.codecs.half import DTYPES, Half
-from paceline.codecs.quantization import Blockwise
+from paceline.codecs.quantization import TINY, Blockwise, Int2, Quantized
+from paceline.errors import FrameError
 
 RESIDUAL_DTYPE = torch.bfloat16
 """It has the range of float32, and rounds a residual by far less than a codec rounds the gradient."""
@@ -27,7 +29,9 @@ def can_sum(codec: Codec) -> bool:
 def compresses(codec: Codec, tensor: Tensor) -> bool:
     """Return whether a codec applies to a gradient. Short vectors, such as biases, and complex values stay exact."""
     dtype = str(tensor.dtype).removeprefix("torch.")
-    return codec.form(tensor.shape, dtype, tensor.numel()) is not None
+    if codec.form(tensor.shape, dtype, tensor.numel()) is None:
+        return False
+    return codec.nbytes(Form(padded(codec, tensor.numel()))) < tensor.numel() * tensor.itemsize
 
 
 def padded(codec: Codec, numel: int) -> int:
@@ -89,3 +93,48 @@ def encode(codec: Codec, values: Tensor) -> Tensor:
 def decode(codec: Codec, payload: Tensor, numel: int) -> Tensor:
     """Return the `numel` float32 values of a payload from `encode`, on the payload's device."""
     return codec.decode(payload, Form(numel))
+
+
+def encode_terms(
+    codec: Codec, terms: Sequence[Tensor], residuals: Sequence[Tensor | None]
+) -> tuple[Tensor, list[Tensor]]:
+    """Do `join` and `encode` for flat tensors of one dtype and device. On a CPU, it reads each of them only once.
+
+    Returns:
+        The payload, and each tensor's new residual.
+    """
+    lengths = [len(each) for each in terms]
+    if _has_kernel(codec, terms):
+        assert isinstance(codec, Blockwise)
+        numel = sum(padded(codec, length) for length in lengths)
+        payload = terms[0].new_empty(codec.nbytes(Form(numel)), dtype=torch.uint8)
+        left = terms[0].new_empty(numel, dtype=RESIDUAL_DTYPE)
+        levels = codec.levels if isinstance(codec, Quantized) else 0
+        kernels.encode_terms(terms, residuals, codec.size, codec.bits, levels, TINY, payload, left)
+    else:
+        values = join(codec, terms, residuals)
+        payload = encode(codec, values)
+        left = values.to(RESIDUAL_DTYPE)
+    return payload, split(codec, left, lengths)
+
+
+def decode_terms(codec: Codec, payload: Tensor, terms: Sequence[Tensor]) -> None:
+    """Overwrite tensors of one dtype, on the payload's device, with the values of a payload from `encode_terms`.
+
+    Raises:
+        FrameError: The payload has another size than these tensors need.
+    """
+    lengths = [each.numel() for each in terms]
+    numel = sum(padded(codec, length) for length in lengths)
+    if len(payload) != codec.nbytes(Form(numel)):
+        raise FrameError(f"a payload of {len(payload)} bytes came for {numel} values of {codec.kind}")
+    if _has_kernel(codec, terms):
+        assert isinstance(codec, Blockwise)
+        kernels.decode_terms(payload, numel // codec.size, codec.size, codec.bits, terms)
+    else:
+        decoded = split(codec, decode(codec, payload, numel), lengths)
+        torch._foreach_copy_(list(terms), list(map(Tensor.view_as, decoded, terms)))
+
+
+def _has_kernel(codec: Codec, terms: Sequence[Tensor]) -> bool:
+    return isinstance(codec, Quantized | Int2) and kernels.takes_terms(terms)

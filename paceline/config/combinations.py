@@ -43,6 +43,10 @@ FEATURES = {
     "split models": Feature("parallel = {j.parallel}", lambda j: j.parallel.ranks > 1),
     "machines": Feature("machines = {j.machines}", lambda j: j.machines > 1),
     "one worker of machines": Feature("machines = {j.machines}", lambda j: j.is_pooled),
+    "a given pipeline of machines": Feature(
+        "parallel = {j.parallel}",
+        lambda j: j.is_pooled and not (j.parallel.automatic or j.parallel.shares or j.parallel.turns),
+    ),
     # Backends
     "all-reduce": Feature(_VIA, lambda j: isinstance(j.exchange, backends.AllReduce)),
     "all-reduce over torch": Feature(_VIA, lambda j: getattr(j.exchange, "over", "") == "torch"),
@@ -175,8 +179,13 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
         "full overlap": _chosen_by_auto("overlap"),
     },
     "machines": {"colocated servers": ("the machines meet at a server of their own", "set servers = 1")},
+    "a given pipeline of machines": {
+        "codecs other than int8": (
+            'it sums no gradients, and activations are compressed only by codec = "int8"',
+            "use that, or let the machines choose their way",
+        ),
+    },
     "one worker of machines": {
-        "codecs other than int8": ('activations are compressed only by codec = "int8"', "use that, or remove codec"),
         "compressed weights": ("no server sends weights", 'remove codec_down; codec = "int8" covers both directions'),
     },
     "a shared model": {

@@ -93,7 +93,12 @@ WITH_MACHINES = (
 """These apply to any number of workers."""
 
 WITHOUT_STAGES = (
-    _unless_default(("codec",), "compresses only a pipeline's activations"),
+    Unused(
+        ("codec",),
+        lambda job: job.codec == "int8" and job.sum_codec == "none",
+        lambda job: "codec = int8",
+        "compresses only a pipeline's activations; 8bit or auto compresses the gradient sum",
+    ),
     Unused(
         ("parallel.replicate",),
         lambda job: job.parallel.replicate,
@@ -125,3 +130,9 @@ def without_stages(job: Any, way: str) -> Iterator[str]:
     for each in WITHOUT_STAGES:
         if each.applies(job):
             yield f"{each.setting(job)} has no effect among the machines with {way}, because it {each.text}"
+
+
+def with_stages(job: Any) -> Iterator[str]:
+    """Yield a line for each setting that has no effect while the machines form a pipeline."""
+    if job.sum_codec not in ("none", "auto"):
+        yield f"codec = {job.codec} has no effect in a pipeline, which sums no gradients; auto covers that way too"

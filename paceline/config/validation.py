@@ -59,8 +59,8 @@ def _check_ranges(job: Any) -> None:
         if len(shares) != job.machines or job.machines == 1:
             fix = f"give one share for each machine, as in machines = 2 with {key} = 3,1"
             raise JobError(f"{what} with machines = {job.machines}", fix)
-        if job.max_workers > 1 or job.codec != "none":
-            other = f"workers = {job.max_workers}" if job.max_workers > 1 else f'codec = "{job.codec}"'
+        if job.max_workers > 1:
+            other = f"workers = {job.max_workers}"
             raise JobError(f"{what} with {other}, which needs machines that form a pipeline", "leave one of them out")
     if job.parallel.automatic and job.machines == 1:
         raise JobError("parallel.automatic without machines", "set machines = 2, or leave it out")

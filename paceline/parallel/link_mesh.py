@@ -84,6 +84,7 @@ class LinkMesh(RankMesh):
         waited_s: The time that this rank has waited for messages.
         machines: The number under which the links and the user know each rank. It is the rank until `keep`.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
+        listeners: By topic, a function that takes its messages and their machines at once, in the links' thread.
         find_grad: Returns what carries out `torch.autograd.grad` for weights, or None if the current way cannot.
     """
 
@@ -102,6 +103,7 @@ class LinkMesh(RankMesh):
         self.machines, self.waited_s = list(range(self.size)), 0.0
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
         self.find_grad: Callable[[], Callable[..., Sequence[torch.Tensor | None]] | None] = lambda: None
+        self.listeners: dict[str, Callable[[int, Bytes], object]] = {}
         self._is_closed = False
         self.peers = [peer for peer in range(self.size) if peer != rank]
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
@@ -132,6 +134,9 @@ class LinkMesh(RankMesh):
             machine, payload = machines[source], content
         if topic == CONTROL:
             self._advance(lambda: self._rounds.receive(_ANNOUNCEMENTS.decode(payload)))
+            return
+        if (listener := self.listeners.get(topic)) is not None:
+            listener(machine, payload)
             return
         with self._changed:
             if topic == RAISED:

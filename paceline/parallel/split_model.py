@@ -24,6 +24,7 @@ from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_byt
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel import quantized
 from paceline.parallel.automatic.adaptive_model import AdaptiveModel
+from paceline.parallel.automatic.sum_compression import SumCompression
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.fsdp.sharded_model import ShardedModel
 from paceline.parallel.link_mesh import LinkMesh
@@ -61,6 +62,7 @@ class SplitModel:
         state_dicts: Makes state dicts and saved files mean the whole model.
         shared: Handles the script's calls into a pipeline, or into a model on joined machines.
         adaptive: Holds the way of joined machines, unless the job sets a pipeline.
+        compression: Compresses the gradient sum of joined machines, unless the job sets a pipeline.
         averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
 
     Raises:
@@ -79,7 +81,9 @@ class SplitModel:
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
         self._trained_dtypes = {tensor.name: tensor.dtype for tensor in self.spec.tensors if tensor.group != FROZEN}
         _equalize(model, self.spec, mesh)
-        self.memory = MemoryPlan(model, optimizers, dtypes, mesh) if isinstance(mesh, LinkMesh) else None
+        self.memory: MemoryPlan | None = None
+        if isinstance(mesh, LinkMesh):
+            self.memory = MemoryPlan(model, optimizers, dtypes, mesh, has_feedback=job.sum_codec != "none")
         slots = find_slots(model, dtypes)
         gradients = [slot.parameter.grad for slot in slots]
         model.zero_grad()
@@ -195,6 +199,7 @@ class SplitModel:
 
         self.shared: SharedModel | None = None
         self.adaptive: AdaptiveModel | None = None
+        self.compression: SumCompression | None = None
         if parallel.pipeline > 1:
             self._share(list(blocks.values()), job)
         local_blocks = blocks
@@ -230,7 +235,10 @@ class SplitModel:
         if self.memory is not None and (job.chooses_split or parallel.shares or parallel.turns):
             self.shared = SharedModel(self.model, blocks, mesh, parallel, uses_int8, starts_whole=True)
             self.shared.moves.on_moved = self._update_regions
+            self.compression = SumCompression(self.shared, job.sum_codec, gives_hint=not job.chooses_split)
             self.adaptive = AdaptiveModel(self.shared, self.optimizers, job, self.memory)
+            if self.adaptive.chooser is not None:
+                self.compression.on_change = self.adaptive.chooser.on_codec_change
         else:
             pipeline = Pipeline(self.model, blocks, mesh, parallel, self.memory, uses_int8, may_defer=is_unscaled)
             pipeline.enable_balancing(self._update_regions)

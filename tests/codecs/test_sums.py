@@ -10,6 +10,7 @@ from paceline.codecs.automatic import AutoCodec, SumTimes, hint_line
 from paceline.codecs.quantization import pack_bits, unpack_bits
 from paceline.codecs.residuals import Residuals
 from paceline.costs import codecs as costs
+from paceline.errors import FrameError
 from paceline.model.serialization import state_dicts
 
 KINDS = ["half", "half:bf16", "int16", "8bit", "int4", "int2", "sign"]
@@ -81,6 +82,27 @@ def test_no_scale_spans_two_tensors(kind):
     arrived, _ = round_trip(codec, sums.join(codec, tensors, [None, tensors[1].bfloat16()]))
     alone, _ = round_trip(codec, sums.join(codec, [2 * tensors[1]], [None]))
     assert torch.equal(sums.split(codec, arrived, [100, 1300])[1], alone[:1300])
+
+
+@pytest.mark.parametrize("kind", ["int16", "8bit", "int4", "int2"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_kernel_for_a_whole_bucket_gives_the_bits_of_the_separate_steps(kind, dtype, monkeypatch):
+    codec = parse(kind)
+    terms = [random(numel, seed=numel).to(dtype) for numel in (5001, 0, 2048, 3)]
+    terms[0][4000] = math.inf
+    residuals = [random(5001).bfloat16(), None, None, random(3).bfloat16()]
+
+    def code():
+        payload, left = sums.encode_terms(codec, terms, residuals)
+        arrived = list(map(torch.empty_like, terms))
+        sums.decode_terms(codec, payload, arrived)
+        with pytest.raises(FrameError):
+            sums.decode_terms(codec, payload[:-1], arrived)
+        return arrived, left
+
+    fused = code()
+    monkeypatch.setattr(kernels, "takes_terms", lambda _: False)
+    torch.testing.assert_close(fused, code(), rtol=0, atol=0, equal_nan=True)
 
 
 @pytest.mark.parametrize("bits", [1, 2, 4])

@@ -222,9 +222,43 @@ def test_settings_that_change_the_result_are_only_mentioned():
         return " ".join(report.hints(profile(*args), best(*args), [0, 1]))
 
     assert not hints(0.6, [2, 2])
-    assert "--codec int8" in hints(480, [4, 4], 15e6)
     assert "--workers 2 --preset auto" in hints(48, [0.2, 0.2])
     assert not hints(0.6, [0.001, 0.001])
+
+
+SUM_SHARES = {"none": 1.0, "int16": 0.5, "8bit": 0.254, "int4": 0.141, "int2": 0.07}
+
+
+@pytest.mark.parametrize(
+    ("trained_mb", "bits_per_s", "kind", "codec"),
+    [(10, 100e6, "turns", "none"), (60, 100e6, "turns", "8bit"), (200, 100e6, "turns", "int2"),
+     (4000, 100e6, "pipeline", "none"), (4000, 1e6, "pipeline", "int8")],
+)  # fmt: skip
+def test_auto_weighs_the_bits_of_a_sum_against_a_pipeline(trained_mb, bits_per_s, kind, codec):
+    found = accumulated(trained_mb, [2, 2], bits_per_s, sum_codec="auto", sum_shares=SUM_SHARES)
+    if kind == "turns":
+        found.obstacles["pipeline"] = "the model has no blocks"
+    chosen = prediction.candidates(found)[0]
+    assert (chosen.way.kind, chosen.codec) == (kind, codec)
+
+
+def test_an_exact_run_hears_of_compression_only_if_that_saves_a_fifth():
+    def hint(trained_mb, **changes):
+        found = accumulated(trained_mb, [2, 2], sum_shares=SUM_SHARES, obstacles={"pipeline": "none"}, **changes)
+        return report.compression_hint(found, prediction.candidates(found)[0])
+
+    assert not hint(30)
+    assert "--codec auto should make it 1.9 times as fast" in hint(200)
+    assert not hint(200, sum_codec="int4")
+
+
+def test_error_feedback_counts_only_where_gradients_are_summed():
+    def extra_bytes(way):
+        plain, compressed = (prediction.predict(accumulated(10, [2, 2], feedback_bytes=n), way) for n in (0, GB))
+        return compressed.memory_bytes[0] - plain.memory_bytes[0]
+
+    assert extra_bytes(Way("turns", (0, 1), (4, 4))) == pytest.approx(GB)
+    assert extra_bytes(Way("alone")) == extra_bytes(Way("pipeline", (0, 1), cuts=(6,))) == 0
 
 
 def test_reading_large_outputs_counts_against_using_the_link():
@@ -273,7 +307,6 @@ def test_machines_choose_unless_the_job_has_a_split():
         ({"shares": "3,1"}, "machines = 2"),
         ({"machines": 2, "shares": "1,0"}, "a positive number"),
         ({"machines": 2, "shares": "0.7,0.3", "pipeline": 2}, "leave one of them out"),
-        ({"machines": 2, "shares": "1,1", "codec": "int8"}, "form a pipeline"),
         ({"machines": 2, "shares": "1,1", "cuts": "2"}, "leave one of them out"),
         ({"machines": 2, "automatic": True, "cuts": "2"}, "which it chooses"),
         ({"machines": 2, "turns": "1,1,1"}, "with turns = 3,1"),

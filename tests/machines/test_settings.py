@@ -36,8 +36,8 @@ from tests.support.said import warnings_in
 
 REFUSED = [
     ("autotune", {"autotune": True}),
-    ("codec", {"codec": "half"}),
-    ("codec", {"codec": "int8", "turns": "1,1"}),
+    ("codec", {"codec": "topk:1%"}),
+    ("codec", {"codec": "int4", "cuts": "1"}),
     ("codec_down", {"codec_down": "int8"}),
     ("overlap", {"overlap": "full"}),
     ("via", {"via": "gossip"}),

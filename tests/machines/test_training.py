@@ -81,7 +81,7 @@ def test_machines_sets_the_defaults_of_workers_and_pipeline(tmp_path):
     [
         ({"pipeline": 3}, "set parallel = pipeline=2"),
         ({"fsdp": 2}, "each machine runs one pipeline rank"),
-        ({"codec": "int4"}, 'only by codec = "int8"'),
+        ({"codec": "int4", "cuts": [1]}, 'only by codec = "int8"'),
         ({"codec_down": "int8"}, "no server sends weights"),
         ({"servers": "colocated"}, "set servers = 1"),
         ({"machines": 0}, "machines"),

@@ -13,6 +13,7 @@ Read it in this order:
    cover a way that does not fit.
 5. `side_calls.py` times the calls that train nothing, and `frozen_models.py` divides those of `prepare_frozen`.
 6. `differentiation.py` serves the backward passes that only one machine can make.
+7. `sum_compression.py` chooses the bits of the gradient sum, also for a way that the job has given.
 
 `ways.py`, `prediction.py`, `real_steps.py`, `speed.py` and `step_watch.py` use no clock, link or tensor.
 """

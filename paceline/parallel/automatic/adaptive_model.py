@@ -27,6 +27,7 @@ from paceline.parallel.automatic.memory_watch import MemoryWatch
 from paceline.parallel.automatic.side_calls import RepeatedDraws, SideCalls
 from paceline.parallel.automatic.step_clock import StepClock
 from paceline.parallel.automatic.step_watch import StepTimes
+from paceline.parallel.automatic.sum_compression import sum_shares
 from paceline.parallel.automatic.ways import Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.divided.divided_batch import Draws
@@ -144,6 +145,9 @@ class AdaptiveModel(WayRunner):
         can_wait = self._shared.gradients.can_wait
         profile.can_recompute = bool(self.arrangement.recomputable) and not profile.is_outline
         profile.activation_scale = INT8_SCALE if self._job.codec == "int8" else 1.0
+        profile.sum_codec = self._job.sum_codec
+        profile.sum_shares = sum_shares(self._shared.model, self._job.sum_codec)
+        profile.feedback_bytes = self._memory.feedback_bytes
         profile.passes = self._job.accumulate * (self._stated_passes or 1)
         profile.passes_per_sum = (self._stated_passes or 1) if can_wait else 1
         profile.may_accumulate = can_wait and not self._stated_passes and self._job.accumulate == 1

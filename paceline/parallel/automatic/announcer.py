@@ -36,6 +36,7 @@ class Announcer:
         self._mesh = mesh
         self._machine_count = mesh.size
         self._announced: Way | None = None
+        self._has_hinted = False
         self._chosen_at = self._next_report = 0
         self._recent = deque[Sequence[StepTimes]](maxlen=MAX_STEPS)
 
@@ -53,6 +54,8 @@ class Announcer:
             text = preface + report.choice_sentence(way, machines)
             for line in text, *idle:
                 logger.info(line)
+        if chosen.step_s:
+            self._give_hint(profile, chosen)
         peaks = dict(zip(machines, prediction.peaks(profile, way), strict=True))
         predicted_bytes = (
             [] if profile.is_outline else [round(peaks.get(each, 0)) for each in range(self._machine_count)]
@@ -89,6 +92,7 @@ class Announcer:
         if not predicted_s:
             now = step_watch.corrected(profile, way, observed)
             candidates = self._candidate_lines(now, prediction.predict(now, way))
+            self._give_hint(now, prediction.predict(now, way))
         elif passes in (0, profile.passes):
             text += f"; the prediction was {Seconds(predicted_s)}"
         else:  # The script accumulates other passes in a step than the choice has assumed.
@@ -114,6 +118,11 @@ class Announcer:
         if self.steps == self._next_report:
             self._schedule_report()
             self._event(way, **self._speed(profile, way, step_watch.medians(self._recent)))
+
+    def _give_hint(self, profile: Profile, chosen: Prediction) -> None:
+        if not self._has_hinted and (line := report.compression_hint(profile, chosen)):
+            self._has_hinted = True
+            logger.info(line)
 
     def _schedule_report(self) -> None:
         self._next_report = self.steps + max(3, (self.steps - self._chosen_at) // 3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
@@ -21,9 +22,15 @@ from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.stage_assignment import assign_by_memory
 from paceline.parallel.recompute import choose_blocks, recompute_blocks
 from paceline.parallel.sharing.memory import MARGINS
+from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import WayRunner
 from paceline.parallel.whole.scope import using_shards, using_stand_ins
+
+logger = logging.getLogger(__name__)
+
+ROUNDED_ACTIVATIONS = "auto: the pipeline's activations and their gradients now take 8 bits"
+EXACT_ACTIVATIONS = "auto: the pipeline's activations are exact now, because the link hides them"
 
 
 class Arrangement:
@@ -118,10 +125,12 @@ class Arrangement:
 
     def _warn_of_unused_settings(self) -> None:
         has_cuts = self.kind.has_stages and len(set(self.way.ranks)) > 1
-        if self._mesh.is_leader and not (has_cuts or self.is_everywhere):
-            name = KINDS["alone"].noun if self.kind.has_stages else self.kind.noun
-            for line in unused_settings.without_stages(self._setting.job, name):
-                notice(line)
+        if not self._mesh.is_leader or self.is_everywhere:
+            return
+        job = self._setting.job
+        name = KINDS["alone"].noun if self.kind.has_stages else self.kind.noun
+        for line in unused_settings.with_stages(job) if has_cuts else unused_settings.without_stages(job, name):
+            notice(line)
 
     def _configure(self) -> None:
         self.kind.configure(self.runner, self.way)
@@ -151,9 +160,21 @@ class Arrangement:
         self._placement.keeps_spares = self._mesh.rank in way.members
         KINDS[way.kind].on_chosen(self._runner_of(way), chosen, profile)
         self.arrange(way)
+        self.follow_codec(chosen)
         if chosen.load > MARGINS[0] / 2 or way.recomputes:
             self._memory.set_tight()
         self.on_adopted()
+
+    def follow_codec(self, predicted: Prediction) -> None:
+        """Under `codec = "auto"`, compress a pipeline's activations if the prediction for the active way does."""
+        channel = self._shared.channel
+        assert isinstance(channel, LinkChannel)
+        uses_int8 = self.kind.has_stages and predicted.codec != "none"
+        if self._setting.job.codec != "auto" or uses_int8 == channel.uses_int8:
+            return
+        channel.uses_int8 = uses_int8
+        if self._mesh.is_leader and self.kind.has_stages:
+            logger.info(ROUNDED_ACTIVATIONS if uses_int8 else EXACT_ACTIVATIONS)
 
     @using_shards()
     def compute_everywhere(self) -> None:

@@ -181,7 +181,12 @@ class Chooser:
             profile = step_watch.corrected(profile, way, observed)
             step_s = observed[0].step_s
             self._profile = with_links(profile, measure_links(self._mesh)) if self._watch.has_changed else profile
+            self._arrangement.follow_codec(prediction.predict(self._profile, way))
             self._plan_review(_Review(self._profile, step_s, f"steps of {Seconds(step_s)}"))
+
+    def on_codec_change(self) -> None:
+        """Judge the way only by steps with the new codec. Slower ones might make a machine leave for good."""
+        self._watch.drop_window()
 
     def _plan_review(self, review: _Review) -> None:
         """Involve the next pass only if a faster way needs it for a trial, because it then waits for all machines."""

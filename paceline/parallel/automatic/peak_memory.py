@@ -126,7 +126,8 @@ def unsplit_bytes(profile: Profile, way: Way, rank: int, rows: int, is_divided: 
         audited = 2 * part * (rank == 0) if way.micro_batches > 1 else profile.rows * (rank == _auditor(way))
         compared = comparison_bytes(profile, machine, min(profile.rows, max(3, audited)), layers)
         phases.append(compared - profile.total("trained_bytes"))
-    return machine.overhead_bytes + profile.total("held_bytes") + max(phases)
+    feedback_bytes = profile.feedback_bytes if len(way.ranks) > 1 else 0.0
+    return machine.overhead_bytes + profile.total("held_bytes") + feedback_bytes + max(phases)
 
 
 def _auditor(way: Way) -> int | None:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from paceline.costs.codecs import AUTO_CODECS, TOLERANCE, most_bits
 from paceline.parallel.automatic import timing
 from paceline.parallel.automatic.kinds import KINDS
 from paceline.parallel.automatic.kinds.base import MIN_GAIN
@@ -14,6 +15,7 @@ from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.control_rounds import hops as control_hops
 from paceline.parallel.divided.cost import DivisionCost
 from paceline.parallel.sharing.memory import MARGINS
+from paceline.parallel.sharing.messages import INT8_SCALE
 
 ALONE_S, TOGETHER_S = 0.005, 0.01
 """paceline's own work in a step on one machine and on several."""
@@ -39,26 +41,47 @@ def preference(prediction: Prediction) -> tuple[int, float]:
     misses = sum(prediction.load > margin for margin in MARGINS)
     if misses == len(MARGINS):
         return misses, prediction.load
-    return misses, prediction.step_s * (1 - KINDS[prediction.way.kind].advantage)
+    handicap = 0.0 if prediction.codec == "none" else TOLERANCE  # An exact way wins if it is about as fast.
+    return misses, prediction.step_s * (1 - KINDS[prediction.way.kind].advantage + handicap)
 
 
 def predict(profile: Profile, way: Way) -> Prediction:
     """Return a way's step time and memory."""
     kind = KINDS[way.kind]
-    passes_s, busy_s = kind.passes_s(profile, way)
     sums = profile.passes / profile.passes_per_sum
+    outside_s = _outside_passes_s(profile, way)
+    times = {codec: kind.passes_s(each, way) for codec, each in _profiles_by_codec(profile, way).items()}
+    step_s = {codec: sums * passes_s + outside_s for codec, (passes_s, _) in times.items()}
+    codec = most_bits(step_s)
+    busy_s = [sums * each for each in times[codec][1]]
+    memory = kind.needs(profile, way)
+    return Prediction(way, step_s[codec], busy_s, memory, kind.load(profile, way, memory), codec)
+
+
+def _profiles_by_codec(profile: Profile, way: Way) -> dict[str, Profile]:
+    """Return the profile under each codec that the job allows for this way, from the most bits to the fewest."""
+    is_automatic = profile.sum_codec == "auto"
+    if profile.sum_codec == "none" or len(way.ranks) == 1:
+        return {"none": profile}
+    if KINDS[way.kind].has_stages:
+        return {"none": profile} | ({"int8": replace(profile, activation_scale=INT8_SCALE)} if is_automatic else {})
+    codecs = AUTO_CODECS if is_automatic else [profile.sum_codec]
+    return {codec: replace(profile, sum_share=profile.sum_shares[codec]) for codec in codecs}
+
+
+def _outside_passes_s(profile: Profile, way: Way) -> float:
+    """Return the rest of a step: the optimizer, the script's own code, side calls, and the machines' meetings."""
     machines = [profile.machines[rank] for rank in way.ranks]
     trained = trained_shares(profile, way)
     rest_s = [each.optimizer_s * share + each.other_s for each, share in zip(machines, trained, strict=True)]
-    step_s = sums * passes_s + max(*rest_s, profile.machines[0].other_s) + ALONE_S
+    step_s = max(*rest_s, profile.machines[0].other_s) + ALONE_S
     step_s += sum(each.count * _side_call(profile, way, each).total_s for each in profile.side_calls)
     if len(way.members) > 1:
         fetched = profile.fetched_bytes * timing.largest_foreign_share(way.shares)
         depth = control_hops(0, len(way.members) - 1, len(way.members))
         latencies = STEP_LATENCIES * (2 * depth - 1) + bool(fetched)
         step_s += TOGETHER_S - ALONE_S + timing.send_s(profile, way, fetched, latencies)
-    memory = kind.needs(profile, way)
-    return Prediction(way, step_s, [sums * each for each in busy_s], memory, kind.load(profile, way, memory))
+    return step_s
 
 
 def peaks(profile: Profile, way: Way) -> list[float]:

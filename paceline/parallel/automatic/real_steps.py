@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from paceline.costs.codecs import AUTO_CODECS
 from paceline.parallel.automatic import prediction
 from paceline.parallel.automatic.measurement import NOISE
 from paceline.parallel.automatic.ways import Profile, Way
@@ -28,7 +29,9 @@ class PassTime(NamedTuple):
 
 def can_start(outline: Profile) -> bool:
     """Return whether the first steps are cheap while every machine holds the whole model."""
-    sum_s = 8 * outline.total("trained_bytes") / min(each.bits_per_s for each in outline.machines)
+    codec = AUTO_CODECS[-1] if outline.sum_codec == "auto" else outline.sum_codec
+    sent_bytes = outline.total("trained_bytes") * outline.sum_shares.get(codec, 1.0)
+    sum_s = 8 * sent_bytes / min(each.bits_per_s for each in outline.machines)
     return sum_s <= MAX_SUM_S and not outline.has_other_models
 
 

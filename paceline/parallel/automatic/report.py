@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from paceline.codecs.automatic import hint_line
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.parallel.automatic import prediction
 from paceline.parallel.automatic.kinds import KINDS
@@ -208,14 +209,18 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
     return cause, "use larger batches, and pass any frozen model to worker.prepare_frozen()"
 
 
+def compression_hint(profile: Profile, chosen: Prediction) -> str:
+    """Return the line that recommends `--codec auto` to an exact run, or "" if that would gain little."""
+    if profile.sum_codec != "none" or not profile.sum_shares:
+        return ""
+    best = prediction.candidates(replace(profile, sum_codec="auto"))[0]
+    exact_s = min(chosen.step_s, prediction.candidates(profile)[0].step_s)
+    return hint_line(best.codec, best.step_s, exact_s) if best.load <= 1 else ""
+
+
 def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list[str]:
-    """Return the settings that should be much faster, but that only the user may choose."""
+    """Return the other settings that should be much faster, but that only the user may choose."""
     found = []
-    compressed = prediction.candidates(replace(profile, activation_scale=INT8_SCALE))[0]
-    if compressed.way.kind == "pipeline" and HINT_GAIN * compressed.step_s < chosen.step_s:
-        found.append(
-            f"--codec int8 should shorten a step to {Seconds(compressed.step_s)}, by rounding a pipeline's activations"
-        )
     alone = [prediction.predict(profile.of_ranks([rank]), Way("alone")) for rank in range(len(profile.machines))]
     gain = chosen.step_s * sum(1 / each.step_s for each in alone)
     exchange_s = 8 * INT8_SCALE * profile.total("trained_bytes") / min(each.bits_per_s for each in profile.machines)

@@ -92,6 +92,12 @@ class StepWatch:
         self._insists = self.has_changed = False
         """Whether the latest review has another cause than that the way is new."""
 
+    def drop_window(self) -> None:
+        """Forget the steps since the last review, because the gradient sum has another codec now."""
+        self._window = []
+        self._spent_s = 0.0
+        self._to_skip = max(self._to_skip, 1)
+
     def insist(self) -> None:
         """Review the next window even if it shows no change."""
         self._insists = True

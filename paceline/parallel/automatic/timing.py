@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paceline.codecs.automatic import CODING_S_PER_BYTE
 from paceline.costs import transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
 from paceline.parallel.automatic.ways import Layer, Profile, Way
@@ -60,6 +61,13 @@ def sent_gradients(way: Way) -> tuple[float, float]:
     return (size - 1, 0) if size <= 2 else (1 - 1 / size, 1 - 1 / size)
 
 
+def sending_s(profile: Profile, way: Way) -> float:
+    """Return a processor's time to compress, send and add the gradients of one sum."""
+    nbytes = sum(sent_gradients(way)) * profile.total("trained_bytes")
+    coding_s = nbytes * CODING_S_PER_BYTE if profile.sum_share < 1 else 0.0
+    return coding_s + nbytes * profile.sum_share * SEND_S_PER_BYTE
+
+
 def gradients_sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, exchanges: int = 0) -> float:
     """Return when a machine has sent its gradients. It sends them during its last pass, which would end at `end_s`.
 
@@ -67,7 +75,7 @@ def gradients_sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, ex
     """
     backward = sum(backward_share(layer, way.recomputes) for layer in profile.layers)
     ready_s = sent_s = end_s - pass_s * backward
-    terms, sums = sent_gradients(way)
+    terms, sums = (count * profile.sum_share for count in sent_gradients(way))
     byte_s = terms * send_s(profile, way, 1, 0)
     due = 0.5
     for layer in reversed(profile.layers):

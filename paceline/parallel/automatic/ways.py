@@ -205,6 +205,10 @@ class Profile(Struct):
         fetched_bytes: The large outputs that the script reads in each step.
         loss_input_bytes: For each row, the largest output in float32, if the loop computes the loss from the outputs.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
+        sum_codec: The job's codec for the gradient sum. "auto" may also compress a pipeline's activations.
+        sum_shares: By codec, the share of the gradients' bytes that it sends.
+        sum_share: That share for the codec whose step is being predicted.
+        feedback_bytes: The error feedback of a compressed sum.
         division: What a divided batch costs. Until a trial has found that, it is nothing.
         obstacles: By kind, why a way would not keep one process's result.
         links: By the ranks of their ends. Without them, every hop counts as the worst link from the leader.
@@ -233,6 +237,10 @@ class Profile(Struct):
     fetched_bytes: float = 0.0
     loss_input_bytes: float = 0.0
     activation_scale: float = 1.0
+    sum_codec: str = "none"
+    sum_shares: dict[str, float] = field(default_factory=dict)
+    sum_share: float = 1.0
+    feedback_bytes: float = 0.0
     division: DivisionCost = DivisionCost()
     obstacles: dict[str, str] = field(default_factory=dict)
     links: list[list[Link]] = []
@@ -265,7 +273,8 @@ class Profile(Struct):
 class Prediction(Struct):
     """A way's step time, and for each of its ranks the time in the model and the memory.
 
-    `load` is the largest share of a machine's memory that it needs.
+    `load` is the largest share of a machine's memory that it needs. `codec` is the one that the job's `sum_codec`
+    leads to, for the gradient sum or for a pipeline's activations.
     """
 
     way: Way
@@ -273,3 +282,4 @@ class Prediction(Struct):
     busy_s: list[float]
     memory_bytes: list[float]
     load: float
+    codec: str = "none"

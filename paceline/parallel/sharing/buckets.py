@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 import torch
 from torch import Tensor
 
+from paceline.codecs import parse, sums
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, from_bytes
 from paceline.parallel.sharing.messages import LENGTH_BYTES
 
@@ -52,36 +53,84 @@ def by_dtype_and_device(tensors: Mapping[int, Tensor]) -> Iterable[dict[int, Ten
     return groups.values()
 
 
+class Contents(msgspec.Struct, array_like=True):
+    """Describes a bucket's message: the tensors' dtype, their leaves, their lengths, and the codec of the values."""
+
+    dtype: str
+    indices: list[int]
+    lengths: list[int]
+    codec: str = "none"
+
+
+class BucketCoder:
+    """Turns one machine's buckets into messages. This base class sends them exactly.
+
+    A sum calls `begin`, then `group` and `pack` any number of times, and `finish` if it succeeds. `discard` ends it.
+    """
+
+    def begin(self, leaves: Mapping[int, Tensor]) -> None:
+        """Start a sum. The leaves still show the gradients that the script has left in them."""
+
+    def group(
+        self, tensors: Mapping[int, Tensor], leaves: Mapping[int, Tensor], sparse: Iterable[int]
+    ) -> list[dict[int, Tensor]]:
+        """Divide tensors into those that can share a message. `sparse` names the leaves that have a sparse term."""
+        return list(by_dtype_and_device(tensors))
+
+    def pack(self, bucket: Mapping[int, Tensor], part: int) -> memoryview:
+        """Return the message for the flat tensors of one group. `part` numbers the slices of a gradient."""
+        parts = list(bucket.values())
+        return frame(parts, Contents(dtype_name(parts[0].dtype), list(bucket), [each.numel() for each in parts]))
+
+    def round_as_sent(self, tensors: Mapping[int, Tensor], part: int) -> None:
+        """Give the tensors that were packed as this `part` the values that the peers unpack."""
+
+    def finish(self) -> None:
+        """Note that the sum is complete."""
+
+    def discard(self) -> None:
+        """Forget the current sum."""
+
+
 @torch.no_grad()
-def pack(bucket: Mapping[int, Tensor]) -> memoryview:
+def frame(parts: Sequence[Tensor], contents: Contents) -> memoryview:
     """Copy flat tensors of one dtype and device into a message, with one transfer from the device.
 
     The values come first, so that they are aligned. Their description and its length follow.
     """
-    parts = list(bucket.values())
-    dtype = parts[0].dtype
-    lengths = [part.numel() for part in parts]
-    description = msgspec.msgpack.encode((dtype_name(dtype), list(bucket), lengths))
+    description = msgspec.msgpack.encode(contents)
     trailer = description + len(description).to_bytes(LENGTH_BYTES, "little")
 
-    value_bytes = sum(lengths) * dtype.itemsize
+    value_bytes = sum([part.numel() for part in parts]) * parts[0].itemsize
     message = torch.empty(value_bytes + len(trailer), dtype=torch.uint8, device="cpu")
-    values = message[:value_bytes].view(dtype)
+    values = message[:value_bytes].view(parts[0].dtype)
     if parts[0].is_cpu:
-        torch.cat(parts, out=values)
+        torch.cat(list(parts), out=values)
     else:
-        values.copy_(torch.cat(parts) if len(parts) > 1 else parts[0])
+        values.copy_(torch.cat(list(parts)) if len(parts) > 1 else parts[0])
     payload = as_bytes(message)
     payload[value_bytes:] = trailer
     return payload
 
 
 def unpack(payload: Bytes, leaves: Mapping[int, Tensor]) -> dict[int, Tensor]:
-    """Invert `pack`, with one transfer to each device of the `leaves`. On the CPU, the tensors view the payload."""
+    """Return a message's flat tensors, with one transfer to each device of the `leaves`, where they are decoded.
+
+    On the CPU, exact tensors view the payload.
+    """
     view = memoryview(payload)
     value_bytes = len(view) - LENGTH_BYTES - int.from_bytes(view[-LENGTH_BYTES:], "little")
-    dtype, indices, lengths = msgspec.msgpack.decode(view[value_bytes:-LENGTH_BYTES])
-    values = from_bytes(view[:value_bytes], dtype_of(dtype), [sum(lengths)])
-    devices = {index: leaves[index].device for index in indices if index in leaves}
-    parts = {device: values.to(device).split(lengths) for device in set(devices.values())}
-    return {index: parts[devices[index]][position] for position, index in enumerate(indices) if index in devices}
+    contents = msgspec.msgpack.decode(view[value_bytes:-LENGTH_BYTES], type=Contents)
+    dtype = dtype_of(contents.dtype)
+
+    def tensors_on(device: torch.device) -> Sequence[Tensor]:
+        if contents.codec == "none":
+            return from_bytes(view[:value_bytes], dtype, [sum(contents.lengths)]).to(device).split(contents.lengths)
+        coded = from_bytes(view[:value_bytes], torch.uint8, [value_bytes]).to(device)
+        tensors = coded.new_empty(sum(contents.lengths), dtype=dtype).split(contents.lengths)
+        sums.decode_terms(parse(contents.codec), coded, tensors)
+        return tensors
+
+    devices = {index: leaves[index].device for index in contents.indices if index in leaves}
+    parts = {device: tensors_on(device) for device in set(devices.values())}
+    return {index: parts[devices[index]][at] for at, index in enumerate(contents.indices) if index in devices}

@@ -70,6 +70,7 @@ class SharedGradients(Backlog):
 
     Attributes:
         after_backward: Functions that every rank calls when the script's backward pass has ended.
+        total: Adds up the ranks' terms.
         hooks: Postpones the script's gradient hooks.
         may_wait: Whether `backward()` may return before its gradients are complete.
         expected_passes: The backward passes between two sums. It is a guess, on which only the speed depends.
@@ -93,7 +94,7 @@ class SharedGradients(Backlog):
         self._timed_overhead_s = 0.0
         self._placement = placement
         self._channel = channel
-        self._sum = total
+        self.total = total
         self._guarded = WeakIdKeyDictionary()
         self._known: object = None
         self._named: dict[str, nn.Parameter] = {}
@@ -205,7 +206,7 @@ class SharedGradients(Backlog):
         is_deferred = self.can_wait and not inputs
         with using_shards(), self._channel.mesh.sharing_exceptions("a backward pass"):
             if is_deferred:
-                self._sum.include(self.replicated)
+                self.total.include(self.replicated)
                 self.passes = self.passes + 1
                 self.is_accumulating = True
                 with self._keeping_terms_on_error():
@@ -221,7 +222,7 @@ class SharedGradients(Backlog):
     def count_pass(self) -> None:
         """Count a backward pass that one rank has finished inside `computing`. Its gradients must be able to wait."""
         if not self.passes:
-            self._sum.include(self.replicated)
+            self.total.include(self.replicated)
         self.passes += 1
         self.is_accumulating = True
         self._end_backward()
@@ -234,7 +235,7 @@ class SharedGradients(Backlog):
             return
         self._is_computing = True
         try:
-            with self.timed(), using_shards(), self._sum.collecting(self.replicated, is_last):
+            with self.timed(), using_shards(), self.total.collecting(self.replicated, is_last):
                 yield
         finally:
             self._is_computing = False
@@ -315,7 +316,7 @@ class SharedGradients(Backlog):
         if self.queue.work():
             return True
         if self._is_computing or not (
-            self.passes and isinstance(self._sum, LinkSum) and self._sum.is_awaited(self.passes)
+            self.passes and isinstance(self.total, LinkSum) and self.total.is_awaited(self.passes)
         ):
             return False
         self.settle()
@@ -343,7 +344,7 @@ class SharedGradients(Backlog):
             torch.no_grad(),
         ):
             self._drain()
-            with self._sum.adding(self.replicated):
+            with self.total.adding(self.replicated):
                 self.queue.end_passes()
             self._add_up(passes)
 
@@ -354,7 +355,7 @@ class SharedGradients(Backlog):
 
         self.sums += 1
         with self.overhead():
-            self._sum.finish(passes, meanwhile)
+            self.total.finish(passes, meanwhile)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -420,7 +421,7 @@ class SharedGradients(Backlog):
     def _discard(self) -> None:
         self.passes = 0
         self.queue.discard()
-        self._sum.discard()
+        self.total.discard()
 
     @contextlib.contextmanager
     def timed(self, counts: bool = True) -> Iterator[None]:
@@ -457,14 +458,14 @@ class SharedGradients(Backlog):
     @property
     def sharing_s(self) -> float:
         """The part of `model_s` that one process would not need, such as sending gradients in a backward pass."""
-        return self._timed_overhead_s + self._sum.busy_s
+        return self._timed_overhead_s + self.total.busy_s
 
     @contextlib.contextmanager
     def undisturbed(self, size: int) -> Iterator[None]:
         """Time code that runs as in one process, and that completes a pass of this `size`. It waits for the device."""
-        began_s = time.perf_counter() - self._sum.busy_s
+        began_s = time.perf_counter() - self.total.busy_s
         yield
-        self.undisturbed_s += read_clock(self._channel.device) - self._sum.busy_s - began_s
+        self.undisturbed_s += read_clock(self._channel.device) - self.total.busy_s - began_s
         self.undisturbed_size += size
 
     # Gradients from elsewhere -----------------------------------------------------------------------------------------

@@ -13,10 +13,14 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.tensor_bytes import flat, own_hook
-from paceline.parallel.sharing.buckets import EARLY_BYTES, BucketSchedule, by_dtype_and_device, pack, unpack
+from paceline.parallel.sharing.buckets import EARLY_BYTES, BucketCoder, BucketSchedule, unpack
 from paceline.parallel.sharing.gradient_sums import GradientSum
+from paceline.parallel.sharing.link_meter import LinkMeter
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.trials import read_clock
+
+WHOLE = 0
+"""The number of the only slice into which two machines divide a gradient."""
 
 
 class _Manifest(msgspec.Struct, array_like=True):
@@ -43,12 +47,18 @@ class LinkSum(GradientSum):
 
     The last pass sends its terms in buckets while autograd computes the rest. If another pass follows after all, its
     terms replace those, so a wrong guess costs traffic and never changes a bit of the result.
+
+    Attributes:
+        coder: Turns the buckets into messages, and may compress them.
+        meter: Times the buckets on the links, once it is turned on.
     """
 
     _channel: LinkChannel
 
     def __init__(self, channel: LinkChannel, topic: str) -> None:
         super().__init__(channel)
+        self.coder = BucketCoder()
+        self.meter = LinkMeter(channel.mesh)
         self._mesh = channel.mesh
         self._topic = topic
         self._manifest_topic = f"the last {topic}"
@@ -84,6 +94,11 @@ class LinkSum(GradientSum):
             yield
         self._send_early(ready)
 
+    def include(self, leaves: Mapping[int, Tensor]) -> None:
+        if not self._leaves:
+            self.coder.begin(leaves)
+        super().include(leaves)
+
     def is_awaited(self, passes: int) -> bool:
         """Return whether another machine waits for the sum of so many passes, because its script reads a gradient."""
         manifests = map(self._find_manifest, self._mesh.peers)
@@ -91,6 +106,7 @@ class LinkSum(GradientSum):
 
     def discard(self) -> None:
         super().discard()
+        self.coder.discard()
         self._sent = set()
         self._manifests = {}
 
@@ -101,11 +117,13 @@ class LinkSum(GradientSum):
         meanwhile()
         terms = {index: term.detach().to_dense() for index, term in self._terms.items()}
         if self._mesh.size == 2:
+            self.coder.round_as_sent(terms, WHOLE)
             totals = self._add_whole_terms(terms, passes)
         elif self._mesh.size > 2:
             totals = self._all_gather(self._reduce_scatter(terms, passes))
         else:
             totals = terms
+        self.coder.finish()
         dense = {index for index, term in self._terms.items() if not term.is_sparse}
         dense.update(*(each.dense for each in self._manifests.values()))
         return {index: (_laid_out_like(self._leaves[index], total), index in dense) for index, total in totals.items()}
@@ -124,10 +142,15 @@ class LinkSum(GradientSum):
             runs[-1][index] = tensor
             if schedule.ends_bucket(tensor):
                 runs.append({})
-        return [bucket for run in runs for bucket in by_dtype_and_device(run)]
+        return [bucket for run in runs for bucket in self._group(run)]
+
+    def _group(self, tensors: Mapping[int, Tensor]) -> list[dict[int, Tensor]]:
+        sparse = [index for index, tensor in tensors.items() if tensor.is_sparse]
+        sparse += [index for manifest in self._manifests.values() for index in manifest.sparse]
+        return self.coder.group(tensors, self._leaves, sparse)
 
     def _send_early(self, terms: Mapping[int, Tensor]) -> None:
-        for bucket in by_dtype_and_device(terms):
+        for bucket in self._group(terms):
             # The copy to the host would wait for the queued kernels, whose time belongs to the pass.
             device = next(iter(bucket.values())).device
             began_s = read_clock(device)
@@ -152,17 +175,19 @@ class LinkSum(GradientSum):
             self._mesh.post(peer, self._manifest_topic, msgspec.msgpack.encode(manifest))
         for bucket in buckets:
             self._send(bucket)
+        self.meter.end_terms()
 
     def _send(self, bucket: Mapping[int, Tensor]) -> None:
         mesh = self._mesh
         terms = {index: term.to_dense().reshape(-1) for index, term in bucket.items()}
         if mesh.size == 2:
-            mesh.post(mesh.peers[0], self._topic, pack(terms))
+            self.meter.post(mesh.peers[0], self._topic, self.coder.pack(terms, WHOLE))
             return
         slices = {index: term.tensor_split(mesh.size) for index, term in terms.items()}
         for offset in range(1, mesh.size):  # Each rank starts with another peer, so that all links are in use.
             peer = (mesh.rank + offset) % mesh.size
-            mesh.post(peer, self._topic, pack({index: each[peer] for index, each in slices.items()}))
+            theirs = {index: each[peer] for index, each in slices.items()}
+            self.meter.post(peer, self._topic, self.coder.pack(theirs, peer))
 
     # Receiving --------------------------------------------------------------------------------------------------------
 
@@ -241,10 +266,12 @@ class LinkSum(GradientSum):
         mesh = self._mesh
         topic = f"the summed {self._topic}"
         slices = {index: total.tensor_split(mesh.size) for index, total in totals.items()}
-        for bucket in self._buckets({index: each[mesh.rank] for index, each in slices.items()}):
-            payload = pack(bucket)
+        own = {index: each[mesh.rank] for index, each in slices.items()}
+        for bucket in self._buckets(own):
+            payload = self.coder.pack(bucket, mesh.rank)
             for peer in mesh.peers:
                 mesh.post(peer, topic, payload)
+        self.coder.round_as_sent(own, mesh.rank)
         for peer in mesh.peers:
             missing = dict(slices)
             while missing:

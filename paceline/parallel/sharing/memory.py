@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.comm import transport
+from paceline.costs.codecs import FEEDBACK_BYTES
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
 from paceline.log import ignoring_errors
@@ -65,6 +66,7 @@ class MemoryPlan:
     Attributes:
         limits: The bytes that each rank may use for the model.
         has_grants: Whether the user has set any of those limits.
+        feedback_bytes: The error feedback of a compressed gradient sum, on each rank that shares the whole model.
         activations: The bytes that each unit keeps for one micro-batch. It is empty until they are measured.
         in_flight: The number of micro-batches whose activations each rank must hold at once.
         loss_bytes: What the code after the last unit needs on each rank.
@@ -73,8 +75,15 @@ class MemoryPlan:
     """
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], dtypes: Mapping[str, torch.dtype], mesh: LinkMesh
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        dtypes: Mapping[str, torch.dtype],
+        mesh: LinkMesh,
+        has_feedback: bool = False,
     ) -> None:
+        trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
+        self.feedback_bytes = FEEDBACK_BYTES * trained if has_feedback else 0
         self.activations: dict[Unit, float] = {}
         self.in_flight, self.loss_bytes = [0] * mesh.size, [0.0] * mesh.size
         self._mesh, self.is_ample = mesh, False
@@ -124,7 +133,8 @@ class MemoryPlan:
     def fits_whole(self, margin: float = MARGINS[0], ranks: Sequence[int] = ()) -> bool:
         """Return whether each of these ranks, by default all, has room for all weights, gradients and state."""
         limits = [self.limits[rank] for rank in ranks] or self.limits
-        return sum(self._weights.values()) <= margin * min(limits)
+        feedback_bytes = self.feedback_bytes if len(limits) > 1 else 0
+        return sum(self._weights.values()) + feedback_bytes <= margin * min(limits)
 
     def bytes_by_unit(self, placement: Placement) -> tuple[dict[Unit | None, float], dict[Unit | None, float]]:
         """Return each unit's weights with gradients and state, and its gradients alone. None is the outer code."""

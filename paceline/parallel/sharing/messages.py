@@ -208,7 +208,7 @@ class LinkChannel(Channel):
 
     def __init__(self, mesh: LinkMesh, uses_int8: bool = False) -> None:
         self.mesh, self.device, self.rank = mesh, mesh.device, mesh.rank
-        self._uses_int8 = uses_int8
+        self.uses_int8 = uses_int8
 
     def send(self, tree: Any, peer: int) -> None:
         self.mesh.post(peer, TENSORS, self._pack(tree, False), waits_for_room=True)
@@ -248,7 +248,7 @@ class LinkChannel(Channel):
 
     def post(self, tree: Any, peer: int, topic: str, is_exact: bool) -> None:
         """Send activations or their gradients, for `receive` with the same topic."""
-        self.mesh.post(peer, topic, self._pack(tree, self._uses_int8 and not is_exact))
+        self.mesh.post(peer, topic, self._pack(tree, self.uses_int8 and not is_exact))
 
     def _pack(self, tree: Any, quantizes: bool) -> bytes:
         tensors: list[Tensor] = []

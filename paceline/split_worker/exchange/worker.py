@@ -69,6 +69,8 @@ class SplitExchange(Exchange):
         self.inspections: Sequence[Inspection] = ()
         """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
         self._leader_copy: LeaderCopy | None = None
+        self._own_state: dict[str, Any] = {}
+        """The components of the worker state that every rank saves for itself."""
         self._share_buffers: Callable[[], object] = lambda: None
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
         self._is_state_for_all = True
@@ -92,6 +94,8 @@ class SplitExchange(Exchange):
             self._share_buffers = commands.register_one_way("share buffers", split.share_loaded_buffers)
         if split.adaptive is not None:
             split.adaptive.arrangement.on_rearranged["optimizer state"] = whole.follow_machines
+        if split.compression is not None and job.sum_codec != "none":
+            self._own_state = {"codec": split.compression}
         if split.memory is not None:
             split.memory.state_bytes = self._shards.state_bytes
         self._inner: Exchange
@@ -385,7 +389,7 @@ class SplitExchange(Exchange):
         return self._lead("checkpoint", lambda: self._inner.save_stages(number), m.CheckpointSaved | None)
 
     def stateful(self) -> dict[str, Any]:
-        return {name: self._led_state(name) for name in self._read_status()[2]}
+        return {name: self._led_state(name) for name in self._read_status()[2]} | self._own_state
 
     def _led_state(self, name: str) -> LedState:
         return LedState(

@@ -134,7 +134,15 @@ class SplitPreparation(Preparation):
         if stepper.scaler is not None:
             stepper.scaler = LossScaler(stepper.windows, self._on_any_rank)
         parameters: list[Tensor] = [shard.handle for shard in split.shards]
-        cleanup.enter_context(loss_scaling.deciding_together(parameters, split.finish_gradients, self._on_any_rank))
+        gradients = loss_scaling.SplitGradients(split.finish_gradients, self._on_any_rank, self._on_unscaled)
+        cleanup.enter_context(loss_scaling.deciding_together(parameters, gradients))
+
+    def _on_unscaled(self, scaler: Any, parameters: list[Tensor], has_overflowed: bool) -> None:
+        split = self._stepper.split
+        if split.compression is not None:
+            split.compression.follow_loss_scale(scaler.get_scale)
+            if has_overflowed:
+                split.compression.on_rejected(shard.parameter for shard in split.shards_of(parameters))
 
     def _is_in_loop(self) -> bool:
         context = self._context

@@ -14,8 +14,9 @@ from torch import Tensor, nn
 
 from paceline.artifacts.events.event_types import StageBlocks
 from paceline.artifacts.events.memory_use import MemorySampler
+from paceline.codecs.automatic import SumTimes
 from paceline.errors import PacelineError
-from paceline.exchange.interfaces import Contribution
+from paceline.exchange.interfaces import Contribution, StepResult
 from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline, Span
@@ -46,6 +47,7 @@ class StepReport(msgspec.Struct, array_like=True):
         has_gradients: A byte for each parameter. It saves `model.zero_grad()` a round trip in a pipeline.
         weight_sample: Hashes of the replicated weights, if they are due for a comparison.
         times: The times of this step, if the machines are reviewing their way.
+        sum_times: The times of this step's gradient sums, if the machines are choosing their bits.
         memory: A follower's memory use, if it is due for the log.
         random_hashes: Hashes of the random generators after the previous step, if they are compared.
         findings: What the rank's pipeline stages have noticed.
@@ -57,6 +59,7 @@ class StepReport(msgspec.Struct, array_like=True):
     has_gradients: bytes
     weight_sample: Any
     times: Any
+    sum_times: SumTimes | None
     memory: dict[str, Any] | None
     random_hashes: dict[str, str]
     findings: StepFindings
@@ -124,12 +127,22 @@ class SplitStepper(Stepper):
             self.split.finish_gradients()
         self._record_timeline(self.split.pipeline)
         super().step(optimizer_index, any(skips))
+        if (compression := self.split.compression) is not None:
+            settle = compression.on_rejected if any(skips) else compression.on_applied
+            settle(self.windows[optimizer_index].parameters.values())
+            if sum_times := [each.sum_times for each in reports if each.sum_times is not None]:
+                compression.after_step(sum_times)
         if self.split.pipeline is not None:
             self.split.pipeline.after_step([each.findings for each in reports])
         if self.is_accumulating:
             whole.forget_gradients()
         if adaptive is not None and times[0] is not None and not any(window.weight for window in self.windows):
             adaptive.after_step(times)
+
+    def _record(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
+        if self.split.compression is not None and (result.discarded or not weight):
+            self.split.compression.on_rejected(self.windows[optimizer_index].parameters.values())
+        super()._record(optimizer_index, weight, read_version, result)
 
     def _overhead(self) -> contextlib.AbstractContextManager[None]:
         """Keep a block out of the estimate of one machine's step."""
@@ -139,6 +152,7 @@ class SplitStepper(Stepper):
         """Send this rank's report to the others, and return those of all ranks."""
         adaptive = self.split.adaptive
         pipeline = self.split.pipeline
+        compression = self.split.compression
         ends_step = optimizer_index == len(self.windows) - 1 and self.is_due
         own = StepReport(
             inputs=self._in_flight.model_calls.inputs,
@@ -147,6 +161,7 @@ class SplitStepper(Stepper):
             has_gradients=self.split.whole.own_gradients(),
             weight_sample=self._copies.sample(self.split, self.count),
             times=adaptive.take_times() if adaptive is not None and ends_step else None,
+            sum_times=compression.take_times() if compression is not None and ends_step else None,
             memory=None if self.split.mesh.is_leader else self._memory.sample(self._context.meter.devices),
             random_hashes=self._random_hashes,
             findings=StepFindings() if pipeline is None else pipeline.take_findings(),

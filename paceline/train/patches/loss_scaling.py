@@ -9,7 +9,7 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,8 +22,23 @@ from paceline.train.optim.loss_scaling import LossScaler, local
 _scalers: dict[int, LossScaler] = {}
 """The loss scalers of fp16 workers, by the id of the worker's thread."""
 
-_split: dict[Tensor, tuple[Callable[[], None], Callable[[bool], bool]]] = {}
-"""The arguments of `deciding_together`, by parameter."""
+
+class SplitGradients(NamedTuple):
+    """What a GradScaler needs of a split worker.
+
+    Attributes:
+        finish: Completes the gradients.
+        on_any_rank: Combines a flag over the ranks.
+        on_checked: Receives the scaler, the parameters, and whether their gradients have overflowed.
+    """
+
+    finish: Callable[[], None]
+    on_any_rank: Callable[[bool], bool]
+    on_checked: Callable[[Any, list[Tensor], bool], None]
+
+
+_split: dict[Tensor, SplitGradients] = {}
+"""The argument of `deciding_together`, by parameter."""
 
 
 @contextlib.contextmanager
@@ -53,11 +68,9 @@ def _listed(tensors: Any) -> list[Any]:
 
 
 @contextlib.contextmanager
-def deciding_together(
-    parameters: list[Tensor], finish_gradients: Callable[[], None], on_any_rank: Callable[[bool], bool]
-) -> Iterator[None]:
+def deciding_together(parameters: list[Tensor], gradients: SplitGradients) -> Iterator[None]:
     """Make GradScalers report an overflow of these parameters' gradients on all ranks, or on none."""
-    _split.update(dict.fromkeys(parameters, (finish_gradients, on_any_rank)))
+    _split.update(dict.fromkeys(parameters, gradients))
     yield
     for parameter in parameters:
         _split.pop(parameter, None)
@@ -81,11 +94,13 @@ def unscaling_shards(unscale: Callable[..., Any]) -> Callable[..., Any]:
             return unscale(self, optimizer, inv_scale, found_inf, allow_fp16)
         if not allow_fp16 and any(p.requires_grad and p.dtype == torch.float16 for p in parameters):
             raise ModelError("a GradScaler cannot unscale float16 gradients", 'set precision = "fp16" instead')
-        finish_gradients, on_any_rank = _split[parameters[0]]
-        finish_gradients()
+        split = _split[parameters[0]]
+        split.finish()
         with torch.no_grad():
             for gradient in (local(p.grad) for p in parameters if p.grad is not None):
                 found_inf += ~gradient.mul_(inv_scale).isfinite().all()
-        return {found_inf.device: found_inf.fill_(on_any_rank(bool(found_inf)))}
+        has_overflowed = split.on_any_rank(bool(found_inf))
+        split.on_checked(self, parameters, has_overflowed)
+        return {found_inf.device: found_inf.fill_(has_overflowed)}
 
     return wrapper

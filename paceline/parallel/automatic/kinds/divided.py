@@ -54,7 +54,7 @@ class Divided(WayKind[DividedBatch]):
         work = timing.relative_work(profile, way)
         peers = len(way.ranks) - 1
         earlier = profile.passes_per_sum - 1
-        sending_s = sum(timing.sent_gradients(way)) * profile.total("trained_bytes") * timing.SEND_S_PER_BYTE
+        sending_s = timing.sending_s(profile, way)
         busy_s = [each * work + sending_s for each in whole_s]
         passes_s = max(busy_s)
         if peers:  # Each gradient is sent as soon as it exists, and the machines meet once before the backward pass.

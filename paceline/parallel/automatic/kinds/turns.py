@@ -29,7 +29,7 @@ class Turns(WayKind[PassesInTurn]):
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
         whole_s = [profile.machines[rank].pass_s(profile.rows) for rank in way.ranks]
         work = timing.relative_work(profile, way)
-        sending_s = sum(timing.sent_gradients(way)) * profile.total("trained_bytes") * timing.SEND_S_PER_BYTE
+        sending_s = timing.sending_s(profile, way)
         passes = [profile.passes_per_sum * share / sum(way.shares) for share in way.shares]
         busy_s = [sending_s + count * each * work for count, each in zip(passes, whole_s, strict=True)]
         rotation = Rotation(way.shares)
