@@ -239,6 +239,7 @@ class SplitModel:
             self.adaptive = AdaptiveModel(self.shared, self.optimizers, job, self.memory)
             if self.adaptive.chooser is not None:
                 self.compression.on_change = self.adaptive.chooser.on_codec_change
+                self.adaptive.chooser.on_adopted = self.compression.start_as_predicted
         else:
             pipeline = Pipeline(self.model, blocks, mesh, parallel, self.memory, uses_int8, may_defer=is_unscaled)
             pipeline.enable_balancing(self._update_regions)

@@ -32,6 +32,8 @@ def fit(worker=None, **args):
     for step, (inputs, targets) in enumerate(loader):
         if worker:
             script.pause(worker)
+        if step == args.get("fails"):
+            raise ValueError("the planted failure")
         if step in args.get("omits", ()):
             continue
         for x, y in zip(inputs.chunk(PASSES), targets.chunk(PASSES), strict=True):
@@ -70,6 +72,14 @@ def test_a_kill_and_a_resume_give_the_same_bits_near_the_exact_result(tmp_path, 
     os.kill(pid, signal.SIGKILL)
     pool.release(5)
     assert_weights(running.result(120).weights(), uninterrupted)
+
+
+@pytest.mark.parametrize("changes", [{"machines": 3, "shares": [1, 1, 1]}, {"codec": "none"}])
+def test_a_compressed_run_resumes_on_other_machines_or_exactly(tmp_path, changes):
+    with pytest.raises(paceline.errors.PacelineError, match="the planted failure"):
+        launch(tmp_path, {"fails": 7}, shares=[1, 1], codec="8bit", save_every=2, name="run")
+    run = paceline.launch(f"{__file__}:fit", resume=tmp_path / "run", args={"fails": None}, progress=False, **changes)
+    assert_weights(run.weights(), fit().state_dict(), 1e-3)
 
 
 def test_a_changing_loss_scale_and_a_skipped_step_change_no_bit(tmp_path):

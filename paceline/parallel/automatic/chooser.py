@@ -79,12 +79,14 @@ class Chooser:
 
     Attributes:
         announcer: Prints and logs the choices.
+        on_adopted: Receives each choice when it has taken effect.
         keeps_way: Whether the first choice is the current way, as that of a checkpoint is.
         has_trained: Whether moving a trained weight means sending it.
     """
 
     def __init__(self, model: Measurable, arrangement: Arrangement, mesh: LinkMesh, memory: MemoryWatch) -> None:
         self.announcer = Announcer(mesh)
+        self.on_adopted: Callable[[Prediction], object] = lambda _: None
         self.keeps_way = self.has_trained = False
         self._model = model
         self._arrangement = arrangement
@@ -471,6 +473,7 @@ class Chooser:
         self.announcer.on_choice(self._profile, chosen, time.monotonic() - began_s, preface)
         self._memory.on_chosen(self._profile, chosen)
         self._arrangement.adopt(chosen, self._profile)
+        self.on_adopted(chosen)
         self._arrangement.share_side_calls(prediction.side_shares(self._profile, chosen.way))
         self._profile = replace(self._profile.of_ranks(chosen.way.members), is_recomputed=chosen.way.recomputes)
         self._predicted_s = chosen.step_s

@@ -9,9 +9,10 @@ from typing import Any
 from torch import Tensor, nn
 
 from paceline.codecs import sums
-from paceline.codecs.automatic import EARLY_STEPS, AutoCodec, SumTimes, hint_line, switch_line
-from paceline.costs.codecs import AUTO_CODECS, most_bits
+from paceline.codecs.automatic import EARLY_STEPS, AutoCodec, SumTimes, describe, hint_line, switch_line
+from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
 from paceline.parallel.automatic.links import measure_links
+from paceline.parallel.automatic.ways import Prediction
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.compressed_sum import CompressingCoder
 from paceline.parallel.sharing.link_sum import LinkSum
@@ -22,6 +23,9 @@ logger = logging.getLogger(__name__)
 
 PROBE_TOLERANCE = 2.0
 """A probe confirms that a link is slow if it finds at most this many times the bandwidth that the sum has reached."""
+
+SURE_BITS = 4
+"""A prediction of so few bits is far enough from an exact sum to act on."""
 
 
 def sum_shares(model: nn.Module, codec: str) -> dict[str, float]:
@@ -109,6 +113,14 @@ class SumCompression:
             if self._mesh.is_leader:
                 logger.info(switch_line(codec, auto.step_s_by_codec))
 
+    def start_as_predicted(self, chosen: Prediction) -> None:
+        """Skip the exact first sum if the machines have measured already that it would take many steps' time."""
+        if self._is_automatic and not self._auto.steps and chosen.step_s and BITS[chosen.codec] <= SURE_BITS:
+            self._use(chosen.codec)
+            self._auto.steps = 1
+            if self._mesh.is_leader:
+                logger.info("auto: the gradient sum now takes %s", describe(chosen.codec))
+
     def _use(self, codec: str) -> None:
         self._auto.switch(codec)
         self._coder.use(codec)
@@ -148,8 +160,6 @@ class SumCompression:
         return {"sum_codec": self._coder.codec, "feedback": self._coder.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if "sum_codec" not in state:  # Workers with parameter servers have saved it.
-            return
         if self._is_automatic and state["sum_codec"] in AUTO_CODECS:
             self._use(state["sum_codec"])
             self._auto.steps = EARLY_STEPS if self._coder.codec != "none" else 0

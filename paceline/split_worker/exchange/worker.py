@@ -95,7 +95,7 @@ class SplitExchange(Exchange):
         if split.adaptive is not None:
             split.adaptive.arrangement.on_rearranged["optimizer state"] = whole.follow_machines
         if split.compression is not None and job.sum_codec != "none":
-            self._own_state = {"codec": split.compression}
+            self._own_state = {"gradient sum": split.compression}
         if split.memory is not None:
             split.memory.state_bytes = self._shards.state_bytes
         self._inner: Exchange

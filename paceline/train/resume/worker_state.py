@@ -50,6 +50,9 @@ OWN_DATA = (
     "interval such as --save-every 10min"
 )
 
+ERROR_FEEDBACK = {"codec", "gradient sum"}
+"""The components with a worker's own rounding errors. A new worker drops them, as does a run with another exchange."""
+
 
 class Stateful(Protocol):
     """An object that can be saved in a checkpoint."""
@@ -165,7 +168,8 @@ class WorkerState:
         state, is_own = rank_states.select(state, self.layout, self._device)
         self.position, self._to_restore = state["place"], state["parts"]
         if self._rank not in checkpoint.workers:
-            self._to_restore.pop("codec", None)
+            for name in ERROR_FEEDBACK:
+                self._to_restore.pop(name, None)
             if checkpoint.manifest.data.awaits(self._rank):
                 notice(f"worker {self._rank} had failed when the checkpoint was saved, so it starts its epoch again")
                 self.position |= {"read": 0, "source": None}
@@ -465,8 +469,8 @@ class WorkerState:
         self.on_replay_end()
         saved, self._to_restore = self._to_restore, {}
         components = self._components()
-        if "codec" not in components:
-            saved.pop("codec", None)  # without a codec, its error feedback is dropped
+        for name in ERROR_FEEDBACK - components.keys():
+            saved.pop(name, None)
         if unknown := sorted(saved.keys() - components.keys()):
             raise ModelError(
                 f"the run was saved with {', '.join(unknown)}, which the script no longer has",
