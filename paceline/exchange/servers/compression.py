@@ -8,8 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.codecs import Codec, Form, label
+from paceline.codecs import Codec, Form, Plain, label, parse
 from paceline.codecs.error_feedback import FeedbackState, encode
+from paceline.errors import FrameError, JobError
 from paceline.model.layout import ITEMSIZES, Chunk
 from paceline.model.scratch import offload
 from paceline.model.spec import ModelSpec
@@ -31,6 +32,8 @@ class ChunkCodec:
     """Encodes and decodes the parameter chunks of the model in `spec`. Buffers are not compressed."""
 
     def __init__(self, codec: Codec, spec: ModelSpec) -> None:
+        self.name = "" if isinstance(codec, Plain) else label(codec)
+        """The codec's name in messages, which is empty if it compresses nothing."""
         self._codec = codec
         self._tensors = spec.tensors
         self._forms: dict[int, list[Form | None]] = {}
@@ -53,13 +56,15 @@ class ChunkCodec:
         Return the payload, and the residuals to keep if the contribution is applied.
         """
         forms = self.forms(chunk)
-        if not any(forms):
+        if not any(forms) and not kept:
             return [values], kept
         positions = range(len(forms)) if present is None else present
         blobs, after = [], dict(kept)
         for position, part in zip(positions, values.split([chunk.slices[i].numel for i in positions]), strict=True):
             if (form := forms[position]) is None:
-                blobs.append(part)
+                # An earlier codec may have left an error, which leaves with the first uncompressed gradient.
+                error = after.pop(position, FeedbackState()).error
+                blobs.append(part if error is None else (part + error).to(part.dtype))
             else:
                 coded, after[position] = encode(self._codec, part, form, kept.get(position, FeedbackState()))
                 blobs += coded
@@ -112,3 +117,23 @@ class ChunkCodec:
             data, form = data.clone(), forms[i]  # aligns the data for any dtype
             parts.append(data.view(dtype) if form is None else self._codec.decode(data, form).to(dtype))
         return torch.cat(parts) if parts else torch.empty(0, dtype=dtype, device="cpu")
+
+
+class ChunkCodecs:
+    """Finds the codec that a message names. The codec of a run may change while messages are in flight."""
+
+    def __init__(self, spec: ModelSpec) -> None:
+        self._spec = spec
+        self._by_name: dict[str, ChunkCodec] = {}
+
+    def for_setting(self, setting: str) -> ChunkCodec:
+        """Return the codec of a job's setting. "auto" begins without compression."""
+        codec = ChunkCodec(parse("none" if setting == "auto" else setting), self._spec)
+        return self._by_name.setdefault(codec.name, codec)
+
+    def named(self, name: str) -> ChunkCodec:
+        """Return the codec with this `name`. Raises FrameError if there is none."""
+        try:
+            return self._by_name.get(name) or self.for_setting(name)
+        except JobError:
+            raise FrameError(f"there is no codec {name!r}") from None

@@ -1,22 +1,19 @@
-"""Measure a worker's link to the servers, and decide for `codec = "auto"` whether compression saves time on it."""
+"""Measure a worker's link to the servers: with a probe, and from the times of a real exchange."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from paceline.codecs.automatic import SumTimes
 from paceline.comm.link_probe import probe_link
-from paceline.costs import codecs as costs
-from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.exchange.client.connection import Client
+from paceline.exchange.servers.weight_receiver import Arrival
 from paceline.job import Job
 from paceline.protocol import messages as m
 
 PROBE_BYTES = (8_000, 128_000, 512_000)
 """The largest is small, because every worker probes, and some pay for their traffic."""
-
-CODING_S_PER_BYTE = 1.2e-9
-"""The approximate CPU time for 8-bit quantization plus decoding."""
-
-MIN_BYTES = 100_000
-"""Below this size, latency matters more than bandwidth."""
 
 
 def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
@@ -33,11 +30,46 @@ def measure_link(job: Job, client: Client) -> m.LinkSpeed | None:
     return m.LinkSpeed(*probe_link(echo, PROBE_BYTES))
 
 
-def should_compress(nbytes: int, seconds: float) -> tuple[bool, str]:
-    """Return whether 8-bit compression helps on a link that carries `nbytes` in `seconds`, and the reason."""
-    if nbytes < MIN_BYTES:
-        return False, f"the model is small, with {Bytes(nbytes)}"
-    whole, rate = Bytes(nbytes), BitsPerSecond(8 * nbytes / max(seconds, 1e-9))
-    border = costs.break_even(whole, Bytes(nbytes / 4), Seconds(nbytes * CODING_S_PER_BYTE))
-    pays = rate < border
-    return pays, f"the bandwidth to the servers is {rate}, and compression helps below {border}"
+@dataclass(frozen=True, slots=True)
+class Upload:
+    """The first half of an exchange. The times are those of `time.perf_counter`.
+
+    Attributes:
+        nbytes: The size of the gradient's payloads.
+        queued_s: When the last of them was queued.
+        awaited_s: When the worker stopped computing, to wait for the new weights.
+    """
+
+    nbytes: int
+    queued_s: float
+    awaited_s: float
+
+
+def exchange_times(upload: Upload, arrivals: Sequence[Arrival], round_trip_s: float, step_s: float) -> SumTimes:
+    """Separate the link's part of a step from all else, such as the servers' update and their wait for other workers.
+
+    Args:
+        upload: The step's gradient.
+        arrivals: The chunks of weights that answered it. There must be at least one.
+        round_trip_s: The link's latency, which no codec shortens.
+        step_s: The time of the whole step.
+    """
+    first, *later = sorted(arrivals, key=lambda each: each.at_s)
+    arrived_s = max(each.at_s for each in arrivals)
+    shards = {each.shard for each in arrivals}
+    # A shard that got its gradient early has also waited for the uploads to the other shards.
+    held_s = min(max(each.held_s for each in arrivals if each.shard == shard) for shard in shards)
+    link_s = max(0.0, arrived_s - upload.queued_s - held_s - round_trip_s)
+    nbytes = upload.nbytes + sum(each.nbytes for each in arrivals)
+    s_per_byte = link_s / nbytes
+
+    # The backward pass hides an unknown part of the upload, so the download alone may show a slower link.
+    if later_bytes := sum(each.nbytes for each in later):
+        spread_s = max(each.held_s for each in arrivals) - min(each.held_s for each in arrivals)
+        download_s = min(link_s, arrived_s - first.at_s - spread_s)
+        s_per_byte = max(s_per_byte, download_s / later_bytes)
+
+    exposed_s = min(link_s, max(0.0, arrived_s - upload.awaited_s))
+    spare_s = max(0.0, upload.awaited_s - arrived_s)
+    overlap_s = s_per_byte * nbytes - exposed_s + spare_s
+    return SumTimes(compute_s=max(0.0, step_s - exposed_s), overlap_s=overlap_s, link_s_per_byte=s_per_byte)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import time
 import weakref
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -35,12 +36,17 @@ step, but those from the generator's backward pass, after a critic step, are dis
 
 @dataclass(slots=True)
 class SentChunk:
-    """A sent chunk's sum, the residuals to keep if it is applied and, if it was sent early, its gradients."""
+    """A sent chunk's sum, the residuals to keep if it is applied and, if it was sent early, its gradients.
+
+    Its payload of `nbytes` was queued at the `time.perf_counter` time `queued_s`.
+    """
 
     total: float
     residuals: Residuals
     attempt: int
     gradients: list[SentGradient]
+    nbytes: int
+    queued_s: float
 
 
 class Pusher:
@@ -58,7 +64,7 @@ class Pusher:
         segment: GradientSegment | None,
         shared: set[int],
         early: bool,
-        codec: ChunkCodec | None,
+        codec: ChunkCodec,
         frozen: FrozenTensors,
     ) -> None:
         self._replica = replica
@@ -75,7 +81,8 @@ class Pusher:
         self._optimizer_chunks = [
             [chunk for chunk in self._chunks if chunk.optimizer_index == index] for index in range(len(steps))
         ]
-        self._codec = codec
+        self.codec = codec
+        """Encodes the next chunks. It may be replaced at any time, and the residuals then carry over."""
         self._residuals: dict[int, Residuals] = {chunk.index: {} for chunk in self._chunks}
         self._shared = shared
         self._buffers = {chunk.index: self._make_buffer(chunk, segment) for chunk in self._chunks}
@@ -164,17 +171,20 @@ class Pusher:
         for chunk in self._optimizer_chunks[optimizer_index]:
             self._sent.pop(chunk.index, None)
 
-    def disable_compression(self) -> None:
-        """Send gradients uncompressed. Call this before the first step."""
-        self._codec = None
+    def upload(self, optimizer_index: int) -> tuple[int, float]:
+        """Return the bytes that this step has queued for the links, and the time at which it queued the last ones."""
+        chunks = self._optimizer_chunks[optimizer_index]
+        sent = [self._sent[chunk.index] for chunk in chunks if chunk.index in self._sent]
+        return sum(each.nbytes for each in sent), max((each.queued_s for each in sent), default=0.0)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the codec's error-feedback state."""
-        return {} if self._codec is None else self._codec.pack(self._chunks, self._residuals)
+        return self.codec.pack(self._chunks, self._residuals)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if self._codec is not None and state:
-            self._residuals = self._codec.unpack(self._chunks, state)
+        if state:
+            encoded = [chunk for chunk in self._chunks if chunk.shard not in self._shared]
+            self._residuals |= self.codec.unpack(encoded, state)
 
     def _frame(
         self, chunk: Chunk, gradients: Mapping[str, Tensor] | None, attempt: int = 0, early: bool = False
@@ -183,15 +193,19 @@ class Pusher:
         if chunk.kind == "buffer" and self._frozen.is_unchanged(chunk, [bytes_to_read(values)]):
             present, values = (), values[:0]
         total = _total(values) if chunk.kind == "param" else 0.0
-        shared, blobs, residuals = chunk.shard in self._shared, [values], self._residuals[chunk.index]
-        codec = None if shared else self._codec
-        if codec is not None:
-            blobs, residuals = codec.encode(chunk, present, values, residuals)
+        shared = chunk.shard in self._shared
+        residuals = self._residuals[chunk.index]
+        payload: list[memoryview] = []
+        if not shared:
+            blobs, residuals = self.codec.encode(chunk, present, values, residuals)
             residuals = offloaded(residuals)
+            payload = [as_bytes(blob) for blob in blobs]
         watched = self._watch(chunk, values) if early and present is None else []
-        self._sent[chunk.index] = SentChunk(total, residuals, attempt, watched)
-        push = m.Push(self._steps[chunk.optimizer_index], chunk.index, present, attempt, shared, codec is not None)
-        return chunk.shard, chunk.index, push, () if shared else [as_bytes(blob) for blob in blobs]
+        nbytes = sum(part.nbytes for part in payload)
+        self._sent[chunk.index] = SentChunk(total, residuals, attempt, watched, nbytes, time.perf_counter())
+        codec = "" if shared else self.codec.name
+        push = m.Push(self._steps[chunk.optimizer_index], chunk.index, present, attempt, shared, codec)
+        return chunk.shard, chunk.index, push, payload
 
     def _gather(self, chunk: Chunk, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:
         """Concatenate a chunk's gradients, into its buffer if it has one."""

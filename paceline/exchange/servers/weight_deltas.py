@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from paceline.codecs.error_feedback import FeedbackState
-from paceline.exchange.servers.compression import ChunkCodec
+from paceline.exchange.servers.compression import ChunkCodec, ChunkCodecs
 from paceline.model.layout import Chunk
 from paceline.model.scratch import offload
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
@@ -22,15 +22,15 @@ from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_of, from_bytes
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """Reference copy `number` of a chunk at `version`. It equals copy `before` plus the `difference`, which `codec`
-    decodes."""
+    """Reference copy `number` of a chunk at `version`. It equals copy `before` plus the `difference`, which the
+    codec of the name `codec` decodes."""
 
     values: Tensor
     version: int
     number: int
     before: int = -1
     difference: bytes = b""
-    codec: ChunkCodec | None = None
+    codec: str = ""
 
 
 class DeltaEncoder:
@@ -41,11 +41,16 @@ class DeltaEncoder:
 
     def __init__(self, codec: ChunkCodec, exact: Mapping[int, Tensor], versions: Sequence[int]) -> None:
         self.codec = codec
-        """Encodes the next differences. It may be replaced."""
         self._exact = exact
         self._versions = versions
         self._copies: dict[int, Reference] = {}
         self._numbers = itertools.count()
+
+    def use(self, codec: ChunkCodec, chunks: Sequence[Chunk]) -> None:
+        """Encode the next differences of the shard's `chunks` with another codec."""
+        self.codec = codec
+        for chunk in itertools.filterfalse(self.covers, chunks):
+            self._copies.pop(chunk.index, None)
 
     def covers(self, chunk: Chunk) -> bool:
         """Return whether a chunk is sent as deltas."""
@@ -82,19 +87,15 @@ class DeltaEncoder:
         if _digest(copy.values) == digest:
             held[chunk.index] = copy.number
 
-    def encode_for(
-        self, chunk: Chunk, version: int, held: dict[int, int], codec: ChunkCodec | None = None
-    ) -> tuple[bool, list[Bytes]]:
-        """Return (is_delta, payload) for a worker with the reference copies `held`, and update `held`.
-
-        A worker that decodes with another `codec` than the difference's gets the whole copy.
-        """
+    def encode_for(self, chunk: Chunk, version: int, held: dict[int, int]) -> tuple[bool, str, list[Bytes]]:
+        """Return (is_delta, codec's name, payload) for a worker with the reference copies `held`, and update `held`."""
         copy = self._publish(chunk, version)
         has, held[chunk.index] = held.get(chunk.index), copy.number
         if has == copy.number:
-            return True, []
-        can_decode = has == copy.before and codec in (None, copy.codec)
-        return (True, [copy.difference]) if can_decode else (False, [as_bytes(copy.values)])
+            return True, self.codec.name, []
+        if has == copy.before:
+            return True, copy.codec, [copy.difference]
+        return False, self.codec.name, [as_bytes(copy.values)]
 
     def _publish(self, chunk: Chunk, version: int) -> Reference:
         last, exact = self._copies.get(chunk.index), self._exact[chunk.index]
@@ -107,7 +108,7 @@ class DeltaEncoder:
             blobs, _ = self.codec.encode(chunk, None, exact - last.values, seeds)
             difference = b"".join(map(as_bytes, blobs))
             values = last.values + self.codec.decode(difference, chunk, range(len(chunk.slices)))
-            copy = Reference(values, version, next(self._numbers), last.number, difference, self.codec)
+            copy = Reference(values, version, next(self._numbers), last.number, difference, self.codec.name)
         self._copies[chunk.index] = copy
         return copy
 
@@ -115,25 +116,31 @@ class DeltaEncoder:
 class DeltaDecoder:
     """The worker's side. It keeps the reference copies apart from the model, which the script may edit."""
 
-    def __init__(self, codec: ChunkCodec) -> None:
-        self._codec = codec
+    def __init__(self, codecs: ChunkCodecs) -> None:
+        self._codecs = codecs
         self._copies: dict[int, Tensor] = {}
 
-    def covers(self, chunk: Chunk) -> bool:
-        """Return whether a chunk may arrive as deltas."""
-        return any(self._codec.forms(chunk))
+    def holds(self, chunk: Chunk) -> bool:
+        """Return whether there is a reference copy of a chunk."""
+        return chunk.index in self._copies
 
-    def receive(self, chunk: Chunk, is_difference: bool, payload: Bytes) -> None:
-        """Update a reference copy, taking ownership of `payload`. Raises FrameError if it is malformed."""
-        if not is_difference:
-            self._copies[chunk.index] = offload(from_bytes(payload, dtype_of(chunk.dtype), (chunk.numel,)))
-        elif payload and chunk.index in self._copies:  # else it was for the previous process with this rank
-            step = self._codec.decode(payload, chunk, range(len(chunk.slices)))
+    def replace(self, chunk: Chunk, payload: Bytes) -> None:
+        """Take ownership of `payload` as a chunk's reference copy. Raises FrameError if it is malformed."""
+        self._copies[chunk.index] = offload(from_bytes(payload, dtype_of(chunk.dtype), (chunk.numel,)))
+
+    def add(self, chunk: Chunk, difference: Bytes, codec: str) -> None:
+        """Add a compressed difference to a reference copy. Raises FrameError if it is malformed."""
+        if difference and self.holds(chunk):  # else it was for the previous process with this rank
+            step = self._codecs.named(codec).decode(difference, chunk, range(len(chunk.slices)))
             self._copies[chunk.index] = offload(self._copies[chunk.index] + step)
+
+    def drop(self, chunk: Chunk) -> None:
+        """Free the reference copy of a chunk whose exact weights have arrived."""
+        self._copies.pop(chunk.index, None)
 
     def start_from(self, chunk: Chunk, values: Sequence[Bytes]) -> str:
         """Take the weights that the model holds as the reference copy of a chunk, and return their digest."""
-        self.receive(chunk, False, memoryview(bytearray().join(values)))
+        self.replace(chunk, memoryview(bytearray().join(values)))
         return _digest(self._copies[chunk.index])
 
     def bytes_of(self, chunk: Chunk) -> memoryview:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import torch
 
@@ -20,6 +21,17 @@ from paceline.model.scratch import offload
 from paceline.model.tensor_bytes import as_bytes
 from paceline.protocol import messages as m
 from paceline.protocol.worker.servers import ChunkArrivals
+
+
+class Arrival(NamedTuple):
+    """A chunk's payload of `nbytes`, which arrived at the `time.perf_counter` time `at_s`. `held_s` and `codec` are
+    those of its message."""
+
+    shard: int
+    nbytes: int
+    held_s: float
+    at_s: float
+    codec: str = ""
 
 
 class WeightReceiver:
@@ -52,12 +64,20 @@ class WeightReceiver:
         """The latest sequence number received from each shard."""
         self.arrived_s = 0.0
         """The `time.perf_counter` time at which the latest chunk arrived."""
+        self.arrivals: dict[int, Arrival] = {}
+        """The latest arrival of each chunk of trained weights."""
         client.route(m.Weights, self._on_weights, arrived.clear, self._allocate)
         client.route(m.WeightSegment, self._on_slot, self._reset_slots)
 
-    def redirect(self, replica: Replica, decoder: DeltaDecoder | None) -> None:
+    @property
+    def codec(self) -> str:
+        """The codec with which the latest weights arrived, or "" if all are exact."""
+        return next((each.codec for each in list(self.arrivals.values()) if each.codec), "")
+
+    def redirect(self, replica: Replica) -> None:
         """Receive into another model from now on."""
-        self._replica, self._decoder, self._buffers = replica, decoder, {}
+        self._replica = replica
+        self._buffers = {}
 
     def wait(self) -> Iterator[tuple[m.Weights, memoryview | None]]:
         """Wait for some missing chunks. Return each one's message and bytes, or None if the model holds the bytes.
@@ -81,10 +101,10 @@ class WeightReceiver:
             return self._frozen.take(chunk)
         if values.unchanged:  # The model's own initial values seed the reference copies, as a download would.
             own = memoryview(bytearray().join(self._replica.values(chunk)))
-            if self._decoder is not None and self._decoder.covers(chunk):
-                self._decoder.receive(chunk, False, own)
+            if self._decoder is not None and values.codec:
+                self._decoder.replace(chunk, own)
             return own
-        if self._decoder is not None and self._decoder.covers(chunk):
+        if self._decoder is not None and values.codec:
             return self._decoder.bytes_of(chunk)
         if values.slot < 0:
             return self._buffers.get(chunk.index, memoryview(b""))
@@ -96,12 +116,19 @@ class WeightReceiver:
         if not 0 <= values.chunk < len(self._chunks) or values.slot >= len(self._slots[server]):
             raise FrameError(f"weights of chunk {values.chunk} in slot {values.slot} are unknown for server {server}")
         chunk = self._chunks[values.chunk]
-        if not values.unchanged:
-            if self._frozen is not None and chunk.kind != "param":
+        if self._frozen is not None and chunk.kind != "param":
+            if not values.unchanged:
                 self._frozen.receive(chunk, payload)
-            elif self._decoder is not None and self._decoder.covers(chunk):
-                self._decoder.receive(chunk, values.difference, payload)
+        elif self._decoder is not None:
+            if not values.codec:
+                self._decoder.drop(chunk)
+            elif values.difference:
+                self._decoder.add(chunk, payload, values.codec)
+            elif not values.unchanged:
+                self._decoder.replace(chunk, payload)
         self.arrived_s = time.perf_counter()
+        if chunk.kind == "param":
+            self.arrivals[chunk.index] = Arrival(server, payload.nbytes, values.held_s, self.arrived_s, values.codec)
         self._arrived.add(values)
 
     def _on_slot(self, server: int, slot: m.WeightSegment, _: memoryview) -> None:
@@ -115,7 +142,7 @@ class WeightReceiver:
         most = self._chunks[values.chunk].nbytes if 0 <= values.chunk < len(self._chunks) else -1
         if nbytes > most or (nbytes < most and not values.difference):
             raise unexpected_payload(values, nbytes)
-        if self._decoder is not None and self._decoder.covers(self._chunks[values.chunk]):
+        if values.codec:
             return memoryview(bytearray(nbytes))
         if self._frozen is not None and self._chunks[values.chunk].kind != "param":
             return memoryview(bytearray(nbytes))

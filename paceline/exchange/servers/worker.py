@@ -35,12 +35,13 @@ from paceline.exchange.interfaces import (
     SwitchableExchange,
     check_finite,
 )
+from paceline.exchange.servers.auto_codec import CodecChooser, may_compress_weights, sent_bytes, weights_line
 from paceline.exchange.servers.backend_choice import choose_backend
-from paceline.exchange.servers.compression import ChunkCodec
+from paceline.exchange.servers.compression import ChunkCodecs
 from paceline.exchange.servers.device_push import DevicePusher
 from paceline.exchange.servers.frozen_tensors import FrozenTensors
 from paceline.exchange.servers.joint_clipping import send_co_clipped
-from paceline.exchange.servers.link_speed import measure_link, should_compress
+from paceline.exchange.servers.link_speed import Upload, measure_link
 from paceline.exchange.servers.optimizer_placement import runs_on_workers
 from paceline.exchange.servers.optimizer_state import RemoteOptimizerState
 from paceline.exchange.servers.pull import Puller
@@ -81,8 +82,12 @@ class ServerExchange(SwitchableExchange):
         self._segment: GradientSegment | None = None
         self._replacement: Exchange | None = None
         self._is_ready = False
-        self._delta_codec: str | None = None
-        """The codec of model deltas, once `preset = "auto"` has switched to them."""
+        self._weights_codec = "none"
+        """The compression of the returned weights that this worker has asked the servers for."""
+        self._exchanges_deltas = False
+        """Whether `preset = "auto"` has switched to model deltas."""
+        self._chooser: CodecChooser | None = None
+        self._announced_codec = ""
         self._times = ExchangeTimes(0.0, 0.0, 0.0)
         self._sampler = WeightSampler(job.max_workers > 1 and job.on_mismatch != "ignore", is_stepped_here=False)
 
@@ -122,14 +127,16 @@ class ServerExchange(SwitchableExchange):
         self._optimizers = optimizers
         self.steps = [0] * len(optimizers)
         alone = (job.max_workers == 1 or job.when.in_step) and job.codec_down == "none"
-        self._replica = replica = replica_of(model, layout, spec, remember=not alone)
+        self._replica = replica = replica_of(model, layout, spec, remember=not alone or may_compress_weights(job))
         self._arrived = arrived = ChunkArrivals(layout, len(optimizers))
-        decoder = None if job.codec_down == "none" else DeltaDecoder(ChunkCodec(parse(job.codec_down), spec))
+        self._codecs = ChunkCodecs(spec)
+        self._codecs.for_setting(job.codec_down)  # so that the name of a custom codec need not be parsed
+        self._decoder = decoder = DeltaDecoder(self._codecs)
         self._archive, self._frozen = FrozenArchive(client, replica), FrozenTensors()
         self._receiver = receiver = WeightReceiver(client, self._arrived, replica, self._frozen, decoder)
         self._segment, self._shared = client.retry(lambda: share_memory(job, layout, client))
         early = job.overlap != "none" and job.accumulate == 1 and can_overlap(replica.device)
-        chunk_codec = None if job.codec == "none" else ChunkCodec(parse(job.codec), spec)
+        chunk_codec = self._codecs.for_setting(job.codec)
         if parse(job.codec).rough and client.rank == 0 and not all(isinstance(o, torch.optim.SGD) for o in optimizers):
             notice(LOSSY_CODEC)
         push: type[Pusher] = DevicePusher if isinstance(replica, DeviceReplica) else Pusher
@@ -143,22 +150,11 @@ class ServerExchange(SwitchableExchange):
         self._tables = RemoteTables(modules, tables, layout.shards, client, arrived.versions, len(layout.chunks))
         self._is_ready = True
         release = client.run(self._protocol.join(), self._execute)
-        if job.codec == "auto":
-            self._choose_codec(sum(chunk.nbytes for chunk in layout.chunks if chunk.kind == "param"), link)
+        if job.codec == "auto" and link is not None:
+            self._start_choosing(link)
         if job.overlap == "full":
             self._puller.install_hooks(model)
         return JoinResult.from_message(release)
-
-    def _choose_codec(self, nbytes: int, link: m.LinkSpeed | None) -> None:
-        """With codec "auto", compress gradients of this size only if the link is slow enough."""
-        if link is not None:
-            pays, why = should_compress(nbytes, nbytes / link.bytes_per_s)
-        else:
-            pays, why = False, f"worker and servers share {'a host' if self._segment is None else 'memory'}"
-        if not pays:
-            self._pusher.disable_compression()
-        if self._client.rank == 0:
-            notice(f"gradients are {'quantized to 8 bits' if pays else 'not compressed'}: {why}")
 
     def _registration(self, data: m.DataSpec, link: m.LinkSpeed | None) -> m.Register:
         self._frozen.reset(self._replica)
@@ -173,7 +169,10 @@ class ServerExchange(SwitchableExchange):
             self._pusher.reset(optimizer_index)
         self._tables.drop_prefetches()
         self._state.invalidate()
-        self._announce_codec({})
+        if self._chooser is not None:
+            self._chooser.forget_step()
+        if self._weights_codec != "none":
+            self._send_weights_codec({})
         return JoinResult.from_message(self._client.run(self._protocol.rejoin(), self._execute))
 
     def close(self) -> None:
@@ -191,6 +190,56 @@ class ServerExchange(SwitchableExchange):
             return self._edits.send(buffers=True)
         return self._puller.execute(command)
 
+    # Changing the codec -----------------------------------------------------------------------------------------------
+
+    def _start_choosing(self, link: m.LinkSpeed) -> None:
+        job, client = self._job, self._client
+        chunks = [c for c in self._replica.layout.chunks if c.kind == "param" and c.shard not in self._shared]
+        if any(chunk.nbytes for chunk in chunks):
+            sizes = sent_bytes(job, self._codecs, chunks)
+            self._chooser = CodecChooser(chunks, sizes, link, lambda: measure_link(job, client))
+
+    def _follow_link(self, optimizer_index: int) -> None:
+        """With `codec = "auto"`, change the codec between two exchanges if the link calls for it."""
+        chooser, client = self._chooser, self._client
+        step = self.steps[optimizer_index] + 1
+        if chooser is None:
+            # A joined worker announces its choice on its own terminal, which the run's owner may not see.
+            if client.rank == 0 and self._receiver.codec != self._announced_codec and may_compress_weights(self._job):
+                self._announced_codec = self._receiver.codec
+                notice(weights_line(self._announced_codec, step))
+            return
+        self._observe_link()
+        if not chooser.wants_change:
+            return
+        self._puller.finish()  # The probe needs an idle link, and the reference copies need complete weights.
+        with contextlib.suppress(LeaseExpired):  # The next wait rejoins.
+            if not chooser.change():
+                return
+            self._pusher.codec = self._codecs.for_setting(chooser.codec)
+            notice(chooser.line(self._job, client.rank, step))
+            if may_compress_weights(self._job):
+                self._use_weights_codec(chooser.codec)
+
+    def _observe_link(self) -> None:
+        if self._chooser is not None and not self._arrived.missing:
+            self._chooser.observe(self._receiver.arrivals)
+
+    def _use_weights_codec(self, name: str) -> None:
+        """Ask the servers to compress the returned weights with this codec. No weights may be in flight."""
+        codec, decoder, replica = self._codecs.for_setting(name), self._decoder, self._replica
+        new = [chunk for chunk in replica.layout.chunks if any(codec.forms(chunk)) and not decoder.holds(chunk)]
+        hashes = {chunk.index: decoder.start_from(chunk, replica.values(chunk)) for chunk in new}
+        self._weights_codec = name
+        with contextlib.suppress(LeaseExpired):  # rejoining asks again
+            self._send_weights_codec(hashes)
+
+    def _send_weights_codec(self, hashes: dict[int, str]) -> None:
+        for server in range(self._job.shards):
+            self._client.send_to_server(server, m.UseCodec(self._weights_codec, hashes))
+        for _ in range(self._job.shards):
+            self._client.wait_for(m.UseCodec)
+
     # Switching to local steps (`preset = "auto"`) ---------------------------------------------------------------------
 
     def allow_early_push(self, is_allowed: bool) -> None:
@@ -198,12 +247,13 @@ class ServerExchange(SwitchableExchange):
 
     def exchange_deltas(self, anchor: nn.Module, outers: Sequence[Optimizer], codec: str) -> None:
         client, layout = self._client, self._replica.layout
-        chunk_codec = None if codec == "none" else ChunkCodec(parse(codec), self.spec)
-        decoder = None if chunk_codec is None else DeltaDecoder(chunk_codec)
-        self._replica = replica = replica_of(anchor, layout, self.spec, remember=decoder is not None)
+        chunk_codec = self._codecs.for_setting(codec)
+        self._replica = replica = replica_of(anchor, layout, self.spec, remember=codec != "none")
         replica.accept_edits([chunk for chunk in layout.chunks if chunk.kind != "frozen"])
-        self._optimizers, self._delta_codec, residuals = outers, codec, self._pusher.state_dict()
-        self._receiver.redirect(replica, decoder)
+        self._optimizers = outers
+        self._exchanges_deltas = True
+        residuals = self._pusher.state_dict()
+        self._receiver.redirect(replica)
         self._archive = FrozenArchive(client, replica)
         replica.digests()  # lets the anchor recognise frozen weights that are rewritten with the same values
         self._pusher = Pusher(
@@ -213,19 +263,7 @@ class ServerExchange(SwitchableExchange):
         self._puller = Puller(replica, client, self._protocol, self._receiver, self._segment, self._meter)
         self._state = RemoteOptimizerState(outers, replica, client)
         self._edits = EditSender(replica, self._state, client, self._frozen)
-        hashes = {}
-        if decoder is not None:
-            hashes = {p.index: decoder.start_from(p, replica.values(p)) for p in layout.chunks if decoder.covers(p)}
-        with contextlib.suppress(LeaseExpired):  # rejoining announces it again
-            self._announce_codec(hashes)
-
-    def _announce_codec(self, hashes: dict[int, str]) -> None:
-        if self._delta_codec is None:
-            return
-        for server in range(self._job.shards):
-            self._client.send_to_server(server, m.UseCodec(self._delta_codec, hashes))
-        for _ in range(self._job.shards):
-            self._client.wait_for(m.UseCodec)
+        self._use_weights_codec(codec)
 
     def exchange_times(self) -> ExchangeTimes:
         return self._times
@@ -245,21 +283,27 @@ class ServerExchange(SwitchableExchange):
     def submit(self, contribution: Contribution) -> None:
         if self._arrived.missing:  # not `wait`, which would rejoin after a timeout and let a stale gradient through
             self._puller.receive(frozenset(self._arrived.missing))
+        self._observe_link()  # With full overlap, the last exchange has ended only now.
         self._client.send(self._push(contribution))
         self._meter.sent()
         self._sent_s = time.perf_counter()
         self._replica.check_identity()  # overlaps with the servers' update
 
     def collect(self, optimizer_index: int, is_delayed: bool = False) -> StepResult:
+        awaited_s = time.perf_counter()
         if is_delayed:
             self._client.send(m.AwaitingRelease(optimizer_index, self._arrived.versions[optimizer_index]))
         release = self._client.run(self._protocol.collect(optimizer_index), self._execute)
         self._meter.released()
         if not release.discarded:
             self._pusher.commit_residuals(optimizer_index)
+            if self._chooser is not None:
+                self._chooser.expect(optimizer_index, Upload(*self._pusher.upload(optimizer_index), awaited_s))
         self._pusher.reset(optimizer_index)
         self._puller.begin()
         self._times = ExchangeTimes(self._sent_s, self._client.released_s, self._receiver.arrived_s)
+        if self._job.codec == "auto" and not release.stop:
+            self._follow_link(optimizer_index)
         return StepResult.from_message(release)
 
     def _push(self, contribution: Contribution) -> m.Announce:
@@ -299,7 +343,9 @@ class ServerExchange(SwitchableExchange):
     def _sample_weights(self) -> m.WeightSample:
         """Trained weights are comparable only if all workers receive each version, and without loss."""
         job, replica = self._job, self._replica
-        is_exact = job.when.in_step and job.codec_down == "none" and self._delta_codec is None
+        is_exact = (
+            job.when.in_step and job.codec_down == "none" and not (self._exchanges_deltas or self._receiver.codec)
+        )
         tensors = [
             replica.parameter(index) if is_exact or tensor.group == FROZEN else None
             for index, tensor in enumerate(self.spec.tensors)
@@ -326,7 +372,7 @@ class ServerExchange(SwitchableExchange):
         return None, 0.0
 
     def stateful(self) -> dict[str, Any]:
-        is_coded = self._job.codec != "none" or self._delta_codec not in (None, "none")
+        is_coded = self._job.codec != "none" or self._weights_codec != "none"
         return {"codec": self._pusher} if self._is_ready and is_coded else {}
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:

@@ -1,4 +1,4 @@
-"""Messages of `preset = "auto"`: the link probe, workers' timings, and the coordinator's choice."""
+"""Messages of `preset = "auto"` and `codec = "auto"`: the link probe, workers' timings, and the choices."""
 
 from __future__ import annotations
 
@@ -86,8 +86,8 @@ class SyncPlan(Message, frozen=True, tag="SyncPlan"):
 
 
 class UseCodec(Message, frozen=True, tag="UseCodec"):
-    """A worker tells a shard which codec it uses in both directions from now on. `hashes` identify the weights that it
-    holds, by chunk, so that the shard need not send them whole first."""
+    """A worker asks a shard to compress the returned weights with this codec from now on. `hashes` identify the weights
+    that it holds, by chunk, so that the shard need not send them whole first."""
 
     codec: str
     hashes: dict[int, str]

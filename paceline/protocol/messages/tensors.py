@@ -14,14 +14,14 @@ class InitialChunk(Message, frozen=True, tag="Init"):
 
 class Push(Message, frozen=True, tag="Push"):
     """One chunk of a gradient (payload: the `present` slices, or all if None). A later `attempt` replaces an earlier
-    one. With `shared` the bytes are in the worker's shared-memory segment; with `coded` they are compressed."""
+    one. With `shared` the bytes are in the worker's shared-memory segment; a `codec` has compressed them."""
 
     step: int
     chunk: int
     present: tuple[int, ...] | None = None
     attempt: int = 0
     shared: bool = False
-    coded: bool = False
+    codec: str = ""
 
 
 class EditWeights(Message, frozen=True, tag="Edit"):
@@ -66,6 +66,10 @@ class Weights(Message, frozen=True, tag="Values"):
     difference: bool = False
     unchanged: bool = False
     """There is no payload, because the worker already holds these values."""
+    codec: str = ""
+    """If set, the worker keeps these values as its reference copy, and this codec decodes a `difference`."""
+    held_s: float = 0.0
+    """The time since the worker's last gradient reached the shard. The link does not cause this part of an exchange."""
 
 
 class PullRows(Message, frozen=True, tag="Pull"):

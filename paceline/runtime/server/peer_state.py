@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,6 @@ from paceline.protocol import messages as m
 from paceline.protocol.membership.leases import Member
 
 if TYPE_CHECKING:  # A server that only coordinates does not import PyTorch.
-    from paceline.exchange.servers.compression import ChunkCodec
     from paceline.exchange.servers.weight_deltas import DeltaEncoder
     from paceline.model.layout import Chunk
     from paceline.model.shard.store import ShardStore
@@ -39,15 +39,21 @@ class Peer:
         self.sent = 0
         self.announced_slots = 0
         self.held: dict[int, int] = {}
-        self.codec: ChunkCodec | None = None
-        """With `preset = "auto"`: the codec that this worker currently uses in both directions."""
+        self.codec = "none"
+        """The compression of the returned weights that this worker has asked for."""
+        self.pushed_s: dict[int, float] = {}
+        """By optimizer group, the `time.perf_counter` time at which the latest gradient chunk arrived."""
         self.revisions: dict[int, int] = {}
         """The revision of each chunk that the worker is known to hold."""
         self._liveness = pulse
 
     def forget_weights(self) -> None:
         """Start again with the shard of another training phase."""
-        self.sent, self.announced_slots, self.held, self.revisions, self.codec = 0, 0, {}, {}, None
+        self.sent = 0
+        self.announced_slots = 0
+        self.held = {}
+        self.revisions = {}
+        self.codec = "none"
 
     def seen_s(self) -> float:
         """Return the `time.monotonic` time at which the peer was last known to be alive."""
@@ -87,18 +93,24 @@ class Peer:
                 data = [] if is_held else store.payload(chunk)
                 lane.send(m.Weights(version, chunk.index, -1, number, unchanged=is_held), data, chunk.index)
                 continue
-            if is_held and store.is_initial(chunk):
-                if deltas is not None and deltas.covers(chunk):
-                    deltas.encode_for(chunk, version, self.held)  # seeds the reference copy
-                lane.send(m.Weights(version, chunk.index, -1, number, unchanged=True), (), chunk.index)
-                continue
+            is_unchanged = is_held and store.is_initial(chunk)
             if deltas is not None and deltas.covers(chunk):
-                is_difference, payload = deltas.encode_for(chunk, version, self.held, self.codec)
-                lane.send(m.Weights(version, chunk.index, -1, number, is_difference), payload, chunk.index)
+                is_difference, codec, payload = deltas.encode_for(chunk, version, self.held)
+                if is_unchanged:  # The worker's own initial weights seed its reference copy.
+                    lane.send(m.Weights(version, chunk.index, -1, number, unchanged=True, codec=codec), (), chunk.index)
+                else:
+                    held_s = self._held_s(chunk)
+                    message = m.Weights(version, chunk.index, -1, number, is_difference, codec=codec, held_s=held_s)
+                    lane.send(message, payload, chunk.index)
+                continue
+            self.held.pop(chunk.index, None)  # The worker drops its reference copy when it gets exact weights.
+            if is_unchanged:
+                lane.send(m.Weights(version, chunk.index, -1, number, unchanged=True), (), chunk.index)
                 continue
             slot = slots.slot_of(store.memory.flats[chunk.index]) if self.segment is not None else -1
             if slot < 0:
-                lane.send(m.Weights(version, chunk.index, -1, number), [store.values(chunk)], chunk.index)
+                message = m.Weights(version, chunk.index, -1, number, held_s=self._held_s(chunk))
+                lane.send(message, [store.values(chunk)], chunk.index)
                 continue
             while self.announced_slots <= slot:
                 segment = slots.segments[self.announced_slots]
@@ -106,3 +118,7 @@ class Peer:
                 self.announced_slots += 1
             store.memory.lend(chunk.index, functools.partial(self.has_copied, server, number))
             link.send(m.Weights(version, chunk.index, slot, number))
+
+    def _held_s(self, chunk: Chunk) -> float:
+        now_s = time.perf_counter()
+        return now_s - self.pushed_s.get(chunk.optimizer_index, now_s)

@@ -17,13 +17,13 @@ import torch
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.atomic_files import ARCHIVE
-from paceline.codecs import parse
 from paceline.comm import transport
 from paceline.comm.transport import BufferPool, Link
 from paceline.config.cpu_count import cores
+from paceline.costs.codecs import BITS
 from paceline.errors import FrameError
 from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.servers.compression import ChunkCodec
+from paceline.exchange.servers.compression import ChunkCodecs
 from paceline.exchange.servers.joint_clipping import CoClippedStore
 from paceline.exchange.servers.shared_memory import gradient_offsets, shared_chunks
 from paceline.exchange.servers.weight_deltas import DeltaEncoder
@@ -89,7 +89,6 @@ class ShardDriver:
     ) -> None:
         self._index = index
         self._job = job
-        self._spec = setup.spec
         self._loop = loop
         self._links = links
         self._notify = notify
@@ -100,15 +99,15 @@ class ShardDriver:
         self._slots = SharedWeights(
             shared_chunks(self._layout, index, job.exchange.complete == "applied"), shared=job.shares_memory
         )
-        updates, decode = job.via == "servers", ChunkCodec(parse(job.codec), setup.spec).decode
+        self._codecs = ChunkCodecs(setup.spec)
+        updates, decode = job.via == "servers", self._codecs.for_setting(job.codec).decode
         combine = RadialMerge(setup.spec).combine if job.merge == "radial" else weighted_sums.combine
         archive = ReferringReader(folder / ARCHIVE) if setup.has_archive else None
         options = self._slots.allocate, updates, decode, combine, archive, update_threads(job, setup.busy_cores)
         self._store = loop.run_blocking(ShardStore, setup.spec, self._layout, index, *options)
         self._deltas: DeltaEncoder | None = None
-        self._codecs: dict[str, ChunkCodec] = {}
         if job.codec_down != "none":
-            coded = ChunkCodec(parse(job.codec_down), setup.spec)
+            coded = self._codecs.for_setting(job.codec_down)
             self._deltas = DeltaEncoder(coded, self._store.memory.flats, self._store.versions)
         if self._slots.problem:
             logger.warning("parameters travel by socket: %s", self._slots.problem)
@@ -166,9 +165,9 @@ class ShardDriver:
                 if message.shared:
                     payload = self._shared(peer, message)
                 elif not self._is_table(message.chunk):
-                    self._chunk(message.chunk)
-                if peer.codec is not None:
-                    self._store.staged.decode = peer.codec.decode
+                    peer.pushed_s[self._chunk(message.chunk).optimizer_index] = time.perf_counter()
+                if message.codec:
+                    self._store.staged.decode = self._codecs.named(message.codec).decode
                 self._act(shards.push(self._shard, rank, peer.incarnation, message), payload)
             case m.InitialChunk(chunk):
                 if chunk in self._shard.to_init:  # A replacement worker may upload it again.
@@ -186,25 +185,40 @@ class ShardDriver:
                 self._co_clipped.add(rank, peer.incarnation, message, payload)
             case m.PullRows():
                 self._rows.request(link, message, payload)
-            case m.UseCodec() if self._job.autotune:
+            case m.UseCodec() if self._follows_workers:
                 self._use_codec(peer, message)
                 link.send(m.UseCodec(message.codec, {}))
 
+    @property
+    def _follows_workers(self) -> bool:
+        """Whether the workers choose the codec of the returned weights during the run."""
+        return (self._job.autotune or self._job.codec == "auto") and self._job.codec_down == "none"
+
     def _use_codec(self, peer: Peer, message: m.UseCodec) -> None:
-        """Change the codec of a worker's traffic. Each of the other workers follows before its next contribution."""
-        store, peer.codec = self._store, None
-        peer.held.clear()
-        if message.codec == "none":
-            if not any(link.peer.codec for link in self._links.values()):
-                self._deltas = None
-            return
-        peer.codec = self._codecs.setdefault(message.codec, ChunkCodec(parse(message.codec), self._spec))
-        if self._deltas is None:
-            self._deltas = DeltaEncoder(peer.codec, store.memory.flats, store.versions)
-        self._deltas.codec = peer.codec
-        for chunk in store.chunks if self._updating is None else ():
-            if chunk.index in message.hashes:
-                self._loop.run_blocking(self._deltas.recognise, chunk, message.hashes[chunk.index], peer.held)
+        """Note the codec that a worker asks for, and the reference copies that it has made from its own weights."""
+        if message.codec not in BITS:
+            raise FrameError(f"weights cannot be compressed with {message.codec!r}")
+        self._codecs.named(message.codec)  # An unknown name must close this link, and not fail a later update.
+        peer.codec = message.codec
+        self._choose_weights_codec()
+        for chunk in self._store.chunks:
+            if (digest := message.hashes.get(chunk.index)) is not None:
+                peer.held.pop(chunk.index, None)
+                if self._deltas is not None and self._deltas.covers(chunk) and self._updating is None:
+                    self._loop.run_blocking(self._deltas.recognise, chunk, digest, peer.held)
+
+    def _choose_weights_codec(self) -> None:
+        """Take the fewest bits that any worker asks for. All workers get the same weights, whatever their links."""
+        peers: list[Peer] = [link.peer for link in self._links.values()]
+        name = min((peer.codec for peer in peers), key=BITS.__getitem__, default="none")
+        if name == "none":
+            self._deltas = None
+        elif self._deltas is None:
+            self._deltas = DeltaEncoder(self._codecs.named(name), self._store.memory.flats, self._store.versions)
+            for peer in peers:  # A new encoder numbers its copies from the start.
+                peer.held.clear()
+        elif self._deltas.codec.name != name:
+            self._deltas.use(self._codecs.named(name), self._store.chunks)
 
     def _shared(self, peer: Peer, push: m.Push) -> memoryview:
         """The bytes of a push in the worker's segment."""
@@ -239,7 +253,8 @@ class ShardDriver:
                     if self._is_table(push.chunk):
                         self._store.stage_rows(key, push.chunk - len(self._layout.chunks), data)
                     else:
-                        self._store.stage(key, self._chunk(push.chunk), push.present, data, push.shared, push.coded)
+                        chunk = self._chunk(push.chunk)
+                        self._store.stage(key, chunk, push.present, data, push.shared, coded=bool(push.codec))
                 case shards.Discard(keys):
                     self._co_clipped.drop(keys)
                     for key in keys:
@@ -332,6 +347,8 @@ class ShardDriver:
 
     def _start_update(self, order: m.Update) -> None:
         """Consume the update's gradients first, because released workers may overwrite their shared memory."""
+        if self._deltas is not None and self._follows_workers:  # The worker with the slowest link may have left.
+            self._choose_weights_codec()
         chunks = self._store.update(
             order.terms,
             order.version,
@@ -369,8 +386,7 @@ class ShardDriver:
 
     def _send(self, recipients: Recipients, versions: Mapping[int, int], chunks: Sequence[Chunk]) -> None:
         for peer, number in recipients:
-            deltas = self._deltas if peer.codec is not None or not self._job.autotune else None
-            peer.send_weights(self._index, self._slots, self._store, versions, number, chunks, deltas)
+            peer.send_weights(self._index, self._slots, self._store, versions, number, chunks, self._deltas)
 
 
 @dataclass(slots=True)
