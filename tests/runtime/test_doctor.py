@@ -124,7 +124,8 @@ def test_this_machine_alone(
     report = json.loads(capsys.readouterr().out)
     found = {each["step"]: each for each in report["machine"]}
     assert list(found) == ["versions", "devices", "memory", "disk", "compiler", "addresses", "TCP"]
-    assert [found[step]["status"] for step in ("devices", "compiler", "TCP")] == ["ok", "warning", "warning"]
+    assert [found[step]["status"] for step in ("devices", "compiler", "TCP")] == ["ok", "warning", "ok"]
+    assert "tcp_slow_start_after_idle=0" in found["TCP"]["detail"]
     assert report["connection"] == []
 
     (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so is missing')")

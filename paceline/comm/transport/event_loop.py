@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from paceline.comm.transport import tls
+from paceline.comm.transport import distant, tls
 from paceline.comm.transport.address import tune
 from paceline.comm.transport.auth import AUTH_TIMEOUT_S
 from paceline.comm.transport.frames import MAX_META_BYTES, Allocate
@@ -65,6 +65,8 @@ class EventLoop:
         self._timers: list[tuple[float, int, Call, float | None]] = []
         self._order = itertools.count()
         self._links: list[Link] = []
+        self._keeps_links_warm = False
+        self._lingering: list[threading.Thread] = []
         self._stopping = False
         self._lock = threading.RLock()
         self._driven = False
@@ -138,6 +140,22 @@ class EventLoop:
             self.register(listener, selectors.EVENT_READ, accept)
 
         watch()
+
+    def keep_links_warm(self) -> None:
+        """Start to call each link's `keep_warm`. A loop without distant links never needs that thread."""
+        if not self._keeps_links_warm:
+            self._keeps_links_warm = True
+            self.call_steadily(distant.KEEP_WARM_PERIOD_S, self._send_keep_warm_frames)
+
+    def _send_keep_warm_frames(self) -> None:
+        for link in self._links:
+            link.keep_warm()
+
+    def close_lingering(self, sock: socket.socket) -> None:
+        """Close a distant link's unregistered socket in the background. `run` waits for that before it returns."""
+        self._lingering = [thread for thread in self._lingering if thread.is_alive()]
+        if (started := distant.close_lingering(sock)) is not None:
+            self._lingering.append(started)
 
     # Time and threads -----------------------------------------------------------------------------------------------
 
@@ -226,12 +244,17 @@ class EventLoop:
             self._ended.set()
             with self._lock:
                 for link in self._links:
-                    link.abandon()
+                    if link.must_linger:
+                        self.close_lingering(link.detach())
+                    else:
+                        link.abandon()
             for key in list(self._selector.get_map().values()):
                 if isinstance(key.fileobj, socket.socket):
                     key.fileobj.close()
             self._selector.close()
             self._wake_out.close()
+            for thread in self._lingering:  # The process may exit next, which would close these sockets too early.
+                thread.join()
 
     def stop(self) -> None:
         """End `run` soon."""

@@ -1,8 +1,11 @@
 """The wire format, without I/O. A frame has a header, MessagePack metadata and a raw payload. The metadata is one
 message, or a list of messages without a payload.
 
-Header, little-endian, 24 bytes: magic "PCLN", version (1 byte), three zero bytes, metadata length (4), payload length
-(8), CRC-32 of the preceding fields and the metadata (4). The payload's integrity is left to the transport.
+Header, little-endian, 24 bytes: magic "PCLN", version (1 byte), flags (1), two zero bytes, metadata length (4), payload
+length (8), CRC-32 of the preceding fields and the metadata (4). The payload's integrity is left to the transport.
+
+The flag `DISTANT` says that the sender knows of a long round trip, and accepts keep-warm frames (see `distant.py`).
+Such a frame is only a header with that flag. Older releases ignore the flags and set none, so they are never sent one.
 """
 
 from __future__ import annotations
@@ -17,6 +20,11 @@ import msgspec
 from paceline.errors import FrameError
 
 HEADER = struct.Struct("<4sB3xIQI")
+"""The header as a reader unpacks it. It skips the flags, which are at `FLAGS_OFFSET`."""
+
+_CHECKED_FIELDS = struct.Struct("<4sBB2xIQ")
+FLAGS_OFFSET = 5
+DISTANT = 1
 MAGIC = b"PCLN"
 VERSION = 1
 SCRATCH_BYTES = 65536
@@ -27,14 +35,17 @@ Frame = tuple[Any, memoryview | None]
 Allocate = Callable[[Any, int], memoryview]
 
 
-def encode_head(meta: bytes, payload_bytes: int) -> bytes:
+def encode_head(meta: bytes, payload_bytes: int, flags: int = 0) -> bytes:
     """Return the header and metadata of a frame with a payload of `payload_bytes`.
 
     >>> len(encode_head(b"xyz", 10))
     27
     """
-    start = HEADER.pack(MAGIC, VERSION, len(meta), payload_bytes, 0)[:-4]
+    start = _CHECKED_FIELDS.pack(MAGIC, VERSION, flags, len(meta), payload_bytes)
     return start + zlib.crc32(meta, zlib.crc32(start)).to_bytes(4, "little") + meta
+
+
+KEEP_WARM_FRAME = encode_head(b"", 0, DISTANT)
 
 
 class FrameReader:
@@ -42,6 +53,9 @@ class FrameReader:
     payload goes straight into the memory from `allocate(message, payload_bytes)`.
 
     Raises FrameError for a truncated, corrupt, unknown or oversize frame.
+
+    Attributes:
+        is_distant: Whether any frame had the flag `DISTANT`.
     """
 
     def __init__(
@@ -51,6 +65,7 @@ class FrameReader:
         max_meta_bytes: int = MAX_META_BYTES,
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
     ) -> None:
+        self.is_distant = False
         self._decode = decoder.decode
         self._allocate = allocate or (lambda _, nbytes: memoryview(bytearray(nbytes)))
         self._max_meta_bytes = max_meta_bytes
@@ -127,6 +142,11 @@ class FrameReader:
         meta = head[HEADER.size :]
         if zlib.crc32(meta, zlib.crc32(head[: HEADER.size - 4])) != crc:
             raise FrameError("corrupt frame: the checksum of its header and metadata is wrong")
+        if head[FLAGS_OFFSET] & DISTANT:
+            self.is_distant = True
+            if not meta_bytes and not payload_bytes:  # A keep-warm frame has no message.
+                self._start += whole
+                return True
         try:
             self._message = self._decode(meta)
         except (msgspec.DecodeError, RecursionError) as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 import selectors
 import socket
 import sys
@@ -14,7 +15,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from paceline.comm.transport.frames import MAX_META_BYTES, Allocate, FrameReader, encode_head
+from paceline.comm.transport import distant
+from paceline.comm.transport.frames import DISTANT, KEEP_WARM_FRAME, MAX_META_BYTES, Allocate, FrameReader, encode_head
 from paceline.comm.transport.tls import TlsSocket
 from paceline.errors import AuthError
 
@@ -52,6 +54,8 @@ class LoopServices(Protocol):
     def unregister(self, sock: socket.socket) -> None: ...
     def call_soon(self, call: Callable[..., object], *args: Any) -> None: ...
     def call_after(self, delay_s: float, call: Callable[..., object]) -> None: ...
+    def keep_links_warm(self) -> None: ...
+    def close_lingering(self, sock: socket.socket) -> None: ...
 
 
 class TunnelSocket(socket.socket):
@@ -121,6 +125,11 @@ class Link:
         self._is_tcp = sock.family != socket.AF_UNIX
         self._tls_pending: Callable[[], int] = sock.pending if isinstance(sock, TlsSocket) else int
         self._low_water = 1
+        self._flags = DISTANT if distant.is_distant(sock) else 0
+        self._is_peer_distant = False
+        self._needs_warming = False
+        self._checked_bytes_out = 0
+        self._warm_until_s = -math.inf
         loop.register(sock, selectors.EVENT_READ, self._ready)
         self._poll_tls_buffer()
 
@@ -133,7 +142,7 @@ class Link:
             return
         views = [view.cast("B") for part in payload if (view := memoryview(part)).nbytes]
         payload_bytes = sum([view.nbytes for view in views])
-        head = encode_head(_encode(message), payload_bytes)
+        head = encode_head(_encode(message), payload_bytes, self._flags)
         frame = [memoryview(head), *views]
         if priority is not None and (self._deferred or self.pending_bytes >= self._credit_bytes):
             self._count += 1
@@ -154,13 +163,35 @@ class Link:
         if self._waits_to_write:
             self._write()
 
+    def keep_warm(self) -> None:
+        """Send a keep-warm frame if this link is distant and recently sent a burst. The loop calls it every period."""
+        if self.closed or self._failure is not None or not self._needs_warming:
+            return
+        now_s = time.monotonic()
+        if self.bytes_out - self._checked_bytes_out >= distant.BURST_BYTES:
+            self._warm_until_s = now_s + distant.KEEP_WARM_S
+        self._checked_bytes_out = self.bytes_out
+        if now_s < self._warm_until_s and not self._queue:
+            self._queue.append(memoryview(KEEP_WARM_FRAME))
+            self.pending_bytes += len(KEEP_WARM_FRAME)
+            # Owners time their own messages with `on_drained`.
+            self._write(reports_drained=False)
+
+    @property
+    def must_linger(self) -> bool:
+        """Whether the link is open, and keep-warm frames may be on their way to it."""
+        return self._is_peer_distant and not self.closed and time.monotonic() - self.last_received < distant.QUIET_S
+
     def close(self, error: Exception | None = None) -> None:
         """Close the link and drop its queued frames."""
         if self.closed:
             return
-        self.abandon()
-        self._loop.unregister(self._sock)
-        self._sock.close()
+        must_linger = error is None and self.must_linger
+        sock = self.detach()
+        if must_linger:
+            self._loop.close_lingering(sock)
+        else:
+            sock.close()
         try:
             self._on_closed(self, error)
         except Exception as raised:
@@ -213,6 +244,8 @@ class Link:
             turn_bytes += count
             self.bytes_in += count
             self.last_received = time.monotonic()
+            if reader.is_distant and not self._is_peer_distant:
+                self._on_peer_distant()
             for message, payload in frames:
                 if self.closed:
                     return
@@ -224,6 +257,15 @@ class Link:
             if count < len(buffer) and self._failure is None:
                 return
         self._poll_tls_buffer()
+
+    def _on_peer_distant(self) -> None:
+        self._is_peer_distant = True
+        # Next to a relay, this end measures a short round trip, but only its frames can keep the far leg warm.
+        is_next_to_relay = not self._flags
+        self._flags = DISTANT
+        self._needs_warming = is_next_to_relay or not distant.uses_bbr(self._sock)
+        if self._needs_warming:
+            self._loop.keep_links_warm()
 
     def _poll_tls_buffer(self) -> None:
         """Schedule another read if TLS has buffered data, which `select` does not report."""
@@ -242,7 +284,7 @@ class Link:
             self._low_water = wanted
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
 
-    def _write(self) -> None:
+    def _write(self, reports_drained: bool = True) -> None:
         turn_bytes = 0
         while self._queue and turn_bytes < TURN_BYTES:
             if self._pace is not None and self._pace.wait_s() > 0:
@@ -273,7 +315,7 @@ class Link:
                 self.pending_bytes += nbytes
         self._wait_to_write(bool(self._queue))
         self._backlogged = self._backlogged and bool(self._queue)
-        if not self._queue and self._on_drained is not None:
+        if reports_drained and not self._queue and self._on_drained is not None:
             try:
                 self._on_drained(self)
             except Exception as error:

@@ -107,7 +107,7 @@ def _addresses() -> Finding:
 
 
 def _slow_start() -> Finding | None:
-    """Linux shrinks an idle connection's window, unless BBR controls it."""
+    """Linux shrinks an idle connection's window, unless BBR controls it. paceline keeps its own links warm."""
     try:
         is_on = (TCP_SETTINGS / "tcp_slow_start_after_idle").read_text().strip() != "0"
     except OSError:
@@ -115,8 +115,11 @@ def _slow_start() -> Finding | None:
     control = TCP_SETTINGS / "tcp_congestion_control"
     if not is_on or (control.exists() and control.read_text().startswith("bbr")):
         return Finding("TCP", "ok", "connections keep their speed after a pause")
-    fix = "for distant machines, run `sudo sysctl net.ipv4.tcp_slow_start_after_idle=0`"
-    return Finding("TCP", "warning", "connections slow down after the pause in each step", fix)
+    detail = (
+        "paceline's links keep their speed after a pause; a distant SSH tunnel, proxy, Gloo or NCCL "
+        "needs `sudo sysctl net.ipv4.tcp_slow_start_after_idle=0`"
+    )
+    return Finding("TCP", "ok", detail)
 
 
 if __name__ == "__main__":
