@@ -36,6 +36,16 @@ CAPABILITIES = ("elastic joining", "local steps", "auto", "split models", "machi
 _VIA, _WHEN, _LINK = 'via = "{j.via}"', 'when = "{j.when.kind}"', 'link = "{j.link}"'
 _CODEC, _ON_FAILURE = 'codec = "{j.codec}"', 'on_failure = "{j.on_failure}"'
 
+SUM_CODECS = ("int16", "8bit", "int8", "int4", "int2", "sign", "half")
+"""The kinds for which `codecs.sums.can_sum` holds. This layer cannot import the codecs."""
+
+
+def _compresses_shards(job: Any) -> bool:
+    """Return whether each rank of a split worker would compress its own shards. With local steps, the leader sends."""
+    is_split = job.parallel.ranks > 1 and job.max_workers > 1 and not job.uses_local_steps
+    return is_split and job.codec not in ("none", "auto")
+
+
 FEATURES = {
     "elastic joining": Feature('workers = "{j.workers}:{j.max_workers}"', lambda j: j.max_workers > j.workers),
     "local steps": Feature("every = {j.every!r}, outer = {j.outer!r}", lambda j: j.uses_local_steps),
@@ -70,6 +80,10 @@ FEATURES = {
     "compression": Feature(_CODEC, lambda j: j.codec not in ("none", "auto")),
     "automatic compression": Feature(_CODEC, lambda j: j.codec == "auto"),
     "codecs other than int8": Feature(_CODEC, lambda j: j.codec not in ("none", "int8")),
+    "sparse and low-rank codecs": Feature(
+        _CODEC, lambda j: j.codec.partition(":")[0] not in ("none", "auto", *SUM_CODECS)
+    ),
+    "compression between split workers": Feature(_CODEC, _compresses_shards),
     "compressed weights": Feature('codec_down = "{j.codec_down}"', lambda j: j.codec_down != "none"),
     "full overlap": Feature('overlap = "full"', lambda j: j.overlap == "full"),
     "a chunk size": Feature(
@@ -205,7 +219,14 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "all-reduce": {
         "policies other than bsp": ("it is always synchronous", f"leave `when` out, or {_USE_SERVERS}"),
-        "compression": ("it sums plain tensors", f"{_USE_SERVERS}, which can be colocated, or remove codec"),
+        "sparse and low-rank codecs": (
+            "their terms grow when they are added",
+            f"use auto, 16bit, 8bit, 4bit, 2bit, 1bit or half; or {_USE_SERVERS}, which can be colocated",
+        ),
+        "compression between split workers": (
+            "ranks would round the weights that they share differently",
+            f"remove codec, add local steps with `every`, or {_USE_SERVERS}",
+        ),
         "compressed weights": ("no server sends weights", f"{_USE_SERVERS}, or remove codec_down"),
         "full overlap": _NO_DOWNLOAD,
         "fragments with changing workers": (
@@ -273,7 +294,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
 
 _KEEP_SERVERS = {
     "several servers", "colocated servers", "remote servers", "elastic joining", "local steps", "machines",
-    "automatic compression", "radial merging", "network emulation",
+    "compression", "automatic compression", "radial merging", "network emulation",
 }  # fmt: skip
 """Features with which a job without `via` uses the servers, in addition to those that all-reduce excludes."""
 

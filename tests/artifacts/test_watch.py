@@ -68,7 +68,7 @@ def test_diagnosis(tmp_path, times, busy, kind, evidence):
 
 
 @pytest.mark.parametrize(
-    ("job", "advised"), [({}, ["every", "codec"]), ({"via": "allreduce"}, ["every"]), ({"autotune": True}, [])]
+    ("job", "advised"), [({}, ["every", "codec"]), ({"via": "allreduce"}, ["every", "codec"]), ({"autotune": True}, [])]
 )
 def test_advice_names_no_setting_that_the_job_excludes(tmp_path, job, advised):
     write(tmp_path, "launcher", "job", 1000, **job)

@@ -115,7 +115,7 @@ def test_compressed_downloads_keep_replicas_equal_and_edits_exact(tmp_path: Path
         ({"codec": "top"}, "topk"),
         ({"codec": "int8", "link": "shm"}, "remove one"),
         ({"codec": "int8", "via": "shared"}, "remove codec"),
-        ({"codec": "int8", "via": "allreduce"}, "colocated"),
+        ({"codec": "topk:1%", "via": "allreduce"}, "colocated"),
         ({"codec": "topk:1%", "via": "gossip:ring"}, "int8"),
         ({"codec": "int8", "codec_down": "int8", "via": "gossip:ring"}, "remove codec_down"),
         ({"codec": "int8", "via": "gossip:0>1,1>2,2>0", "workers": 3}, "undirected"),

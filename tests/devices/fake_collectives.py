@@ -46,13 +46,21 @@ class Communicator:
     def broadcast(self, tensors: list[Tensor], options: Any) -> Work:
         return self._start("broadcast", tensors[0], options)
 
+    def alltoall_base(self, received: Tensor, sent: Tensor, *arguments: Any) -> Work:
+        self._enqueue([sent], received)
+        work = self._gloo.alltoall_base(_on_host(received), _on_host(sent), *arguments)
+        return Work(work, dict(self._stream.seen))
+
     def _start(self, name: str, tensor: Tensor, options: Any) -> Work:
+        self._enqueue([], tensor)
+        return Work(getattr(self._gloo, name)([_on_host(tensor)], options), dict(self._stream.seen))
+
+    def _enqueue(self, read: list[Tensor], written: Tensor) -> None:
         if self._gloo is None:
             self._connect()
         self._stream.wait_stream(current_stream())
         with self._stream:
-            books.do([], [tensor])
-        return Work(getattr(self._gloo, name)([_on_host(tensor)], options), dict(self._stream.seen))
+            books.do(read, [written])
 
     def _connect(self) -> None:
         if fault == "hang":

@@ -1,7 +1,7 @@
 """The all-reduce backend, `via = "allreduce"`: workers sum their gradients, and each applies the update.
 
 Read `worker.py`, which follows the protocol, then `operations.py`, through which it reaches the tensors.
-`replica_operations.py` implements that interface with the other modules.
+`replica_operations.py` implements that interface with the other modules. For a `codec`, start at `compression.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from paceline.job import Job
 def worker_side(job: Job, client: Client, meter: Meter) -> Exchange:
     """Create the all-reduce exchange for a worker."""
     operations = ReplicaOperations(
-        job, client, meter, lambda device: group_factory(job, client.own_host, client, device)
+        job, client, meter, lambda device: group_factory(job, client.own_host, client, device), can_compress=True
     )
     return AllReduceExchange(client, meter, operations)
 
@@ -41,14 +41,14 @@ def in_place_of_servers(job: Job, client: Client, meter: Meter, is_local: bool) 
 
     if client.reconnector is not None:
         client.reconnector.has_peers = True
-    return AllReduceExchange(client, meter, ReplicaOperations(job, client, meter, listen))
+    return AllReduceExchange(client, meter, ReplicaOperations(job, client, meter, listen, can_compress=True))
 
 
 def group_factory(job: Job, host: str, client: Client, device: torch.device) -> GroupFactory:
     """Listen for peers on `host`, over the transport that the job selects."""
     assert isinstance(job.exchange, backends.AllReduce)
     over = job.exchange.over
-    inner: GroupFactory = NativeGroupFactory(host, client, job.tls)
+    inner: GroupFactory = NativeGroupFactory(host, client, job.tls, links_all=job.codec != "none")
     if over == "torch":
         inner = GlooGroupFactory(host, inner)
     may_use_nccl = over != "links" and job.tls != "on"  # NCCL cannot encrypt

@@ -9,13 +9,17 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
 
+from paceline.codecs import Codec, parse, sums
+from paceline.codecs.residuals import Residuals
+from paceline.exchange.allreduce.compressed_sum import CompressedSum, Term
 from paceline.exchange.common.gradient_changes import SentGradients
 from paceline.exchange.common.optimizer_control import clip_
-from paceline.exchange.groups.base import Group, GroupBroken
+from paceline.exchange.groups.base import Group, GroupBroken, PeerGroup
 from paceline.model.device_identity import widest_float
 from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN, ModelSpec
@@ -26,6 +30,9 @@ FIRST_BUCKET_BYTES = 1_000_000
 """The first bucket is small, so that communication starts early in the backward pass."""
 
 BUCKET_BYTES = 25_000_000
+
+SLOW_LINK_SEGMENTS = 16
+"""With a codec, gradients are sent in about so many segments, because the last one cannot overlap with backward."""
 
 MAX_RESENT_STEPS = 2
 """Overlap with the backward pass is turned off after this many consecutive steps had to resend gradients."""
@@ -39,6 +46,14 @@ class Bucket:
     starts: tuple[int, ...]
     numel: int
     dtype: torch.dtype
+
+
+class Segment(NamedTuple):
+    """The part of a bucket that is sent at once: its `memory`, and the index and the view of each of its tensors."""
+
+    tensors: Sequence[int]
+    views: Sequence[Tensor]
+    memory: Tensor
 
 
 def plan_buckets(spec: ModelSpec, optimizer_index: int, keeps_bfloat16: bool = False) -> list[Bucket]:
@@ -71,6 +86,8 @@ class GradientReducer:
     Gradients are scaled by their weight over an estimate of the total weight. The estimate is a power of two, so it
     does not affect rounding. With `expected_weight`, which predicts the step's weight, a bucket is sent once backward
     has filled it and all earlier ones. `on_first` is called before the first bucket is sent.
+
+    After `set_codec`, a `CompressedSum` sends the buckets in smaller segments, and `decompress` completes the sum.
     """
 
     def __init__(
@@ -83,18 +100,24 @@ class GradientReducer:
         self.overlaps = expected_weight is not None
         self.buckets = plan_buckets(replica.spec, optimizer_index)
         self._replica, self._optimizer_index = replica, optimizer_index
-        self._bucket_numbers: dict[int, int] = {}
+        self._segments: list[Segment] = []
+        self._segment_numbers: dict[int, int] = {}
         self._expected_weight = expected_weight or (lambda: 0.0)
         self._on_first = on_first
         self._group: Group | None = None
         self._buffers: list[Tensor] = []
         self._views: list[list[Tensor]] = []
+        self._codec: Codec | None = None
+        self._residuals = Residuals()
+        self._compressed: CompressedSum | None = None
+        self._is_average = False
+        """Whether `decompress` has already divided the buckets by the total weight."""
         self._sent = SentGradients()
-        self._sent_buckets = 0
+        self._sent_segments = 0
         self._weight = 0.0
         self._total_weight = 1.0
         self._sums: list[Tensor] = []
-        self._ready_counts = [0] * len(self.buckets)
+        self._ready_counts: list[int] = []
         self._norm: float | None = None
         """The norm of the buckets, if it is known without reading them."""
         self._resent_steps = 0
@@ -114,15 +137,49 @@ class GradientReducer:
         """The payload of one step."""
         return sum(bucket.numel * bucket.dtype.itemsize for bucket in self.buckets)
 
+    @property
+    def has_sent(self) -> bool:
+        """Whether the current sum has begun."""
+        return self._sent_segments > 0
+
+    def sent_bytes(self, codec: str) -> int:
+        """Return the payload of one step in the current group, under the codec with this name."""
+        return sums.sent_bytes(codec, (view for views in self._views for view in views))
+
     def set_group(self, group: Group) -> None:
-        """Allocate the buckets in a new group, and abandon the current sum."""
+        """Allocate the buckets in a new group, abandon the current sum, and return to exact sums."""
         self._group = group
         self.buckets = plan_buckets(self._replica.spec, self._optimizer_index, group.device.type != "cpu")
-        self._bucket_numbers = {index: number for number, each in enumerate(self.buckets) for index in each.tensors}
-        self._buffers, self._views = [], []  # Free the old buckets first.
+        self._codec = None
+        self._compressed = None
+        self._buffers, self._views, self._segments = [], [], []  # Free the old buckets first.
         self._buffers = [self._empty(group, bucket) for bucket in self.buckets]
         self._views = [list(self._split(*both)) for both in zip(self.buckets, self._buffers, strict=True)]
         self._total_weight = 1.0
+        self._cut_segments(math.inf)
+
+    def set_codec(self, codec: str, residuals: Residuals) -> None:
+        """Use this codec, which may be "none", from the next sum on. The group must be a `PeerGroup` of two or more."""
+        assert self._group is not None
+        self._codec = None if codec == "none" else parse(codec)
+        self._residuals = residuals
+        if self._codec is None and self._group.size > 2:
+            self._cut_segments(math.inf)  # Other cuts would change the order of the additions, and so the last bits.
+        else:
+            self._cut_segments(max(FIRST_BUCKET_BYTES, self.nbytes / SLOW_LINK_SEGMENTS))
+
+    def _cut_segments(self, limit_bytes: float) -> None:
+        """Cut the buckets between tensors, into segments that exceed the limit only if they have one tensor."""
+        self._segments = []
+        for bucket, views, memory in zip(self.buckets, self._views, self._buffers, strict=True):
+            bounds = [*bucket.starts, bucket.numel]
+            first = 0
+            for stop in range(1, len(views) + 1):
+                if stop == len(views) or (bounds[stop + 1] - bounds[first]) * memory.itemsize > limit_bytes:
+                    part = memory[bounds[first] : bounds[stop]]
+                    self._segments.append(Segment(bucket.tensors[first:stop], views[first:stop], part))
+                    first = stop
+        self._segment_numbers = {index: number for number, each in enumerate(self._segments) for index in each.tensors}
         self.reset()
 
     def _empty(self, group: Group, bucket: Bucket) -> Tensor:
@@ -138,8 +195,8 @@ class GradientReducer:
 
     def reset(self) -> None:
         """Prepare for the next sum."""
-        self._sent_buckets = 0
-        self._ready_counts = [0] * len(self.buckets)
+        self._sent_segments = 0
+        self._ready_counts = [0] * len(self._segments)
         self._sums.clear()
         self._sent.clear()
 
@@ -148,18 +205,18 @@ class GradientReducer:
     def on_gradient(self, index: int) -> None:
         """Record that backward has produced the gradient of the parameter at `index`."""
         with self._lock:  # PyTorch has a thread for each device of a model
-            if self._bucket_numbers:
-                self._mark_ready(self._bucket_numbers[index])
+            if self._segment_numbers:
+                self._mark_ready(self._segment_numbers[index])
 
     def _mark_ready(self, number: int) -> None:
         self._ready_counts[number] += 1
         if not self.overlaps or self._group is None:
             return
-        if self._sent_buckets == 0:
+        if not self.has_sent:
             self._weight = self._expected_weight()
         try:
-            while self._weight and self._sent_buckets < len(self.buckets) and self._is_full(self._sent_buckets):
-                self._send_bucket(self._weight, None, early=True)
+            while self._weight and self._sent_segments < len(self._segments) and self._is_full(self._sent_segments):
+                self._send_segment(self._weight, None, early=True)
         except GroupBroken:
             self._group = None  # the step will notice and regroup
         except RuntimeError:
@@ -167,14 +224,14 @@ class GradientReducer:
             raise
 
     def _is_full(self, number: int) -> bool:
-        return self._ready_counts[number] >= len(self.buckets[number].tensors)
+        return self._ready_counts[number] >= len(self._segments[number].tensors)
 
     def finish(self, weight: float, override: Mapping[str, Tensor] | None) -> bool:
         """Send the remaining buckets. `override` replaces the parameters' gradients, by name. Raises GroupBroken.
 
         Return False if a bucket that was sent early is out of date. All members must then resend.
         """
-        early = [index for bucket in self.buckets[: self._sent_buckets] for index in bucket.tensors]
+        early = [index for segment in self._segments[: self._sent_segments] for index in segment.tensors]
         is_current = not early or (
             override is None
             and weight == self._weight
@@ -183,20 +240,21 @@ class GradientReducer:
         if early:
             self._resent_steps = 0 if is_current else self._resent_steps + 1
             self.overlaps = self.overlaps and self._resent_steps < MAX_RESENT_STEPS
-        while self._sent_buckets < len(self.buckets):
-            self._send_bucket(weight, override)
+        while self._sent_segments < len(self._segments):
+            self._send_segment(weight, override)
         return is_current
 
     @torch.no_grad()
-    def _send_bucket(self, weight: float, override: Mapping[str, Tensor] | None, early: bool = False) -> None:
+    def _send_segment(self, weight: float, override: Mapping[str, Tensor] | None, early: bool = False) -> None:
         if self._group is None:
             raise GroupBroken("the group broke during the backward pass")
-        if self._sent_buckets == 0:
-            self._on_first()
-        bucket, memory = self.buckets[self._sent_buckets], self._buffers[self._sent_buckets]
-        factor = 1.0 if self._group.size == 1 else weight / self._total_weight
-        for index, view in zip(bucket.tensors, self._views[self._sent_buckets], strict=True):
-            gradient = self._gradient(index, override) if weight else None
+        if not self.has_sent:
+            self._begin_sum(self._group)
+        segment = self._segments[self._sent_segments]
+        memory = segment.memory
+        factor = 1.0 if self._group.size == 1 or self._codec is not None else weight / self._total_weight
+        gradients = [self._gradient(index, override) if weight else None for index in segment.tensors]
+        for index, view, gradient in zip(segment.tensors, segment.views, gradients, strict=True):
             if gradient is None:
                 view.zero_()
             elif (
@@ -213,8 +271,32 @@ class GradientReducer:
                 self._sent.record(index, gradient)
         if not self._is_on_cpu:
             self._sums.append(memory.sum())
-        self._sent_buckets += 1
-        self._group.begin(torch.view_as_real(memory).view(-1) if memory.is_complex() else memory)
+        self._sent_segments += 1
+        if self._codec is None:
+            self._group.begin(torch.view_as_real(memory).view(-1) if memory.is_complex() else memory)
+        else:
+            self._send_compressed(self._codec, segment, gradients, weight)
+
+    def _begin_sum(self, group: Group) -> None:
+        self._on_first()
+        self._is_average = False
+        if self._codec is not None:
+            self._compressed = CompressedSum(cast(PeerGroup, group), self._codec, self._residuals)
+
+    def _send_compressed(
+        self, codec: Codec, segment: Segment, gradients: Sequence[Tensor | None], weight: float
+    ) -> None:
+        assert self._compressed is not None
+        terms = [
+            Term(index, view.view(-1), is_present=gradient is not None)
+            for index, view, gradient in zip(segment.tensors, segment.views, gradients, strict=True)
+            if sums.compresses(codec, view)
+        ]
+        self._compressed.send(terms)
+        if self._sent_segments == len(self._segments):
+            views = (view for views in self._views for view in views)
+            exact = [view.view(-1) for view in views if view.numel() and not sums.compresses(codec, view)]
+            self._compressed.send_exact(exact, weight)
 
     def _gradient(self, index: int, override: Mapping[str, Tensor] | None) -> Tensor | None:
         if override is None:
@@ -235,6 +317,20 @@ class GradientReducer:
         return torch.stack(self._sums).sum().isfinite().logical_not()
 
     @torch.no_grad()
+    def decompress(self, weights: Sequence[float]) -> bool:
+        """Complete a compressed sum, given each member's weight. Return whether the buckets have changed.
+
+        All members call this after `Group.finish`. Raises GroupBroken.
+        """
+        compressed = self._compressed
+        self._compressed = None
+        if compressed is None or not any(weights):
+            return False
+        compressed.average(weights)
+        self._is_average = True
+        return True
+
+    @torch.no_grad()
     def measure(self, is_norm: bool) -> Tensor:
         """Return each bucket's L2 norm, or else its sum, which costs less. Neither is finite unless the bucket is."""
         wide = widest_float(self._replica.device)
@@ -252,11 +348,11 @@ class GradientReducer:
         """
         assert self._group is not None
         before, self._total_weight = self._total_weight, 2.0 ** math.ceil(math.log2(weight))
-        factor = 1.0 if self._group.size == 1 else before / weight
+        factor = 1.0 if self._group.size == 1 or self._is_average else before / weight
         self._norm = math.hypot(*measured) * factor if measured is not None and is_norm else None
-        if factor == 1:  # an average of finite values
+        if factor == 1 and not self._is_average:  # An average of finite values, which no codec can have overflowed.
             return True
-        for memory in self._buffers:
+        for memory in () if self._is_average else self._buffers:
             memory.mul_(factor)
         is_finite = all(map(math.isfinite, self.measure(is_norm=False).tolist() if measured is None else measured))
         return is_finite or all(bool(memory.isfinite().all()) for memory in self._buffers)

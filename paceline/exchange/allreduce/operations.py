@@ -103,6 +103,10 @@ class TensorOperations(ABC):
     def snapshot(self) -> tuple[ModelWriter, float]:
         """See `Exchange.snapshot`."""
 
+    def stateful(self) -> dict[str, Any]:
+        """See `Exchange.stateful`."""
+        return {}
+
     def connect(self, group: m.Group) -> None:
         """Enter a group, and bring its new members up to date. Raises GroupBroken."""
         return

@@ -7,6 +7,7 @@ import functools
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 import torch
@@ -16,6 +17,7 @@ from torch.optim import Optimizer
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.comm import transport
 from paceline.costs.units import Bytes
+from paceline.exchange.allreduce.compression import Compression
 from paceline.exchange.allreduce.custom_optimizers import identical_step, training_mode
 from paceline.exchange.allreduce.gradients import GradientReducer
 from paceline.exchange.allreduce.model_buffers import BufferSync
@@ -82,6 +84,7 @@ class ReplicaOperations(TensorOperations):
         make_factory: Starts to listen for peers, given the model's device.
         sharded_step: Clips and steps in place of the optimizers, if the norm needs other processes too. It receives
             the optimizer's index and both limits, and returns the norm.
+        can_compress: Whether the job's `codec` applies to the sums. The groups must then be `PeerGroup`s.
 
     Attributes:
         group: The current group, if any.
@@ -94,8 +97,10 @@ class ReplicaOperations(TensorOperations):
         meter: Meter,
         make_factory: Callable[[torch.device], GroupFactory],
         sharded_step: Callable[[int, float | None, float | None], float | None] | None = None,
+        can_compress: bool = False,
     ) -> None:
         super().__init__()
+        self._compression = Compression(job, can_compress)
         self.group: Group | None = None
         self._job, self._client, self._meter = job, client, meter
         self._make_factory, self._sharded_step = make_factory, sharded_step
@@ -137,7 +142,7 @@ class ReplicaOperations(TensorOperations):
         self.spec, self.optimizers, self._replica = replica.spec, optimizers, replica
         self._buffers, self._edits, self._repeats = BufferSync(replica), edits, repeats
         for index, optimizer in enumerate(optimizers):
-            gradients = GradientReducer(replica, index, expected_weight, functools.partial(self._begin, index))
+            gradients = GradientReducer(replica, index, expected_weight, functools.partial(self._begin_sum, index))
             self._reductions.append(Reduction(optimizer, gradients))
 
     def listen(self, device: torch.device) -> tuple[str, str, m.Gpu | None]:
@@ -146,7 +151,8 @@ class ReplicaOperations(TensorOperations):
         return self._factory.address, transport.host(), self._factory.gpu
 
     def describe(self, group: m.Group) -> str:
-        return self._factory.describe(group, Bytes(sum(reduction.gradients.nbytes for reduction in self._reductions)))
+        nbytes = Bytes(sum(reduction.gradients.nbytes for reduction in self._reductions))
+        return self._compression.describe(group.members, nbytes, self._factory.describe(group, nbytes))
 
     def connect(self, group: m.Group) -> None:
         if self.group is not None:
@@ -162,6 +168,8 @@ class ReplicaOperations(TensorOperations):
         if group.new:
             with training_mode(self.optimizers if self.progress.has_joined else ()):
                 self._sync_new_members(joined, group)
+        reducers = [reduction.gradients for reduction in self._reductions]
+        self._compression.set_group(joined, group.members, reducers, self._replica.device)
 
     def _sync_new_members(self, joined: Group, group: m.Group) -> None:
         source = [member.rank for member in group.members].index(group.source)
@@ -188,6 +196,10 @@ class ReplicaOperations(TensorOperations):
     def _begin(self, optimizer_index: int) -> None:
         self._client.send(self.progress.started(optimizer_index))
 
+    def _begin_sum(self, optimizer_index: int) -> None:
+        self._begin(optimizer_index)
+        self._compression.on_first_bucket()
+
     def reduce(self, contribution: Contribution) -> Update:
         group, reduction = self.group, self._reductions[contribution.part]
         gradients, weight, override = reduction.gradients, contribution.weight, contribution.gradients
@@ -198,6 +210,7 @@ class ReplicaOperations(TensorOperations):
         is_finite, is_checked, steps = weight > 0, False, sum(self.progress.steps)
         is_on_device, expected = group.device.type != "cpu", reduction.moved
         reads_norm = bool(contribution.max_norm) and self._sharded_step is None
+        was_early = gradients.has_sent
         while True:
             edits = self._edits.digest()
             if self.progress.is_late and edits:  # a late joiner reloaded the initial weights, so its gradient is stale
@@ -207,6 +220,7 @@ class ReplicaOperations(TensorOperations):
             if sum(self.progress.versions) % COMPARE_EVERY == COMPARE_EVERY - 1:
                 edits = self._edits.full_digest()
             is_current = gradients.finish(weight, override)
+            self._compression.on_last_bucket()
             metadata = StepMetadata(
                 weight=weight,
                 step=steps,
@@ -236,6 +250,9 @@ class ReplicaOperations(TensorOperations):
                     weight, is_finite = 0.0, False
             if not any(row.again or row.may_be_non_finite for row in rows):
                 break
+        if gradients.decompress([row.weight for row in rows]) and is_on_device:
+            sizes = gradients.measure(reads_norm).tolist()
+        self._compression.after_sum(gradients, was_early)
         self._repeats.update(rows)
         if differ(rows, "edits"):  # the workers made different edits
             broadcast_state(group, source := edit_source(rows), self._replica, self.optimizers, buffers=False)
@@ -300,6 +317,7 @@ class ReplicaOperations(TensorOperations):
                     step_optimizer(optimizer)
                 else:
                     norm = self._sharded_step(optimizer_index, *update.limits)
+            self._compression.residuals.commit()
         for buffer, values in update.buffers:
             buffer.copy_(values)
         self.mark_synced()
@@ -330,6 +348,9 @@ class ReplicaOperations(TensorOperations):
             self._client.send(m.ModelEdited(repeats=self._repeats.last_new_edit < sum(self.progress.steps)))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
+
+    def stateful(self) -> dict[str, Any]:
+        return {"codec": self._compression} if self._compression.is_used else {}
 
     def restore(self, saved: SavedModel) -> None:
         restore_replica(saved, self._replica, self.optimizers, self.archive)

@@ -234,5 +234,8 @@ class AllReduceExchange(Exchange):
             self._saved, self._progress.is_late = None, False
             self._operations.mark_synced()
 
+    def stateful(self) -> dict[str, Any]:
+        return self._operations.stateful()
+
     def snapshot(self) -> tuple[ModelWriter, float]:
         return self._operations.snapshot()

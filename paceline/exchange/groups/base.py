@@ -40,3 +40,17 @@ class Group(Protocol):
 
     def close(self) -> None:
         """Free all resources without waiting for other members, even if the group is broken."""
+
+
+class PeerGroup(Group, Protocol):
+    """A group whose members send to each other, as a compressed sum requires. Only the servers' relay is not one."""
+
+    def begin_exchange(self, sent: Tensor, received: Tensor) -> None:
+        """Start an all-to-all, which `finish` completes. Raises GroupBroken.
+
+        Both tensors are bytes, with one row for each other member in rank order. Each row of `sent` goes to its member,
+        and each row of `received` comes from its member. Leave both alone until `finish` returns.
+        """
+
+    def receiving_s(self) -> float | None:
+        """Return for how long data has been arriving at this member so far, or None if the transport cannot tell."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import cast
 
 import torch
 from torch import Tensor
 
-from paceline.exchange.groups.base import Group
-from paceline.model.replica.device_transfer import HostCopy, is_streamed
+from paceline.exchange.groups.base import Group, PeerGroup
+from paceline.model.replica.device_transfer import HostCopy, is_streamed, pinned
 
 
 class StagedGroup:
@@ -20,7 +21,8 @@ class StagedGroup:
     def __init__(self, inner: Group) -> None:
         self.rank, self.size, self.device = inner.rank, inner.size, inner.device
         self._inner = inner
-        self._copying: deque[tuple[Tensor, HostCopy]] = deque()
+        self._copying: deque[tuple[Tensor, HostCopy, bool]] = deque()
+        """For each operation: the tensor for its result, the copy of its input, and whether it is an exchange."""
         self._summed: list[tuple[Tensor, Tensor]] = []
 
     def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
@@ -31,14 +33,28 @@ class StagedGroup:
             self._begin_copied()
             self._inner.begin(values)
         elif self.size > 1:
-            self._copying.append((values, HostCopy([(values, 0, values.numel())], values.dtype)))
+            self._copying.append((values, HostCopy([(values, 0, values.numel())], values.dtype), False))
             self._begin_copied(wait=False)
+
+    def begin_exchange(self, sent: Tensor, received: Tensor) -> None:
+        """See `PeerGroup`, which the inner group must be. The tensors are on the device."""
+        self._copying.append((received, HostCopy([(sent, 0, sent.numel())], sent.dtype), True))
+        self._begin_copied(wait=False)
+
+    def receiving_s(self) -> float | None:
+        """See `PeerGroup`, which the inner group must be."""
+        return cast(PeerGroup, self._inner).receiving_s()
 
     def _begin_copied(self, wait: bool = True) -> None:
         while self._copying and (wait or self._copying[0][1].is_ready):
-            values, fetched = self._copying.popleft()
+            values, fetched, is_exchange = self._copying.popleft()
             buffer = fetched.wait()
-            self._inner.begin(buffer)
+            if is_exchange:
+                sent = buffer.view(values.shape)
+                buffer = pinned(sent.numel(), sent.dtype) if is_streamed(values.device) else torch.empty_like(buffer)
+                cast(PeerGroup, self._inner).begin_exchange(sent, buffer.view(values.shape))
+            else:
+                self._inner.begin(buffer)
             self._summed.append((values, buffer))
 
     def finish(self) -> None:

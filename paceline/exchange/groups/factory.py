@@ -39,17 +39,22 @@ class GroupFactory(Protocol):
 
 
 class NativeGroupFactory:
-    """Uses shared memory within a host, and authenticated sockets with the job's `tls` setting between hosts."""
+    """Uses shared memory within a host, and authenticated sockets with the job's `tls` setting between hosts.
+
+    `links_all` connects every pair of members, as a compressed sum needs.
+    """
 
     gpu: m.Gpu | None = None
 
-    def __init__(self, host: str, client: Client, encryption: str) -> None:
+    def __init__(self, host: str, client: Client, encryption: str, links_all: bool = False) -> None:
+        self._links_all = links_all
         self._endpoint = PeerEndpoint(transport.network_address(host, 0, encryption), client.token, client.router)
         self.address = self._endpoint.address
 
     def group(self, group: m.Group, rank: int) -> Group:
         ranks = [member.rank for member in group.members]
-        return NativeGroup(self._endpoint, group.generation, ranks.index(rank), group.members)
+        index = ranks.index(rank)
+        return NativeGroup(self._endpoint, group.generation, index, group.members, links_all=self._links_all)
 
     def describe(self, group: m.Group, payload: Bytes) -> str:
         tree = by_location({member.rank: (member.host,) for member in group.members})

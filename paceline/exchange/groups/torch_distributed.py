@@ -94,7 +94,7 @@ def _probe(where: str, address: str) -> None:
 
 
 class TorchGroup:
-    """A `Group` over one process group. `addresses` are by rank. `store` is set on the member that hosts it.
+    """A `PeerGroup` over one process group. `addresses` are by rank. `store` is set on the member that hosts it.
 
     `check_routes` is called before the rendezvous, and raises RuntimeError if that cannot succeed.
     """
@@ -114,7 +114,8 @@ class TorchGroup:
         self._addresses, self._check_routes = addresses, check_routes
         self._store = AbortableStore(addresses, prefix, store)
         self._process_group: Any = None
-        self._works: list[tuple[Any, Tensor]] = []
+        self._works: list[tuple[Any, object]] = []
+        """The operations in flight, each with the tensors that it needs alive."""
 
     def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(numel, dtype=dtype, device=self.device)
@@ -124,6 +125,16 @@ class TorchGroup:
             options = dist.AllreduceOptions()
             options.timeout = FOREVER
             self._start(values, lambda group: group.allreduce([values], options))
+
+    def begin_exchange(self, sent: Tensor, received: Tensor) -> None:
+        options = dist.AllToAllOptions()
+        options.timeout = FOREVER
+        rows = [int(rank != self.rank) for rank in range(self.size)]
+        sent = sent.contiguous()
+        self._start((sent, received), lambda group: group.alltoall_base(received, sent, rows, rows, options))
+
+    def receiving_s(self) -> float | None:
+        return None
 
     def finish(self) -> None:
         if self._works and has_nccl(self.device):
@@ -160,7 +171,7 @@ class TorchGroup:
         else:
             _stuck.append(self)
 
-    def _start(self, values: Tensor, start: Any) -> None:
+    def _start(self, tensors: object, start: Any) -> None:
         try:
             if self._process_group is None:
                 self._process_group = self._create()
@@ -168,7 +179,7 @@ class TorchGroup:
                     self._store.set(f"arrived-{self.rank}", "")
                     self._store.wait([f"arrived-{rank}" for rank in range(self.size)])
                     nccl.connect(self._process_group, self.device, self._store.is_aborted, ABORT_POLL_S)
-            self._works.append((start(self._process_group), values))
+            self._works.append((start(self._process_group), tensors))
         except RuntimeError as error:
             raise self._broken(error) from None
 

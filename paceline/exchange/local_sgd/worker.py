@@ -376,7 +376,8 @@ class LocalSGD(Exchange):
 
     def stateful(self) -> dict[str, Any]:
         moments = {f"moments {index}": self._stepper.optimizer_state(index) for index in range(len(self._optimizers))}
-        return self._inner.stateful() | moments | {"local steps": self}
+        # Saving the local steps completes a delayed exchange, which changes the backend's error feedback.
+        return moments | {"local steps": self} | self._inner.stateful()
 
     def state_dict(self) -> dict[str, Any]:
         """Return each fragment's progress, and the weights that differ from the anchor."""

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
 
 from paceline.comm.collectives import Tree, by_location, direct, halving, hierarchical, ring, widths
 from paceline.comm.transport import shared_memory
+from paceline.exchange.groups.native.payload_exchange import PayloadExchange
 from paceline.exchange.groups.native.peer_links import Member, PeerEndpoint, PeerLinks
+from paceline.exchange.groups.native.receive_timer import ReceiveTimer
 from paceline.exchange.groups.native.shared_memory_allreduce import SharedMemoryAllReduce
 from paceline.exchange.groups.native.socket_allreduce import SocketAllReduce
 from paceline.model.tensor_bytes import flat
@@ -24,10 +26,11 @@ MANY = 1 << 40
 
 
 class NativeGroup:
-    """The `Group` of one `generation` of members, in which this member has index `rank`.
+    """The `PeerGroup` of one `generation` of members, in which this member has index `rank`.
 
     The constructor does not block. The first sum waits for the peers, and connecting to one may take `timeout_s`.
-    `racks` names each member's rack if links between racks are slower.
+    `racks` names each member's rack if links between racks are slower. `links_all` connects every pair of members,
+    which `begin_exchange` needs.
     """
 
     def __init__(
@@ -38,13 +41,16 @@ class NativeGroup:
         members: Sequence[Member],
         racks: Sequence[str] = (),
         timeout_s: float = TIMEOUT_S,
+        links_all: bool = False,
     ) -> None:
         self.rank, self.size, self.device = rank, len(members), torch.device("cpu")
         hosts = [member.host or f"that of {index}" for index, member in enumerate(members)]
         is_one_host = shared_memory.is_available() and self.size > 1 and len(set(hosts)) == 1
         places = zip(racks, hosts, strict=True) if racks else zip(hosts)
         tree = by_location(dict(enumerate(places)))
-        partners = (range(self.size) if rank == 0 else [0]) if is_one_host else _partners(tree, rank)
+        partners: Iterable[int] = range(self.size)
+        if not links_all:
+            partners = (partners if rank == 0 else [0]) if is_one_host else _partners(tree, rank)
         self._peers = PeerLinks(endpoint, generation, rank, members, set(partners) - {rank}, timeout_s)
         near = {i for i, host in enumerate(hosts) if host == hosts[rank] and i != rank and shared_memory.is_available()}
         self._reducer = (
@@ -52,7 +58,9 @@ class NativeGroup:
             if is_one_host
             else SocketAllReduce(self._peers, self.size, tree, near)
         )
-        self._peers.connect(self._reducer)
+        self._exchange = PayloadExchange(self._peers, self.size, self._reducer)
+        self._timer = ReceiveTimer(self._exchange if links_all else self._reducer)
+        self._peers.connect(self._timer)
 
     def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
         return self._reducer.empty(numel, dtype)
@@ -60,8 +68,15 @@ class NativeGroup:
     def begin(self, values: Tensor) -> None:
         self._reducer.begin(values.detach())
 
+    def begin_exchange(self, sent: Tensor, received: Tensor) -> None:
+        self._exchange.begin(sent, received)
+
+    def receiving_s(self) -> float | None:
+        return self._timer.seconds
+
     def finish(self) -> None:
         self._reducer.finish()
+        self._exchange.finish()
 
     def broadcast(self, values: Tensor, source: int) -> None:
         """Sum the source's bytes with zeros from all other members, which is exact."""
@@ -79,11 +94,12 @@ class NativeGroup:
         self._peers.abort("the group was aborted")
 
     def close(self) -> None:
-        if self._reducer.is_finished():
+        if self._reducer.is_finished() and self._exchange.is_finished():
             self._peers.leave(self._reducer.begun)
         else:
             self._peers.abort("the group was closed in the middle of a sum")
         self._reducer.close()
+        self._exchange.close()
 
 
 def _partners(tree: Tree, rank: int) -> set[int]:

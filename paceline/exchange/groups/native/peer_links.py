@@ -81,6 +81,12 @@ class Ack(Struct, frozen=True, tag="Taken"):
     operation: int
 
 
+class Payload(Struct, frozen=True, tag="Payload"):
+    """The sender's bytes for the receiver in the all-to-all with this number."""
+
+    exchange: int
+
+
 class GossipWeights(Struct, frozen=True, tag="Values"):
     """A member's model and push-sum `weight`. The model is in the payload or behind the shared-memory handle `note`."""
 
@@ -93,7 +99,7 @@ class GossipReply(Struct, frozen=True, tag="Answer"):
     """The reply to `GossipWeights`: the sender's model, or no payload if it is busy with another peer."""
 
 
-Message = PeerHello | Leave | BoardLocation | SumChunk | Ack | GossipWeights | GossipReply
+Message = PeerHello | Leave | BoardLocation | SumChunk | Ack | Payload | GossipWeights | GossipReply
 DECODER = msgspec.msgpack.Decoder(Message)
 
 
@@ -262,6 +268,10 @@ class PeerLinks:
     def is_complete(self) -> bool:
         """Whether all links are up. If this member left earlier, its partners would keep dialling it."""
         return len(self.links) == len(self._partners)
+
+    def has_left(self, index: int) -> bool:
+        """Return whether a partner has left the group after completing its operations."""
+        return index in self._departed
 
     def is_broken(self, operations: int) -> bool:
         """Return whether any of the first `operations` operations may never complete."""

@@ -171,7 +171,7 @@ class SharedMemoryAllReduce:
     # Under the loop's lock --------------------------------------------------------------------------------------------
 
     def on_connected(self, index: int) -> None:
-        if self._segment is not None:
+        if self._rank == 0 and self._segment is not None:  # Other members may be linked to each other too.
             self._peers.links[index].send(BoardLocation(self._segment.path, self._segment.nbytes))
 
     def on_message(self, index: int, message: Message, payload: memoryview | None) -> None:
